@@ -6,7 +6,8 @@ import pytest
 import torch
 
 from manyhands.updates import signs
-from manyhands.updates.signs import ArrivedCodes, LeavingCode, code_bytes, decode, encode, exchange_progress
+from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
+from manyhands.updates.signs import code_bytes, decode, encode, exchange_progress
 
 
 def progress(size, seed=0):

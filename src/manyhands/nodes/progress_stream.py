@@ -10,7 +10,8 @@ from manyhands.nodes.node import SHARED_WEIGHTS, Node
 from manyhands.nodes.shared_statistics import SharedStatistics
 from manyhands.updates.chunks import chunks, views_of, within
 from manyhands.updates.compiled import compiled
-from manyhands.updates.signs import BLOCK, ArrivedCodes, LeavingCode, code_bytes, exchange_progress
+from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
+from manyhands.updates.signs import BLOCK, code_bytes, exchange_progress
 from manyhands.utils.system.tensors import to_device
 
 

@@ -10,7 +10,7 @@ from manyhands.updates.compression import Compression, CompressionKernels
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from manyhands.updates.signs import ArrivedCodes, LeavingCode
+    from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
 
 PROVIDER = "manyhands.plugins.kernels.exchange"
 """the module that has the functions of `ExchangeKernels`"""

@@ -10,55 +10,22 @@ Each operation here is rounded in the same way on all devices, so that all worke
 """
 
 from collections.abc import Sequence
-from typing import NamedTuple
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
 from manyhands.updates.compiled import compiled, is_plain
+from manyhands.updates.sign_codes import OVERSHOOT, ArrivedCodes, LeavingCode
 
 BLOCK, BLOCK_BYTES = 256, 34
 HALF = BLOCK // 2
-OVERSHOOT = 1.5
-"""the scale, as a multiple of the mean magnitude. With 1, the unsent progress would grow larger; with 2, without end"""
 HAS_ZEROS, SCALE_BITS = 0x8000, 0x7FFE
 
 
 def code_bytes(size: int) -> int:
     """The length of the code of so many numbers."""
     return -(-size // BLOCK) * BLOCK_BYTES
-
-
-class ArrivedCodes(NamedTuple):
-    """The codes of all workers' progress, to be merged."""
-
-    sent: Tensor
-    """this worker's"""
-    codes: Sequence[Tensor]
-    shares: Sequence[float]
-    """of each in the mean"""
-
-    def at(self, place: slice) -> "ArrivedCodes":
-        return ArrivedCodes(self.sent[place], [code[place] for code in self.codes], self.shares)
-
-
-class LeavingCode(NamedTuple):
-    """The code of this worker's progress, to be written to ``out``."""
-
-    out: Tensor
-    unmerged: Sequence[Tensor]
-    """earlier codes of the same weights that are still under way"""
-    rate: float
-    """multiplies the code. The worker's own weights move on by what that adds"""
-
-    def at(self, place: slice) -> "LeavingCode":
-        return LeavingCode(self.out[place], [code[place] for code in self.unmerged], self.rate)
-
-    @property
-    def factors(self) -> tuple[float, float]:
-        """The scale as a multiple of the mean magnitude, and the share of the code that the `rate` has added."""
-        return OVERSHOOT * self.rate, 1 - 1 / self.rate
 
 
 def exchange_progress(

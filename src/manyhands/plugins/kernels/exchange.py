@@ -16,7 +16,8 @@ from manyhands.updates.chunks import Piece, chunks, scratch
 from manyhands.updates.compiled import is_plain
 from manyhands.updates.compression import Compression, CompressionKernels, Feedback, Stream
 from manyhands.updates.quantisation import E3M0, Bucketed, Int8
-from manyhands.updates.signs import ArrivedCodes, LeavingCode, code_bytes
+from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
+from manyhands.updates.signs import code_bytes
 
 FORMATS: dict[type[Bucketed], int] = {Int8: 0, E3M0: 1}
 """``Format`` in `quantisation.cpp`"""
