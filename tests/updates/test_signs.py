@@ -66,3 +66,15 @@ def test_the_compiled_code_has_the_bits_of_pytorch(size, rate, monkeypatch):
     compiled = exchange(0, 3, 3, 512, 700, 701)
     monkeypatch.setattr(signs, "is_plain", lambda tensor: False)
     torch.testing.assert_close(compiled, exchange(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("is_compiled", [False, True])
+def test_weights_without_progress_keep_their_bits(is_compiled, monkeypatch):
+    monkeypatch.setattr(signs, "is_plain", lambda tensor: is_compiled)
+    first, changes = torch.tensor([-0.0, 0.0]).repeat(256), torch.zeros(512)
+    changes[3] = 1
+    own, shared, codes = first.clone(), first.clone(), [encode(torch.zeros(512)), encode(changes)]
+    exchange_progress([own], shared, ArrivedCodes(codes[0], codes, [0.5, 0.5]), None)
+    first[3] = 0.75
+    assert own.view(torch.int32).equal(first.view(torch.int32))
+    assert shared.view(torch.int32).equal(first.view(torch.int32))

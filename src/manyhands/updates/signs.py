@@ -40,11 +40,11 @@ def exchange_progress(
         return
     (weights,), size = own, len(shared)
     if arrived:
-        mean = torch.zeros_like(shared)
+        negated_mean = torch.zeros_like(shared)  # subtracting zero keeps all bits, but adding it changes those of -0.0
         for code, share in zip(arrived.codes, arrived.shares, strict=True):
-            mean += decode(code, size, share)
-        shared += mean
-        weights += mean.sub_(decode(arrived.sent, size))
+            negated_mean -= decode(code, size, share)
+        shared -= negated_mean
+        weights -= negated_mean.add_(decode(arrived.sent, size))
     if leaving:
         progress, (factor, added) = weights - shared, leaving.factors
         for code in leaving.unmerged:

@@ -28,11 +28,13 @@ INLINE M lanes_of(const uint16_t *words, int vector) {  // the inverse of `bits`
   return (power & words[vector * LANES / 16]) != 0;
 }
 
+INLINE int scale_of(const uint8_t *code) { return code[32] | code[33] << 8; }
+
 // Add a factor times the numbers of a block's code.
 INLINE void add_code(V *sums, const uint8_t *code, float factor) {
   Bits bits;
   __builtin_memcpy(&bits, code, sizeof bits);
-  const int scale = code[32] | code[33] << 8;
+  const int scale = scale_of(code);
   const V magnitude = (V)(M{} + ((scale & SCALE_BITS) << 16)) * factor;
   if (!(scale & HAS_ZEROS)) {
     UNROLL for (int i = 0; i < VECTORS; i++) sums[i] += lanes_of(bits.words, i) ? -magnitude : magnitude;
@@ -87,21 +89,28 @@ INLINE void encode(const V *numbers, float factor, uint8_t *code) {
   code[32] = scale & 255, code[33] = scale >> 8;
 }
 
+// Whether any worker has sent progress for a block. If not, as in unused rows of an embedding, it is only read.
+INLINE bool has_news(const Exchange &e, i64 offset) {
+  int scales = scale_of(e.sent + offset);
+  for (i64 code = 0; code < e.workers; code++) scales |= scale_of(e.codes[code] + offset);
+  return scales & SCALE_BITS;
+}
+
 // Merge and encode one block, whose codes begin at `offset`.
 OUT_OF_LINE void exchange_block(const Exchange &e, float *own, float *shared, i64 offset) {
   V sums[VECTORS];
-  if (e.sent) {
+  if (e.sent && has_news(e, offset)) {
     UNROLL for (V &sum : sums) sum = V{};
-    for (i64 code = 0; code < e.workers; code++) add_code(sums, e.codes[code] + offset, e.shares[code]);
-    UNROLL for (int i = 0; i < VECTORS; i++) save(shared + i * LANES, load(shared + i * LANES) + sums[i]);
-    add_code(sums, e.sent + offset, -1);
-    UNROLL for (int i = 0; i < VECTORS; i++) save(own + i * LANES, load(own + i * LANES) + sums[i]);
+    for (i64 code = 0; code < e.workers; code++) add_code(sums, e.codes[code] + offset, -e.shares[code]);
+    UNROLL for (int i = 0; i < VECTORS; i++) save(shared + i * LANES, load(shared + i * LANES) - sums[i]);
+    add_code(sums, e.sent + offset, 1);
+    UNROLL for (int i = 0; i < VECTORS; i++) save(own + i * LANES, load(own + i * LANES) - sums[i]);
   }
   if (!e.out) return;
   UNROLL for (int i = 0; i < VECTORS; i++) sums[i] = load(own + i * LANES) - load(shared + i * LANES);
   for (i64 code = 0; code < e.unmerged_count; code++) add_code(sums, e.unmerged[code] + offset, -1);
   encode(sums, e.factor, e.out + offset);
-  if (e.added == 0) return;
+  if (e.added == 0 || !(scale_of(e.out + offset) & SCALE_BITS)) return;
   UNROLL for (int i = 0; i < VECTORS; i++) sums[i] = load(own + i * LANES);
   add_code(sums, e.out + offset, e.added);
   UNROLL for (int i = 0; i < VECTORS; i++) save(own + i * LANES, sums[i]);
