@@ -16,6 +16,7 @@ from manyhands.own_loop.probes import watch_loading
 from manyhands.own_loop.torch_private import copy_each, differences
 from manyhands.own_loop.weights import crc_of
 from manyhands.own_loop.worker import Worker
+from manyhands.utils.system.tensors import same_bits
 
 Purpose = Literal["forward", "backward", "update", "exchange"]
 BETWEEN_CHECKS = 16
@@ -200,9 +201,15 @@ class WeightPair:
 
 def _differing(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> list[int]:
     """Return the numbers of the tensors that differ from their counterparts."""
-    with torch.no_grad():
-        return [number for number, differs in enumerate(differences(tensors, others)) if differs]
+    if tensors[0].is_cpu:
+        return [number for number, tensor in enumerate(tensors) if not same_bits(tensor, others[number])]
+    return _numbers_of(differences(tensors, others))
 
 
 def _not_finite(tensors: Sequence[Tensor]) -> list[int]:
-    return _differing(tensors, tensors)
+    with torch.no_grad():
+        return _numbers_of(differences(tensors, tensors))
+
+
+def _numbers_of(flags: Sequence[bool]) -> list[int]:
+    return [number for number, flag in enumerate(flags) if flag]

@@ -183,6 +183,18 @@ def _madvise() -> Callable[..., int] | None:
     return ctypes.CDLL(None).madvise if sys.platform == "linux" else None
 
 
+def same_memory(address: int, other: int, size: int) -> bool:
+    """Whether so many bytes are equal at two addresses."""
+    return not _memcmp()(address, other, size)
+
+
+@cache
+def _memcmp() -> Callable[[int, int, int], int]:
+    memcmp = ctypes.CDLL("msvcrt" if sys.platform == "win32" else None).memcmp
+    memcmp.argtypes = ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t
+    return memcmp
+
+
 def return_freed_memory() -> None:
     """Give the system what the C library has kept so far, such as the models of a trial."""
     if sys.platform == "linux" and platform.libc_ver()[0] == "glibc":

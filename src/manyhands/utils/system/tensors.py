@@ -5,6 +5,8 @@ from itertools import accumulate, compress, pairwise
 from math import prod
 from typing import TYPE_CHECKING, Any
 
+from manyhands.utils.system.machine_memory import same_memory
+
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
@@ -181,9 +183,20 @@ def same_bits(one: "Tensor", other: "Tensor") -> bool:
 
     if (one.dtype, one.shape) != (other.dtype, other.shape):
         return False
+    if _is_one_block(one) and _is_one_block(other) and one.stride() == other.stride():
+        return same_memory(one.data_ptr(), other.data_ptr(), one.nbytes)  # many times as fast as torch
     if one.dtype == torch.float32:  # four times as fast
         return one.view(torch.int32).equal(other.view(torch.int32))
     return bytes_of(one).equal(bytes_of(other))
+
+
+def _is_one_block(tensor: "Tensor") -> bool:
+    """Whether a tensor's numbers fill a stretch of the processor's memory."""
+    import torch
+
+    if not (type(tensor) is torch.Tensor and tensor.is_cpu and tensor.layout == torch.strided):
+        return False
+    return tensor.is_contiguous() or tensor.is_contiguous(memory_format=torch.channels_last)
 
 
 def cut(vector: "Tensor", like: "Sequence[Tensor]") -> "Iterator[tuple[Tensor, Tensor]]":
