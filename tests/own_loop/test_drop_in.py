@@ -507,7 +507,9 @@ def launched(strategy, script):
     net = model if script == "no DDP" else torch.nn.parallel.DistributedDataParallel(model)
     for _ in range(STEPS + 10 * own_rank() * (script == "uneven")):
         step(net, optimizer)
-    if script == "tidy":
+        if script == "gathers":
+            dist.all_reduce(torch.ones(1))
+    if script in ("tidy", "gathers"):
         dist.destroy_process_group()
     return bits(model)
 
@@ -527,6 +529,12 @@ def test_a_launched_script_ends_with_a_line_and_a_run_folder(strategy, script, t
     assert (record["status"], record["specification"]["optimizer"]["name"]) == ("finished", "Adam")
     assert RunView.read(tmp_path / "a/run").history[-1]["step"] == STEPS
     assert manyhands.write_report([tmp_path / "a/run"], tmp_path / "report.html")
+
+
+def test_a_script_can_end_while_its_last_message_is_held_back(tmp_path):
+    for rank in on_hosts(tmp_path, launched, STREAMING, "gathers", imported=IMPORTED):
+        assert rank.status == 0, rank.printed
+        assert f"in {STEPS} steps, this host has sent" in rank.printed.splitlines()[-1]
 
 
 @pytest.mark.parametrize(("script", "reason"), [("no DDP", "has made no Distr"), ("distribute", "strategy of its own")])

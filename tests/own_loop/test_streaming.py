@@ -4,6 +4,7 @@ import json
 from copy import deepcopy
 from math import inf
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -14,6 +15,8 @@ from torch.nn.utils import parameters_to_vector
 from emulated_gpu import CAN_REGISTER, emulated_gpu
 from hosts import OWN_LOOP, LivingHosts, on_hosts, own_rank
 from manyhands import distribute
+from manyhands.clusters.processes import background_swap
+from manyhands.clusters.processes.wire import Wire
 from manyhands.own_loop.compensated import CompensatedVector
 from manyhands.own_loop.flat import FlatVector
 
@@ -107,6 +110,37 @@ def step_ahead():
 def test_a_worker_does_not_wait_for_one_that_is_some_steps_behind(hosts, tmp_path):
     first, second = hosts.call(tmp_path, step_ahead)
     assert first.equal(second)
+
+
+def log_metrics(*, gathers):
+    """The last weights, and the messages that have left when each forward pass has ended."""
+    model, optimizer, run = start("streaming-sgd")
+    counts = []
+    with (
+        patch.object(background_swap, "LONGEST_HOLD", 600),
+        patch.object(Wire, "start_swap", autospec=True, side_effect=Wire.start_swap) as start_swap,
+    ):
+        for _ in range(25):
+            optimizer.zero_grad()
+            loss = run.model(torch.randint(90, (8,)))[0].sum()
+            if gathers:
+                dist.all_reduce(loss.detach().clone())
+            counts.append(start_swap.call_count)
+            loss.backward()
+            optimizer.step()
+        run.finish()
+    return parameters_to_vector(model.parameters()), counts
+
+
+def with_and_without_metrics():
+    return log_metrics(gathers=True), log_metrics(gathers=False)
+
+
+@launched
+def test_messages_keep_out_of_the_way_of_a_scripts_collectives_and_the_weights_stay_the_same(hosts, tmp_path):
+    for (weights, counts), (expected, usual_counts) in hosts.call(tmp_path, with_and_without_metrics):
+        assert weights.equal(expected)
+        assert (counts[-2:], usual_counts[-2:]) == ([22, 23], [23, 24])
 
 
 def roll_back():

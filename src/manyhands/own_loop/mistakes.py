@@ -119,7 +119,7 @@ class ScriptWatcher(StepWatcher):
             self._collectives = count_collectives()
         elif self._steps == 1 + WATCHED:
             self.is_done = True
-            self._warn_of_collectives(count_collectives() - self._collectives)
+            self._adapt_to_collectives(count_collectives() - self._collectives)
 
     def _refuse_ddp(self) -> None:
         """Let training through a DDP around the model raise UserError. One that is never called may stay."""
@@ -131,9 +131,11 @@ class ScriptWatcher(StepWatcher):
             if module is not None and not isinstance(module, StandIn) and parameters & set(module.parameters()):
                 self._hooks.enter_context(wrapper.register_forward_pre_hook(_refuse_training))
 
-    def _warn_of_collectives(self, count: int) -> None:
+    def _adapt_to_collectives(self, count: int) -> None:
+        """On a slow link, they would queue behind our messages. So these wait for the backward pass, which has none."""
         strategy = self._node.strategy
         if count >= WATCHED and len(self._node.workers) > 1 and not strategy.joint_steps:
+            self._node.swaps.holds_back = True
             self._warn.for_all(
                 f"the script has made {count:,} collective operations of its own in {WATCHED} steps; each costs a "
                 f"round trip and the wait for the slowest rank, which {strategy.name} would save: "

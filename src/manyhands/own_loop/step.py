@@ -182,8 +182,10 @@ class LoopStep:
             raise
 
     def begin_backward(self, *, is_last: bool) -> None:
-        """Handle `BACKWARD`. ``is_last``: whether the pass is outside of ``no_sync``."""
+        """Handle `BACKWARD`, and send what is held back. ``is_last``: whether the pass is outside of ``no_sync``."""
         self._is_last_pass = is_last
+        if self.node.posted and self.node.swaps.holds_back:
+            self.node.swaps.release()
         self.handle(Event.BACKWARD)
 
     def abort_backward(self) -> None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from concurrent.futures import Future
+from functools import partial
 from threading import Event
 
 import torch
@@ -13,8 +14,10 @@ from manyhands.clusters.processes.memory import ReusedVectors
 from manyhands.clusters.processes.wire import BACKGROUND_SWAP, Exchange, Wire, in_thread
 from manyhands.learner.mesh import Ranks
 
-Arrived = tuple[list[Tensor], int]
-"""the messages of all workers in the host's memory, and the time at which the last one came"""
+Arrived = tuple[list[Tensor], int, int]
+"""the messages of all workers in the host's memory, the time at which the own one left, and that of the last arrival"""
+LONGEST_HOLD = 5.0
+"""seconds after which a message that is held back leaves anyway, because its sender may have stopped training"""
 
 
 class BackgroundSwaps:
@@ -25,47 +28,72 @@ class BackgroundSwaps:
 
     def __init__(self, wire: Wire, clock: Callable[[], int]) -> None:
         self._wire, self._clock, self._reused = wire, clock, ReusedVectors()
+        self.holds_back = False
+        """whether a message leaves only at `release`, or when its result is needed. Never switch this off again"""
+        self._is_released = Event()
         self._has_left: Event | None = None
-        """of the latest message from a GPU"""
+        """of the latest message that leaves from its thread"""
 
     def start(self, message: Tensor, workers: Ranks, group: dist.ProcessGroup | None) -> Callable[[], Arrived]:
         """Give a vector to each worker of the ``group``. Returns a function that waits for theirs."""
-        future = Future[Arrived]()
-        leave = self._leave_later(message, workers) if message.is_cuda else self._leave_now(message.cpu(), workers)
+        host, waits = _copy_to_host(message)
+        if self.holds_back:
+            self.release()
+            self._is_released = Event()
+            waits.append(partial(self._is_released.wait, LONGEST_HOLD))
+        future, is_released = Future[Arrived](), self._is_released
+        leave = self._leave_later(host, workers, waits) if waits else self._leave_now(host, workers)
 
         def travel() -> None:
             try:
-                future.set_result((leave().result(), self._clock()))
+                exchange, start = leave()
+                future.set_result((exchange.result(), start, self._clock()))
             except BaseException as error:  # whoever asks for the result gets it
                 future.set_exception(error)
 
         def result() -> Arrived:
+            is_released.set()
             with waiting(group=group):
                 return future.result()
 
         in_thread(travel)
         return result
 
-    def _leave_now(self, message: Tensor, workers: Ranks) -> Callable[[], Exchange]:
-        exchange = self._wire.start_swap(dict.fromkeys(workers, message), None, self._reused, BACKGROUND_SWAP)
-        return lambda: exchange
+    def release(self) -> None:
+        """Let the message leave that is held back, if there is one."""
+        self._is_released.set()
 
-    def _leave_later(self, message: Tensor, workers: Ranks) -> Callable[[], Exchange]:
-        """The message leaves when the GPU has made and copied it, and after the one before."""
-        host = torch.empty(message.shape, dtype=message.dtype, device="cpu", pin_memory=True)
-        host.copy_(message, non_blocking=True)
-        is_copied = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
-        is_copied.record(torch.cuda.current_stream(message.device))
+    def _leave_now(self, message: Tensor, workers: Ranks) -> Callable[[], tuple[Exchange, int]]:
+        start = self._clock()
+        exchange = self._wire.start_swap(dict.fromkeys(workers, message), None, self._reused, BACKGROUND_SWAP)
+        return lambda: (exchange, start)
+
+    def _leave_later(
+        self, message: Tensor, workers: Ranks, waits: list[Callable[[], object]]
+    ) -> Callable[[], tuple[Exchange, int]]:
+        """The message leaves when these calls have returned, and after the one before."""
         before, has_left = self._has_left, Event()
         self._has_left = has_left
 
-        def leave() -> Exchange:
+        def leave() -> tuple[Exchange, int]:
             try:
-                is_copied.synchronize()
+                for wait in waits:
+                    wait()
                 if before:
                     before.wait()
-                return self._leave_now(host, workers)()
+                return self._leave_now(message, workers)()
             finally:
                 has_left.set()
 
         return leave
+
+
+def _copy_to_host(message: Tensor) -> tuple[Tensor, list[Callable[[], object]]]:
+    """Return the copy, and for a GPU a call that waits until it has made and copied the message."""
+    if not message.is_cuda:
+        return message.cpu(), []
+    host = torch.empty(message.shape, dtype=message.dtype, device="cpu", pin_memory=True)
+    host.copy_(message, non_blocking=True)
+    is_copied = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
+    is_copied.record(torch.cuda.current_stream(message.device))
+    return host, [is_copied.synchronize]

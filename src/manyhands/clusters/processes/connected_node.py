@@ -252,13 +252,13 @@ class ConnectedNode(Node):
         return finish
 
     @cached_property
-    def _swaps(self) -> BackgroundSwaps:
+    def swaps(self) -> BackgroundSwaps:
         return BackgroundSwaps(self.links.wire, self.watch.wall)
 
     async def _start_swap(self, message: Tensor) -> Started[list[Tensor]]:
         timer, ledger = self.timer, self.account.ledger
         timer.arithmetic()
-        start, arrival = self.watch.wall(), self._swaps.start(message, self.workers, self.links.groups[self.workers])
+        arrival = self.swaps.start(message, self.workers, self.links.groups[self.workers])
         others = [rank for rank in self.workers if rank != self.rank]
         for rank in others:
             ledger.note_sent(len(message), rank)
@@ -266,7 +266,7 @@ class ConnectedNode(Node):
 
         async def finish() -> list[Tensor]:
             timer.arithmetic()
-            messages, end = arrival()
+            messages, start, end = arrival()
 
             def book(_: Timestamp) -> None:
                 timer.booked = self.account.book_transfer(timer.booked, start, end, "from all")
