@@ -215,7 +215,36 @@ def is_compiled(strategy):
         yield model
 
 
+def averages_its_weights_later(strategy):
+    net = wrap(model := network(has_statistics=False), strategy)
+    optimizer = adam(model)
+    for number in range(STEPS):
+        with net.no_sync() if number > 2 else nullcontext():
+            step(net, optimizer)
+        for parameter in model.parameters():
+            dist.all_reduce(parameter.data.div_(2))
+        yield model
+
+
+def samples_at_rank_0(strategy):
+    """The pass changes its batch statistics, and the next step has a collective before its update."""
+    net = wrap(model := network(), strategy)
+    optimizer = adam(model)
+    for _ in range(STEPS):
+        if own_rank() == 0:
+            with torch.no_grad():
+                model(torch.randn(4, 8))
+            model[1].num_batches_tracked -= 1  # integers stay local
+        optimizer.zero_grad()
+        (loss := loss_of(net)).backward()
+        dist.all_reduce(loss.detach())
+        optimizer.step()
+        yield model
+
+
 SCRIPTS = [
+    averages_its_weights_later,
+    samples_at_rank_0,
     plain,
     skips_at_one_host,
     overflows_at_one_rank,
@@ -319,6 +348,72 @@ def own_buffers():
     return parameters_to_vector(model.parameters()).detach(), model[1].running_mean
 
 
+def sets_buffers(strategy):
+    """Beside batch statistics, the script counts, decays what the model adds to, and sums up a rank's own numbers."""
+    model = network()
+    for name in ("count", "decayed", "total", "switch"):
+        model.register_buffer(name, torch.zeros(()))
+    model.register_forward_pre_hook(lambda model, inputs: (model.decayed.add_(1), inputs)[1])
+    net, optimizer, switches = wrap(model, strategy), adam(model), []
+    for number in range(STEPS):
+        step(net, optimizer)
+        switches.append(float(model.switch))
+        model.count += 1
+        model.decayed *= 0.95
+        model.total += 1 + own_rank()
+        model.switch += number == 25
+    step(net, optimizer)
+    return [float(model.count), float(model.total), *switches], float(model.decayed)
+
+
+def changes_buffers():
+    return sets_buffers(STREAMING), sets_buffers(None)
+
+
+def rank_0_sets_a_buffer(strategy):
+    model = network()
+    model.register_buffer("shift", torch.zeros(8))
+    model.register_forward_pre_hook(lambda model, inputs: inputs[0] - model.shift)
+    net, optimizer = wrap(model, strategy), adam(model)
+    for _ in range(4):
+        model.shift += own_rank() == 0
+        step(net, optimizer)
+    return parameters_to_vector(model.parameters()).detach()
+
+
+def broadcasts_buffers():
+    return rank_0_sets_a_buffer("all-reduce"), rank_0_sets_a_buffer(None)
+
+
+def prunes_once():
+    net, said = wrap(model := network()), listening()
+    optimizer, mask = torch.optim.SGD(model.parameters(), 0.1), torch.arange(8) % 2
+    for number in range(STEPS):
+        if number == 23:
+            model[0].weight.data *= mask
+            model[0].weight.register_hook(lambda gradient: gradient * mask)
+        step(net, optimizer)
+    return model[0].weight.detach(), said()
+
+
+def divides_its_update():
+    """Like the distributed Muon, an optimizer gathers the weights that each rank has updated."""
+    net = wrap(model := network())
+    optimizer = adam(model)
+    optimizer.register_step_post_hook(lambda *_: dist.broadcast(model[0].weight.data, 1))
+    with pytest.raises(UserError) as error:
+        step(net, optimizer)
+    return str(error.value)
+
+
+def wraps_again():
+    step(wrap(model := network()), optimizer := adam(model))
+    net = wrap(model, "auto")
+    for _ in range(8):
+        step(net, optimizer)
+    return bits(model)
+
+
 def resumed(*, differs, has_optimizer=False, is_late=False):
     """What is said at the start. Without an optimizer, the snapshots have only weights."""
     torch.manual_seed(0)
@@ -348,7 +443,13 @@ def resumes():
 
 
 def needs_torch(feature, strategy):
-    net, said = wrap(model := network(), strategy), listening()
+    model, said = network(), listening()
+    if feature == "share their memory":
+        model[1].bias.data = model[0].bias.data
+    if feature == "quantization":
+        model[0].qconfig = torch.ao.quantization.get_default_qat_qconfig("x86")
+        torch.ao.quantization.prepare_qat(model, inplace=True)
+    net = wrap(model, strategy)
     optimizer = torch.optim.LBFGS(model.parameters(), 0.1, 1) if feature == "LBFGS" else adam(model)
     if feature == "communication hook":
         net.register_comm_hook(None, allreduce_hook)
@@ -365,7 +466,7 @@ def ends_with_lbfgs(strategy):
     return bits(model), said()
 
 
-FEATURES = ["LBFGS", "communication hook", "join()"]
+FEATURES = ["LBFGS", "communication hook", "join()", "share their memory", "quantization"]
 
 
 def features_of_torch():
@@ -389,6 +490,11 @@ CHECKS = [
     changed_unequally,
     trained_on_alone,
     own_buffers,
+    changes_buffers,
+    broadcasts_buffers,
+    prunes_once,
+    divides_its_update,
+    wraps_again,
     resumes,
     features_of_torch,
     too_late,
@@ -421,6 +527,7 @@ def test_all_ranks_see_the_same_weights_after_each_step_and_learn_as_with_ddp(sc
     assert loss < max(0.2, 2 * loss_of_ddp)  # it begins at 2
     assert "did nothing" not in said
     assert "changed weights" not in said
+    assert ("can pass a bound" in said) == (script is clamps_and_decays)
     assert "snapshots" not in said
 
 
@@ -452,6 +559,32 @@ def test_buffers_stay_local_if_the_script_says_so(at_ranks):
     (first, first_mean), (second, second_mean) = at_ranks(own_buffers)
     assert_same_bits(first, second)
     assert not first_mean.equal(second_mean)
+
+
+def test_buffers_that_a_script_changes_have_the_values_that_ddp_gives_them(at_ranks):
+    for (exact, lagging), (exact_with_ddp, decayed_with_ddp) in at_ranks(changes_buffers):
+        assert exact == exact_with_ddp
+        assert lagging == pytest.approx(decayed_with_ddp, rel=0.1)
+
+
+def test_all_reduce_gives_all_ranks_a_buffer_that_rank_0_sets(at_ranks):
+    for ours, with_ddp in at_ranks(broadcasts_buffers):
+        assert_same_bits(ours, with_ddp)
+
+
+def test_pruned_weights_stay_zero(at_ranks):
+    for weight, said in at_ranks(prunes_once):
+        assert (weight != 0).equal((torch.arange(8) % 2 == 1).expand(32, 8))
+        assert "weights" not in said
+
+
+def test_an_optimizer_that_communicates_is_refused(at_ranks):
+    for error in at_ranks(divides_its_update):
+        assert "the ranks communicate within the step of Adam: use the strategy all-reduce" in error
+
+
+def test_a_model_that_has_streamed_goes_on_with_that_in_a_new_wrapper(at_ranks):
+    assert_same_bits(*at_ranks(wraps_again))
 
 
 def test_each_host_hears_of_different_snapshots(at_ranks):

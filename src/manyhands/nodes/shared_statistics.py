@@ -36,6 +36,8 @@ class SharedStatistics:
         at_first = _in_pieces(~is_other | shared.is_meta).any(1).to(torch.uint8) * TRAVELS
         self._pieces = node.state.setdefault("pieces of statistics", at_first) if self.report_bytes else at_first
         self._find_travelling()
+        self._shared_at_sending: Tensor | None = None
+        """beside the latest `values`. A script may change the shared ones while these travel"""
 
     def _find_travelling(self) -> None:
         places = (self._pieces == TRAVELS).repeat_interleave(PIECE)[: len(self._is_other)].nonzero().flatten()
@@ -62,6 +64,8 @@ class SharedStatistics:
         if self.has_new_changes:
             self._pieces[self._pieces == CHANGED] = TRAVELS
             self._find_travelling()
+        if self.report_bytes:
+            self._shared_at_sending = self._shared[self._travelling].clone()
         return self._node.sliced_weights[self._place][self._travelling].clone()
 
     def merge(self, sent: Tensor, values: Sequence[Tensor], shares: Sequence[float]) -> None:
@@ -69,13 +73,16 @@ class SharedStatistics:
 
         The first finite value stands in for those that are not finite.
         """
-        values, first = [to_device(one, sent.device) for one in values], self._shared[self._travelling]
+        values = [to_device(one, sent.device) for one in values]
+        first = present = self._shared[self._travelling]
         for one in reversed(values):
             first = one.where(one.isfinite(), first)
         mean = first
         for other, share in zip(values[1:], shares[1:], strict=True):
             mean = mean + (other - first).nan_to_num_(0, 0, 0) * share
-        self._shared[self._travelling] = mean
+        before = self._shared_at_sending
+        merged = mean if before is None else mean.where((present - before).nan_to_num() == 0, present + (mean - before))
+        self._shared[self._travelling] = merged
         if self.report_bytes:
             own = self._node.sliced_weights[self._place]
             own[self._travelling] += (mean - sent).where(self._is_corrected, 0)

@@ -11,7 +11,6 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 from torch import Tensor
-from torch.optim import SGD, Optimizer
 
 from manyhands.clusters.processes.notices import inform
 from manyhands.own_loop.accounts import Overheads
@@ -19,6 +18,7 @@ from manyhands.own_loop.checks import ENDLESS, not_optimized
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.link import WorkersLink, measure_link
 from manyhands.own_loop.mean import WorkersMean
+from manyhands.own_loop.optimizer_kind import OptimizerKind
 from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.second_copies import why_replicas_must_be_equal
 from manyhands.own_loop.step import LoopStep
@@ -68,10 +68,6 @@ def _has_settled(told: Sequence[Mapping[str, Any]]) -> bool:
     return len(seconds) > 1 and seconds[1] - seconds[0] <= max(seconds[0], PAUSE)
 
 
-def _is_plain_sgd(optimizer: Optimizer) -> bool:
-    return isinstance(optimizer, SGD) and not any(group["momentum"] for group in optimizer.param_groups)
-
-
 class StrategyChooser:
     """Measures the link and the first steps, and then changes the strategy. All ranks must make each call together.
 
@@ -87,6 +83,7 @@ class StrategyChooser:
         overheads: Overheads,
         logger: RunLogger | None,
         shares: Sequence[float],
+        optimizer_kind: OptimizerKind,
         *,
         needs_shared_weights: bool = False,
     ) -> None:
@@ -94,8 +91,8 @@ class StrategyChooser:
         self._mean, self._overheads, self._logger = mean, overheads, logger
         self._shares, self._intervals = shares, mean.intervals
         self._needs_shared_weights = needs_shared_weights
-        self.optimizer = step.optimizer
-        """whose kind the rule takes into account. Set it if the step has only a stand-in"""
+        self.optimizer_kind = optimizer_kind
+        """replace it if the step has only a stand-in for the script's optimizer"""
         self._offloads = self._node.offloads
         """whether the script has asked for that"""
         sends_float32 = not self._weights.is_whole
@@ -231,8 +228,8 @@ class StrategyChooser:
             compression_seconds=fixed + per_weight * node.layout.parameters if is_on_gpu else None,
             steps=node.plan.steps if node.plan.steps < ENDLESS else None,
             free_memory=None if self._running == STREAMING else min(rank["free_memory"] for rank in told),
-            optimizer_is_adaptive=not isinstance(self.optimizer, SGD),
-            optimizer_is_plain=_is_plain_sgd(self.optimizer),
+            optimizer_is_adaptive=self.optimizer_kind.is_adaptive,
+            optimizer_is_plain=self.optimizer_kind.is_plain,
             can_offload=is_on_gpu,
             free_host_memory=min(rank["free_host_memory"] for rank in told),
             intervals=self._intervals,

@@ -11,11 +11,13 @@ import torch
 from torch import nn
 from torch.distributed.algorithms.join import JoinHook
 
+from manyhands.nodes.layout import NORMS
 from manyhands.own_loop import checks
 from manyhands.strategies import Strategy
 from manyhands.strategies.auto import AUTO, AutoStrategy
 from manyhands.strategies.capabilities import capabilities_of
 from manyhands.utils.errors import UserError
+from manyhands.utils.system.tensors import acts_as
 
 if TYPE_CHECKING:
     from manyhands.own_loop.drop_in_training import DropInTraining
@@ -32,6 +34,11 @@ def read_ddp_strategy(given: Strategy | str) -> Strategy:
         f"an unchanged DDP script cannot train with {strategy}: use auto, streaming-sgd or all-reduce without options, "
         "or let the script call manyhands.distribute"
     )
+
+
+def _has_other_buffers(model: nn.Module) -> bool:
+    """Whether a model has buffers outside of its norm layers."""
+    return any(list(layer.buffers(recurse=False)) for layer in model.modules() if not acts_as(layer, NORMS))
 
 
 class DistributedDataParallel(TorchDataParallel):
@@ -73,7 +80,7 @@ class DistributedDataParallel(TorchDataParallel):
             return
         super().__init__(**given | {"init_sync": False})  # the run sends only the tensors that differ
         self._training = start_training(self, chosen, out, self._share_buffers)
-        self.require_forward_param_sync = False
+        self.require_forward_param_sync = self._has_other_buffers = _has_other_buffers(module)
 
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
         """Call the model. A pass with gradients is a part of a training step."""
@@ -97,10 +104,13 @@ class DistributedDataParallel(TorchDataParallel):
             return self.module(*inputs, **kwargs)
 
     def _share_buffers(self) -> None:
-        """Send rank 0's buffers right after the backward pass. PyTorch waits for the next pass, which some may skip."""
+        """Send rank 0's buffers right after the backward pass. PyTorch waits for the next pass, which some may skip.
+
+        It still sends them then if they are not only those of norm layers, because rank 0 may set them in between.
+        """
         if self.will_sync_module_buffers():  # type: ignore[no-untyped-call]
             self._sync_buffers()  # type: ignore[no-untyped-call]
-            self.require_forward_param_sync = False
+            self.require_forward_param_sync = self._has_other_buffers
 
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
         """Let the script's hook average the gradients, in the place of the strategy."""

@@ -26,8 +26,10 @@ from manyhands.own_loop.snapshots import SnapshotCheck
 from manyhands.own_loop.startup import RunOptions, start_run
 from manyhands.own_loop.torch_private import is_ignored_by_ddp
 from manyhands.strategies import Strategy
+from manyhands.strategies.auto import AutoStrategy
 from manyhands.strategies.capabilities import capabilities_of
 from manyhands.utils.errors import UserError
+from manyhands.utils.system.tensors import trainable
 
 TIMEOUT = 120.0
 HINTS = replace(
@@ -64,11 +66,14 @@ def _obstacle(model: nn.Module, arguments: Mapping[str, Any]) -> str:
             return f"the script gives `{name}`"
     if is_ignored_by_ddp(model):
         return "the script leaves some tensors of the model out of DDP"
+    if any(hasattr(layer, "calculate_qparams") for layer in model.modules()):
+        return "the observers of its quantization change the shapes of their buffers"
     try:
         checks.check_model(model, NoOptimizer(), HINTS)
     except UserError as error:
         return str(error).partition(": ")[0].replace("distribute", "a strategy")
-    return ""
+    addresses = [parameter.data_ptr() for parameter in trainable(model) if parameter.numel()]
+    return "two of its parameters share their memory" if len(set(addresses)) < len(addresses) else ""
 
 
 def start_training(
@@ -78,7 +83,8 @@ def start_training(
     model = wrapper.module
     checks.check_options(out, None, TIMEOUT, None)
     _watch_process()
-    _end_replaced_trainings(model)
+    if (earlier := _end_replaced_trainings(model)) and isinstance(strategy, AutoStrategy):
+        strategy = earlier  # all-reduce would need equal optimizers
     job, snapshots = ScriptJob.join(TIMEOUT), SnapshotCheck(model)
     ranks_per_host = gcd(*job.gather(HINTS.call("distribute()"), job.place.local_world))
     if ranks_per_host == job.place.world and capabilities_of(strategy).has_shared_weights:
@@ -114,15 +120,21 @@ def _free_folder(out: Path | str | None) -> Path | None:
     return folder
 
 
-def _end_replaced_trainings(model: nn.Module) -> None:
-    """End those of this model, and those that the script has dropped. All end with their process group."""
-    parameters = set(model.parameters())
+def _end_replaced_trainings(model: nn.Module) -> Strategy | None:
+    """End those of this model, and those that the script has dropped. All end with their process group.
+
+    Returns the strategy with which some of the model's parameters have streamed, if they have.
+    """
+    parameters, streamed = set(model.parameters()), None
     has_new_group = any(training.group is not dist.group.WORLD for training in DropInTraining.running)
     for training in DropInTraining.running.copy():
-        if has_new_group or training.is_dropped or not parameters.isdisjoint(training.worker.weights.parameters):
+        if is_replaced := not parameters.isdisjoint(training.worker.weights.parameters):
+            streamed = streamed or training.streaming_strategy
+        if has_new_group or training.is_dropped or is_replaced:
             training.end()
     if has_new_group and ScriptJob.current:
         ScriptJob.current.close_if_idle()
+    return streamed
 
 
 @cache

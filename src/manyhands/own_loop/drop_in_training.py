@@ -24,15 +24,17 @@ from manyhands.own_loop.choosing import MOST_TRIAL_STEPS
 from manyhands.own_loop.hooks import Arguments, Closure, LoopHooks, uncompiled, with_closure, with_gradients
 from manyhands.own_loop.link import measure_link
 from manyhands.own_loop.mistakes import WATCHED
+from manyhands.own_loop.optimizer_kind import OptimizerKind
 from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.second_copies import OptimizerCopyWatcher, why_replicas_must_be_equal
 from manyhands.own_loop.snapshots import SnapshotCheck
 from manyhands.own_loop.startup import take_first_weights
 from manyhands.own_loop.states import StepEvent
-from manyhands.own_loop.torch_private import at_end_of_pass
+from manyhands.own_loop.torch_private import at_end_of_pass, count_collectives
 from manyhands.own_loop.watcher import StepView, instances
 from manyhands.own_loop.weight_pair import WeightPair
 from manyhands.own_loop.worker import Worker
+from manyhands.strategies import Strategy
 from manyhands.utils.config.units import format_seconds, format_size
 from manyhands.utils.errors import RunError, UserError
 
@@ -68,7 +70,9 @@ class DropInTraining(LoopHooks):
         self._has_sought_optimizers = self._has_optimizer = self._has_streamed = self._trains_in_eval_mode = False
         self._is_in_forward = self._has_updated = self._is_step_open = False
         self._has_own_gradient = True
-        """false if the script trains the bare model, past the wrapper. Its updates then change what it sees"""
+        """false if the script trains past the wrapper, or only in ``no_sync``. Its updates then change what it sees"""
+        self._collectives = 0
+        """those of the script until the optimizer's present update"""
         self._gradient_bytes = sum(parameter.nbytes for parameter in self._parameters)
         self._link = worker.chooser.link if worker.chooser else None
         if self._streams and not self._link:
@@ -80,6 +84,11 @@ class DropInTraining(LoopHooks):
     def is_dropped(self) -> bool:
         """Whether the wrapper is gone."""
         return self._share_buffers() is None
+
+    @property
+    def streaming_strategy(self) -> Strategy | None:
+        """The strategy, if it has let the hosts' optimizers differ."""
+        return self._node.strategy if self._has_streamed else None
 
     @property
     def _streams(self) -> bool:
@@ -103,7 +112,7 @@ class DropInTraining(LoopHooks):
     def enter_forward(self, *, is_synced: bool) -> bool:
         """Return whether PyTorch must stay out of this pass. ``is_synced``: whether it is outside of ``no_sync``."""
         if not torch.is_grad_enabled():
-            return self._streams
+            return True
         self._is_last, self._is_in_forward = is_synced, True
         if not self._node.done:
             self._snapshots.note_weights(self._weights)
@@ -141,7 +150,7 @@ class DropInTraining(LoopHooks):
         if not self._has_begun_pass and self._follow_plain_pass():
             self._hold_for_backward()
             self._end_open_step()
-        if self._pair and self._pair.is_held_for("backward"):
+        if self._pair and self._pair.is_held_for("backward") and self._is_last:
             self._has_own_gradient, self._has_updated = True, False
         elif self._has_updated:
             self._has_own_gradient = False
@@ -175,6 +184,7 @@ class DropInTraining(LoopHooks):
                 self._end_step()
             else:
                 self._is_step_open = True
+                self.worker.job.hand_over_gradient()  # a rank that has changed its weights must not wait for this one
 
     def _end_open_step(self) -> None:
         """End the step after the optimizer's update; if the script has skipped that, before it goes on."""
@@ -227,7 +237,7 @@ class DropInTraining(LoopHooks):
         if self._logger and not self._has_optimizer:
             self._logger.note_optimizer(optimizer)
         if self.worker.chooser and not self._has_optimizer:
-            self.worker.chooser.optimizer = optimizer
+            self.worker.chooser.optimizer_kind = OptimizerKind(optimizer, self.worker.hooks)
         self._optimizers.add(optimizer)
         self._copy_watchers[optimizer] = OptimizerCopyWatcher(self._node, optimizer, self.worker.warn)
         self._has_optimizer = True
@@ -243,6 +253,7 @@ class DropInTraining(LoopHooks):
         return with_closure(self._outside_of_update, arguments, named)
 
     def _hold_for_update(self) -> None:
+        self._collectives = count_collectives()
         if self._pair and self._has_own_gradient:
             self._pair.hold("update")
 
@@ -268,6 +279,8 @@ class DropInTraining(LoopHooks):
         self._has_updated = True
         self._pair.after_update()
         try:
+            if count_collectives() > self._collectives:
+                self.step_aside(f"the ranks communicate within the step of {type(optimizer).__name__}")
             self._end_open_step()
         finally:
             self._pair.let_go("update")

@@ -27,6 +27,7 @@ from manyhands.own_loop.grid import RankGrid
 from manyhands.own_loop.hints import OWN_LOOP, Hints, in_script
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.node import ScriptNode
+from manyhands.own_loop.optimizer_kind import is_adaptive
 from manyhands.own_loop.run_logger import RunLogger, describe
 from manyhands.own_loop.second_copies import why_replicas_must_be_equal
 from manyhands.own_loop.shards import is_sharded
@@ -130,8 +131,7 @@ def _start(model: nn.Module, optimizer: Optimizer, options: RunOptions) -> tuple
         node = make_node(job, strategy, weights, optimizer, plan, mean_factor, options)
         logger = _open(job, node, optimizer, out, options)
 
-    is_adaptive = not isinstance(optimizer, torch.optim.SGD)
-    status = StatusLine(job, node, status_interval, is_adaptive=is_adaptive) if grid.workers > 1 else None
+    status = StatusLine(job, node, status_interval, is_adaptive=is_adaptive(optimizer)) if grid.workers > 1 else None
     worker = Worker(
         job,
         node,

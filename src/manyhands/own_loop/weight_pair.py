@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from typing import Literal
+from zlib import crc32
 
 import torch
 from torch import Tensor, nn
@@ -13,6 +14,7 @@ from torch import Tensor, nn
 from manyhands.own_loop.flat import FlatVector, VectorWindow, memory_order
 from manyhands.own_loop.parts import places_in
 from manyhands.own_loop.probes import watch_loading
+from manyhands.own_loop.startup import take_first_weights
 from manyhands.own_loop.torch_private import copy_each, differences
 from manyhands.own_loop.weights import crc_of
 from manyhands.own_loop.worker import Worker
@@ -21,6 +23,12 @@ from manyhands.utils.system.tensors import same_bits
 Purpose = Literal["forward", "backward", "update", "exchange"]
 BETWEEN_CHECKS = 16
 """steps between two looks at the own weights, which the script never sees"""
+RARE = 100
+"""steps without a change of a tensor, after which a change counts as loading"""
+FREQUENT_CHANGE = (
+    "the script often changes weights outside of optimizer.step(). The weights that a host trains get the same change, "
+    "but they are a few steps ahead, and so can pass a bound: if they must not, use the strategy all-reduce"
+)
 UNEQUAL_CHANGE = (
     "the script has changed weights outside of optimizer.step(), but not to the same values at all ranks, so the "
     "change counts as one host's progress: make the same change at all ranks, or use the strategy all-reduce"
@@ -49,7 +57,9 @@ class WeightPair:
         self._has_own = False
         self._changed: set[int] = set()
         """the numbers of the tensors that the script has changed since the last exchange"""
-        self._is_loading = self._has_loaded = False
+        self._changed_at: dict[int, int] = {}
+        """the step of each tensor's last change"""
+        self._is_loading = self._has_replaced = False
         self._is_behind = False
         """whether the shown values still have a change of this rank's own, and therefore lack the last exchange"""
         watch_loading(self._weights, self._note_loading, worker.hooks)
@@ -99,21 +109,27 @@ class WeightPair:
     def take_changes(self) -> bool:
         """Give the own values what the script has changed, and return whether there was any. This waits for nobody.
 
-        Loaded weights and buffers replace the own ones. Other changes are added, so that a script can clamp or decay
-        its weights in each step without losing the progress that is not shared yet.
+        What it has loaded, or changes only now and then, replaces the own values. Frequent changes are added, so that a
+        script can clamp or decay its weights in each step without losing the progress that is not shared yet.
         """
-        (shown, own), is_loaded = self._shown_and_own(), self._is_loading
+        (shown, own), is_loaded, step = self._shown_and_own(), self._is_loading, self._worker.done
         changed = _differing(shown, self._seen)
         for number in changed:
-            if is_loaded or number >= len(self._weights.parameters):
+            is_norm = self._weights.is_norm_statistic(number)
+            is_replaced = is_loaded or step - self._changed_at.get(number, -RARE) >= RARE
+            if is_replaced or is_norm:
                 own[number].copy_(shown[number])
             else:
-                own[number].add_(shown[number] - self._seen[number])
+                moved = own[number] + (shown[number] - self._seen[number])
+                own[number].copy_(shown[number].where(own[number] == self._seen[number], moved))
             self._seen[number].copy_(shown[number])
+            self._changed_at[number] = step
+            if is_loaded or not is_norm:  # any rank may call the model in training mode, without gradients
+                self._changed.add(number)
+                self._has_replaced |= is_replaced
         for number in _not_finite(own) if is_loaded else ():  # the shared weights may never have been ruined
             own[number].copy_(shown[number])
-        self._changed.update(changed)
-        self._is_loading, self._has_loaded = False, self._has_loaded or (is_loaded and bool(changed))
+        self._is_loading = False
         return bool(changed)
 
     def _share_changes(self) -> bool:
@@ -123,28 +139,37 @@ class WeightPair:
         """
         count, timer = len(self._weights.parameters), self._worker.node.timer
         parameters = sorted(number for number in self._changed if number < count)
-        statistics = sorted(number for number in self._changed if number >= count)
-        own = [[(number, crc_of(self._seen[number])) for number in numbers] for numbers in (parameters, statistics)]
+        checksum = crc32(repr([(number, crc_of(self._seen[number])) for number in parameters]).encode())
+        own = checksum, self._has_replaced, sorted(self._changed.difference(parameters))
         timer.lap("compute", "between steps")
         told = self._worker.job.gather_if_all_come("a change of the weights", json.dumps(own))
-        timer.lap("waiting", "for all")
         if told is None:
-            if parameters:
-                self._worker.warn(UNEQUAL_CHANGE)
+            timer.lap("waiting", "for all")
+            self._worker.warn(UNEQUAL_CHANGE)
             return False
-        all_parameters, all_statistics = zip(*map(json.loads, told), strict=True)
-        if all(other == all_statistics[0] for other in all_statistics):
-            self._make_shared(statistics)
-        if any(other != all_parameters[0] for other in all_parameters):
+        checksums, have_replaced, buffers = zip(*map(json.loads, told), strict=True)
+        self._share_buffers(sorted(set().union(*buffers)))
+        timer.lap("waiting", "for all")
+        if len(set(checksums)) > 1:
             self._is_behind = True
             return True
-        if self._has_loaded:
+        if any(have_replaced):
             kept = self._shared[self._weights.layout.parameters :]
             before = kept.clone()  # the own statistics, which would take their place, differ since the forward pass
             self._worker.step.rebase([self._places[number] for number in parameters])
             kept.copy_(before)
+        elif parameters:
+            self._worker.warn.for_all(FREQUENT_CHANGE)
         self._make_shared(parameters)
         return True
+
+    def _share_buffers(self, numbers: Sequence[int]) -> None:
+        """Give all ranks these buffers of rank 0, as DDP does."""
+        if numbers:
+            shown, _ = self._shown_and_own()
+            take_first_weights(self._worker.job, self._weights.ranks, [shown[number] for number in numbers])
+            self.take_changes()
+            self._make_shared(numbers)
 
     def _make_shared(self, numbers: Sequence[int]) -> None:
         part = VectorWindow(self._seen_vector, self._weights.part.place)
@@ -170,7 +195,7 @@ class WeightPair:
             self.take_changes()
             self._is_behind = False
             have_met = bool(self._changed) and self._share_changes()
-            self._changed, self._has_loaded = set(), False
+            self._changed, self._has_replaced = set(), False
             yield have_met
             if not self._is_behind:
                 self._show_shared()
@@ -189,7 +214,7 @@ class WeightPair:
             return
         if not self.take_changes():
             self._worker.warn.for_all(UNEQUAL_CHANGE)
-        self._changed, self._has_loaded, self._is_behind = set(), False, False
+        self._changed, self._has_replaced, self._is_behind = set(), False, False
         self._show_shared()
 
     def _show_shared(self) -> None:

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.learner.state import check_statistic, checksum, mark, untrained
-from manyhands.nodes.layout import Layout
+from manyhands.nodes.layout import NORMS, Layout
 from manyhands.own_loop.flat import GPU_PIECE, FlatVector, memory_order
 from manyhands.own_loop.parts import cut_vector, layout_of_part, places_in, with_shapes
 from manyhands.own_loop.shards import fsdp_layers, is_sharded, reshard
@@ -18,7 +18,7 @@ from manyhands.own_loop.weights_part import WeightsPart
 from manyhands.own_loop.worker_ranks import WorkerRanks
 from manyhands.tasks.keras_models import mark_keras_statistics
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import bytes_of, mark_unused, statistics_of, trainable, without_gradient
+from manyhands.utils.system.tensors import acts_as, bytes_of, mark_unused, statistics_of, trainable, without_gradient
 
 
 class SharedWeights:
@@ -73,6 +73,11 @@ class SharedWeights:
             check_statistic(self.model, layer, name, like)
         parameters = map(local, self.parameters) if self.is_sharded else self.parameters
         return [*parameters, *(getattr(layer, name) for layer, name, _ in self._statistics)]
+
+    def is_norm_statistic(self, number: int) -> bool:
+        """Whether this one of the `tensors` is a statistic of a norm layer."""
+        place = number - len(self.parameters)
+        return place >= 0 and acts_as(self._statistics[place][0], NORMS)
 
     def flat(self) -> FlatVector:
         """The `tensors` as a vector [P]. It is a new object if the model has got new ones by assignment."""

@@ -27,6 +27,7 @@ from manyhands.own_loop.mean import WorkersMean
 from manyhands.own_loop.mean_advice import MeanAdvice
 from manyhands.own_loop.mistakes import ReplicaWatcher, ScriptWatcher
 from manyhands.own_loop.node import ScriptNode
+from manyhands.own_loop.optimizer_kind import OptimizerKind
 from manyhands.own_loop.overflows import Overflows
 from manyhands.own_loop.own_weights import OwnWeightsWatcher
 from manyhands.own_loop.probes import LoadWatcher
@@ -123,6 +124,7 @@ class Worker:
                 self.overheads,
                 self._logger,
                 shares,
+                OptimizerKind(self.optimizer, self.hooks),
                 needs_shared_weights=self.node.is_behind_ddp,
             )
 
