@@ -111,6 +111,8 @@ class TinyJob:
     decay: str
     is_skewed: bool = False
     """whether each worker gets other classes"""
+    dtype: torch.dtype = torch.float32
+    """to which the optimizer rounds the weights. The strategies keep what their own changes lose by that"""
 
     @property
     def is_adaptive(self) -> bool:
@@ -165,6 +167,8 @@ UNUSUAL_JOBS = {
     "text, RMSprop": replace(JOBS["text, AdamW"], method="RMSprop"),
     "perceptron, plain SGD": replace(JOBS["perceptron, SGD"], method="plain SGD"),
     "text, plain SGD": replace(JOBS["text, AdamW"], method="plain SGD"),
+    "text, AdamW, bfloat16": replace(JOBS["text, AdamW"], dtype=torch.bfloat16),
+    "perceptron, SGD, bfloat16": replace(JOBS["perceptron, SGD"], dtype=torch.bfloat16),
     "other classes, AdamW": replace(JOBS["perceptron, AdamW"], is_skewed=True),
     "other classes, SGD": replace(JOBS["perceptron, SGD"], is_skewed=True),
 }
@@ -267,12 +271,15 @@ def train(job: TinyJob, settings: Sequence[Setting], workers: int, steps: int, s
     outer_steps = [OuterSteps(settings[rows], weights[rows]) for rows in of_diloco]
     streams = [Stream(setting, rows) for setting, rows in zip(settings, weights, strict=True) if setting.overlap]
     for step, batch in enumerate(batches(job, workers, steps, seed)):
+        lost = weights - weights.to(job.dtype)
+        weights -= lost
         copies = weights.flatten(0, 1).detach().requires_grad_()
         job.loss(copies, inputs[batch].repeat(len(settings), 1, 1), targets[batch].repeat(len(settings), 1)).backward()
         for group, rows in zip(optimizer.param_groups, same_rate, strict=True):
             group["params"][0].grad = copies.grad.view_as(weights)[rows]
             group["lr"] = settings[rows.start].lr * job.rate_factor(step, steps)
         optimizer.step()
+        weights.copy_(weights.to(job.dtype) + lost)
         for outer in outer_steps:
             if (step + 1) % outer.period == 0 or step + 1 == steps:
                 outer.exchange()
