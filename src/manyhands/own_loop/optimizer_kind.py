@@ -31,7 +31,7 @@ class OptimizerKind:
         self._optimizer = optimizer
         self._norms: list[float] = []
         if not is_adaptive(optimizer):
-            hooks.enter_context(optimizer.register_step_post_hook(torch.compiler.disable(self._note_norm)))
+            hooks.enter_context(optimizer.register_step_post_hook(torch.compiler.disable(self._note_norm)))  # type: ignore[no-untyped-call]
 
     def _note_norm(self, *_: object) -> None:
         if len(self._norms) < COMPARED:
