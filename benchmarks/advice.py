@@ -70,7 +70,7 @@ def check_run(hosts: Hosts, folder: Path) -> None:
                 run=folder / "run",
                 hosts=2,
                 network=network,
-                strategy=STRATEGIES[:1],
+                strategy=(STRATEGIES[0], "streaming-sgd"),
                 batch_size=SCRIPTS[hosts.script].batch_size,
                 intervals=SCRIPTS[hosts.script].spacing,
                 out=folder / "of-run",
