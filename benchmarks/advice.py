@@ -3,7 +3,7 @@
 usage: python benchmarks/advice.py run|task FOLDER [SCRIPT …]      the scripts are gpt, cnn and mlp
 
 It needs Linux, root, two idle cores, and the datasets of Shakespeare and CIFAR-10. It prints the tables of
-advice.md. ``run`` checks the step times of ``advise --run``, in five minutes. ``task`` checks the times
+advice.md. ``run`` checks the step times of ``advise --run``, in seven minutes. ``task`` checks the times
 and recommendations of ``advise --task``, in half an hour. FOLDER keeps the searches, which take 19 minutes.
 """
 
@@ -29,6 +29,8 @@ from manyhands.utils.config.units import bytes_per_second
 FAST, SLOW = NETWORKS = ("1Gbit/s", "100Mbit/s")
 STRATEGIES = tuple(f"local-sgd:period={period},compression=bf16" for period in (16, 64))
 """that advise may choose, besides one worker and DDP"""
+STREAMING = "streaming-sgd"
+"""whose step time is checked too"""
 SEEDS = (77, 78)
 """of the scripts' weights and batches; advise never uses them"""
 ROUNDS, RECORDED, TIMED = 4, 4.0, 1.0
@@ -65,17 +67,17 @@ def check_run(hosts: Hosts, folder: Path) -> None:
     pairs = defaultdict[tuple[str, str], list[tuple[float, float]]](list)
     for _ in range(ROUNDS):
         hosts.record(folder / "run")
-        for network in NETWORKS:
+        for network, strategy in product(NETWORKS, (STRATEGIES[0], STREAMING)):
             advice = advise(
                 run=folder / "run",
                 hosts=2,
                 network=network,
-                strategy=(STRATEGIES[0], "streaming-sgd"),
+                strategy=[strategy],
                 batch_size=SCRIPTS[hosts.script].batch_size,
                 intervals=SCRIPTS[hosts.script].spacing,
                 out=folder / "of-run",
             )
-            for way in advice.ways[1:]:
+            for way in advice.ways[2 if strategy == STREAMING else 1 :]:  # one worker and DDP come first
                 timing, _ = hosts.train(way["strategy"], network, SCRIPTS[hosts.script].lr, SEEDS[0], TIMED)
                 pairs[network, way["label"]].append((way["step_seconds"]["value"], timing.step_seconds))
     for (network, label), rounds in pairs.items():
