@@ -9,6 +9,7 @@ from contextlib import nullcontext
 from copy import deepcopy
 from dataclasses import dataclass
 from logging.handlers import BufferingHandler
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -23,7 +24,10 @@ from torch.utils.checkpoint import checkpoint
 import manyhands
 from hosts import on_hosts, own_rank
 from manyhands import RunView, UserError
+from manyhands.own_loop import choosing
+from manyhands.own_loop.link import WorkersLink
 from manyhands.own_loop.replacement import read_ddp_strategy, replace_ddp
+from manyhands.strategies.auto import StrategyChoice
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
 IMPORTED = ("manyhands.own_loop.drop_in_start",)
@@ -398,12 +402,31 @@ def prunes_once():
 
 def divides_its_update():
     """Like the distributed Muon, an optimizer gathers the weights that each rank has updated."""
-    net = wrap(model := network())
-    optimizer = adam(model)
-    optimizer.register_step_post_hook(lambda *_: dist.broadcast(model[0].weight.data, 1))
-    with pytest.raises(UserError) as error:
+
+    def train(strategy):
+        net = wrap(model := network(), strategy)
+        optimizer = adam(model)
+        optimizer.register_step_post_hook(lambda *_: dist.broadcast(model[0].weight.data, 1))
         step(net, optimizer)
-    return str(error.value)
+
+    said = listening()
+    with patch.object(choosing, "measure_link", return_value=WorkersLink(1e9, 0, 1e-6)):
+        train("auto")
+    with pytest.raises(UserError) as error:
+        train(STREAMING)
+    return said(), str(error.value)
+
+
+def streams_after_a_trial_with_ddp():
+    """The trial has a bucket for each tensor."""
+    model, said = nn.Sequential(*(nn.Linear(8, 8) for _ in range(9))), listening()
+    with patch.object(choosing, "measure_link", return_value=WorkersLink(2e8, 1, 2)):
+        net, optimizer = wrap(model, "auto", bucket_cap_mb=1e-5), adam(model)
+    choice = StrategyChoice(strategy=STREAMING, reason="", seconds_per_step=1, worth=2)
+    with patch.object(choosing, "choose", return_value=choice):
+        for _ in range(STEPS):
+            step(net, optimizer)
+    return said()
 
 
 def wraps_again():
@@ -494,6 +517,7 @@ CHECKS = [
     broadcasts_buffers,
     prunes_once,
     divides_its_update,
+    streams_after_a_trial_with_ddp,
     wraps_again,
     resumes,
     features_of_torch,
@@ -578,8 +602,15 @@ def test_pruned_weights_stay_zero(at_ranks):
         assert "weights" not in said
 
 
-def test_an_optimizer_that_communicates_is_refused(at_ranks):
-    for error in at_ranks(divides_its_update):
+def test_the_operations_of_ddp_do_not_count_as_the_scripts(at_ranks):
+    said, _ = at_ranks(streams_after_a_trial_with_ddp)
+    assert 'chose "streaming-sgd"' in said
+    assert "collective" not in said
+
+
+def test_an_optimizer_that_communicates_is_left_to_pytorch_or_refused_if_that_is_too_late(at_ranks):
+    for said, error in at_ranks(divides_its_update):
+        assert "did nothing for this model, because the ranks communicate" in said
         assert "the ranks communicate within the step of Adam: use the strategy all-reduce" in error
 
 

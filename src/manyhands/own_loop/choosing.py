@@ -139,6 +139,11 @@ class StrategyChooser:
             reason = f"all workers need the same weights for {problem}"
             self._adopt(StrategyChoice(strategy=ALL_REDUCE, reason=reason, seconds_per_step=0, worth=1))
 
+    def keep_streaming(self) -> None:
+        """Choose only among the settings of streaming SGD, because the workers' optimizers differ already."""
+        self._trial = STREAMING
+        self.begin_trial()
+
     @property
     def has_counted_means(self) -> bool:
         """Whether the rule knows what evaluations and saves cost, or has yet to choose. Then no warning is due."""

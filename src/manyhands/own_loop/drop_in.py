@@ -36,11 +36,6 @@ def read_ddp_strategy(given: Strategy | str) -> Strategy:
     )
 
 
-def _has_other_buffers(model: nn.Module) -> bool:
-    """Whether a model has buffers outside of its norm layers."""
-    return any(list(layer.buffers(recurse=False)) for layer in model.modules() if not acts_as(layer, NORMS))
-
-
 class DistributedDataParallel(TorchDataParallel):
     """PyTorch's class of this name, with its arguments and methods, for hosts whose link may be slow.
 
@@ -80,7 +75,9 @@ class DistributedDataParallel(TorchDataParallel):
             return
         super().__init__(**given | {"init_sync": False})  # the run sends only the tensors that differ
         self._training = start_training(self, chosen, out, self._share_buffers)
-        self.require_forward_param_sync = self._has_other_buffers = _has_other_buffers(module)
+        are_norms = [acts_as(layer, NORMS) for layer in module.modules() if list(layer.buffers(recurse=False))]
+        self._has_statistics, self._has_other_buffers = any(are_norms), not all(are_norms)
+        self.require_forward_param_sync = self._has_other_buffers
 
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
         """Call the model. A pass with gradients is a part of a training step."""
@@ -104,11 +101,11 @@ class DistributedDataParallel(TorchDataParallel):
             return self.module(*inputs, **kwargs)
 
     def _share_buffers(self) -> None:
-        """Send rank 0's buffers right after the backward pass. PyTorch waits for the next pass, which some may skip.
+        """Send rank 0's batch statistics right after the backward pass, so that all ranks evaluate the same model.
 
-        It still sends them then if they are not only those of norm layers, because rank 0 may set them in between.
+        PyTorch waits for the next training pass. It still does so for other buffers, which rank 0 may set until then.
         """
-        if self.will_sync_module_buffers():  # type: ignore[no-untyped-call]
+        if self._has_statistics and self.will_sync_module_buffers():  # type: ignore[no-untyped-call]
             self._sync_buffers()  # type: ignore[no-untyped-call]
             self.require_forward_param_sync = self._has_other_buffers
 

@@ -26,7 +26,6 @@ from manyhands.own_loop.snapshots import SnapshotCheck
 from manyhands.own_loop.startup import RunOptions, start_run
 from manyhands.own_loop.torch_private import is_ignored_by_ddp
 from manyhands.strategies import Strategy
-from manyhands.strategies.auto import AutoStrategy
 from manyhands.strategies.capabilities import capabilities_of
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.tensors import trainable
@@ -83,8 +82,7 @@ def start_training(
     model = wrapper.module
     checks.check_options(out, None, TIMEOUT, None)
     _watch_process()
-    if (earlier := _end_replaced_trainings(model)) and isinstance(strategy, AutoStrategy):
-        strategy = earlier  # all-reduce would need equal optimizers
+    _end_replaced_trainings(model)
     job, snapshots = ScriptJob.join(TIMEOUT), SnapshotCheck(model)
     ranks_per_host = gcd(*job.gather(HINTS.call("distribute()"), job.place.local_world))
     if ranks_per_host == job.place.world and capabilities_of(strategy).has_shared_weights:
@@ -120,21 +118,15 @@ def _free_folder(out: Path | str | None) -> Path | None:
     return folder
 
 
-def _end_replaced_trainings(model: nn.Module) -> Strategy | None:
-    """End those of this model, and those that the script has dropped. All end with their process group.
-
-    Returns the strategy with which some of the model's parameters have streamed, if they have.
-    """
-    parameters, streamed = set(model.parameters()), None
+def _end_replaced_trainings(model: nn.Module) -> None:
+    """End those of this model, and those that the script has dropped. All end with their process group."""
+    parameters = set(model.parameters())
     has_new_group = any(training.group is not dist.group.WORLD for training in DropInTraining.running)
     for training in DropInTraining.running.copy():
-        if is_replaced := not parameters.isdisjoint(training.worker.weights.parameters):
-            streamed = streamed or training.streaming_strategy
-        if has_new_group or training.is_dropped or is_replaced:
+        if has_new_group or training.is_dropped or not parameters.isdisjoint(training.worker.weights.parameters):
             training.end()
     if has_new_group and ScriptJob.current:
         ScriptJob.current.close_if_idle()
-    return streamed
 
 
 @cache
@@ -153,7 +145,7 @@ def _before_optimizer(optimizer: Optimizer, arguments: tuple[Any, ...], named: d
 
 
 def _after_optimizer(optimizer: Optimizer, *_: object) -> None:
-    for training in DropInTraining.running:
+    for training in DropInTraining.running.copy():
         training.after_optimizer(optimizer)
 
 

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.optim import LBFGS, Optimizer
+from torch.utils.weak import WeakIdKeyDictionary
 
 from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.own_loop.checks import parameters_of
@@ -34,7 +35,6 @@ from manyhands.own_loop.torch_private import at_end_of_pass, count_collectives
 from manyhands.own_loop.watcher import StepView, instances
 from manyhands.own_loop.weight_pair import WeightPair
 from manyhands.own_loop.worker import Worker
-from manyhands.strategies import Strategy
 from manyhands.utils.config.units import format_seconds, format_size
 from manyhands.utils.errors import RunError, UserError
 
@@ -54,6 +54,8 @@ class DropInTraining(LoopHooks):
     """
 
     running: ClassVar[list["DropInTraining"]] = []
+    _streamed: ClassVar = WeakIdKeyDictionary()
+    """has as keys the parameters that have streamed, through whichever wrapper"""
 
     def __init__(
         self, worker: Worker, logger: RunLogger | None, snapshots: SnapshotCheck, share_buffers: Callable[[], None]
@@ -74,6 +76,8 @@ class DropInTraining(LoopHooks):
         self._collectives = 0
         """those of the script until the optimizer's present update"""
         self._gradient_bytes = sum(parameter.nbytes for parameter in self._parameters)
+        if worker.chooser and any(parameter in self._streamed for parameter in self._parameters):
+            worker.chooser.keep_streaming()
         self._link = worker.chooser.link if worker.chooser else None
         if self._streams and not self._link:
             self._link = measure_link(self._weights.ranks, self._weights.device, self._gradient_bytes)
@@ -84,11 +88,6 @@ class DropInTraining(LoopHooks):
     def is_dropped(self) -> bool:
         """Whether the wrapper is gone."""
         return self._share_buffers() is None
-
-    @property
-    def streaming_strategy(self) -> Strategy | None:
-        """The strategy, if it has let the hosts' optimizers differ."""
-        return self._node.strategy if self._has_streamed else None
 
     @property
     def _streams(self) -> bool:
@@ -205,6 +204,8 @@ class DropInTraining(LoopHooks):
         self.worker.overheads.book()
         self._step.rebase([slice(0, len(self._weights.part))])
         pair, self._has_streamed = WeightPair(self.worker), True
+        for parameter in self._parameters:
+            self._streamed[parameter] = True
         if self._is_in_forward:
             pair.hold("forward")
         return pair
@@ -274,16 +275,19 @@ class DropInTraining(LoopHooks):
         if (watcher := self._copy_watchers.pop(optimizer, None)) and not watcher.is_done:
             watcher.after_step(StepView(self._node.done, has_overflowed=False, has_exchanged=False))
             self._copy_watchers[optimizer] = watcher
-        if not (self._pair and optimizer in self._optimizers):
+        if optimizer not in self._optimizers:
             return
-        self._has_updated = True
-        self._pair.after_update()
+        pair, may_stream = self._pair, self._streams or (self.worker.chooser and not self.worker.chooser.choice)
         try:
-            if count_collectives() > self._collectives:
+            if may_stream and self._node.grid.workers > 1 and count_collectives() > self._collectives:
                 self.step_aside(f"the ranks communicate within the step of {type(optimizer).__name__}")
-            self._end_open_step()
+            if pair:
+                self._has_updated = True
+                pair.after_update()
+                self._end_open_step()
         finally:
-            self._pair.let_go("update")
+            if pair:
+                pair.let_go("update")
 
     # ---- the end
 

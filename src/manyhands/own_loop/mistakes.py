@@ -106,8 +106,8 @@ class ScriptWatcher(StepWatcher):
         self._job, self._node, self._overflows, self._warn, self._hooks = job, node, overflows, warn, hooks
         self._steps = 0
         """that have ended in this process"""
-        self._collectives = 0
-        """those of the script until the end of the first step"""
+        self._collectives = self._counted_from = 0
+        """those on the script's process group until the end of that step"""
         self._refuse_ddp()
 
     def after_step(self, step: StepView) -> None:
@@ -116,8 +116,10 @@ class ScriptWatcher(StepWatcher):
             with self._job.off_the_clock():
                 self._refuse_ddp()  # the script may have made one after the run
                 self._overflows.warn_of_untold_scaler()
-            self._collectives = count_collectives()
-        elif self._steps == 1 + WATCHED:
+        may_be_trial_with_ddp = self._node.is_behind_ddp and self._node.strategy.joint_steps and self._steps <= WATCHED
+        if self._steps == 1 or may_be_trial_with_ddp:  # whose own operations are on that group too
+            self._collectives, self._counted_from = count_collectives(), self._steps
+        elif self._steps == self._counted_from + WATCHED:
             self.is_done = True
             self._adapt_to_collectives(count_collectives() - self._collectives)
 
@@ -132,7 +134,7 @@ class ScriptWatcher(StepWatcher):
                 self._hooks.enter_context(wrapper.register_forward_pre_hook(_refuse_training))
 
     def _adapt_to_collectives(self, count: int) -> None:
-        """On a slow link, they would queue behind our messages. So these wait for the backward pass, which has none."""
+        """On a slow link, they would queue behind our messages. So these wait for the backward pass, which has few."""
         strategy = self._node.strategy
         if count >= WATCHED and len(self._node.workers) > 1 and not strategy.joint_steps:
             self._node.swaps.holds_back = True

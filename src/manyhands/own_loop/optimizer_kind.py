@@ -7,12 +7,13 @@ import torch
 from torch.optim import SGD, Optimizer
 
 from manyhands.own_loop.checks import parameters_of
+from manyhands.own_loop.torch_private import norms
 from manyhands.own_loop.weights import values_of
 
 COMPARED = 3
 """steps whose gradients show whether the script clips them"""
 ROUNDING = 1e-3
-"""the share by which the norms of two clipped gradients may differ"""
+"""the share by which the norms of two clipped gradients may differ, unless their type is coarser"""
 
 
 def is_adaptive(optimizer: Optimizer) -> bool:
@@ -28,20 +29,22 @@ class OptimizerKind:
     """
 
     def __init__(self, optimizer: Optimizer, hooks: ExitStack) -> None:
-        self._optimizer = optimizer
+        self._optimizer, self._rounding = optimizer, ROUNDING
         self._norms: list[float] = []
         if not is_adaptive(optimizer):
             hooks.enter_context(optimizer.register_step_post_hook(torch.compiler.disable(self._note_norm)))  # type: ignore[no-untyped-call]
 
     def _note_norm(self, *_: object) -> None:
-        if len(self._norms) < COMPARED:
-            gradients = (one.grad for one in parameters_of(self._optimizer) if one.grad is not None)
-            self._norms.append(hypot(*(float(values_of(gradient).float().norm()) for gradient in gradients)))
+        if len(self._norms) == COMPARED:
+            return
+        if gradients := [values_of(one.grad) for one in parameters_of(self._optimizer) if one.grad is not None]:
+            self._norms.append(hypot(*map(float, norms(gradients))))
+            self._rounding = max(ROUNDING, 2 * torch.finfo(gradients[0].dtype).eps)
 
     @property
     def is_adaptive(self) -> bool:
-        norms = self._norms
-        is_clipped = len(norms) == COMPARED and min(norms) > 0 and isclose(min(norms), max(norms), rel_tol=ROUNDING)
+        seen = self._norms
+        is_clipped = len(seen) == COMPARED and min(seen) > 0 and isclose(min(seen), max(seen), rel_tol=self._rounding)
         return is_clipped or is_adaptive(self._optimizer)
 
     @property

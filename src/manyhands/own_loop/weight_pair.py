@@ -140,15 +140,16 @@ class WeightPair:
         count, timer = len(self._weights.parameters), self._worker.node.timer
         parameters = sorted(number for number in self._changed if number < count)
         checksum = crc32(repr([(number, crc_of(self._seen[number])) for number in parameters]).encode())
-        own = checksum, self._has_replaced, sorted(self._changed.difference(parameters))
+        buffers = [(number, crc_of(self._seen[number])) for number in sorted(self._changed) if number >= count]
+        own = checksum, self._has_replaced, buffers
         timer.lap("compute", "between steps")
         told = self._worker.job.gather_if_all_come("a change of the weights", json.dumps(own))
         if told is None:
             timer.lap("waiting", "for all")
             self._worker.warn(UNEQUAL_CHANGE)
             return False
-        checksums, have_replaced, buffers = zip(*map(json.loads, told), strict=True)
-        self._share_buffers(sorted(set().union(*buffers)))
+        checksums, have_replaced, all_buffers = zip(*map(json.loads, told), strict=True)
+        self._share_buffers(all_buffers)
         timer.lap("waiting", "for all")
         if len(set(checksums)) > 1:
             self._is_behind = True
@@ -163,13 +164,14 @@ class WeightPair:
         self._make_shared(parameters)
         return True
 
-    def _share_buffers(self, numbers: Sequence[int]) -> None:
-        """Give all ranks these buffers of rank 0, as DDP does."""
-        if numbers:
+    def _share_buffers(self, changed: Sequence[list[tuple[int, int]]]) -> None:
+        """Give all ranks the values of rank 0, as DDP does. ``changed``: each rank's numbers and checksums."""
+        numbers = sorted({number for of_rank in changed for number, _ in of_rank})
+        if any(of_rank != changed[0] for of_rank in changed):
             shown, _ = self._shown_and_own()
             take_first_weights(self._worker.job, self._weights.ranks, [shown[number] for number in numbers])
             self.take_changes()
-            self._make_shared(numbers)
+        self._make_shared(numbers)
 
     def _make_shared(self, numbers: Sequence[int]) -> None:
         part = VectorWindow(self._seen_vector, self._weights.part.place)

@@ -2,6 +2,7 @@
 
 import ctypes
 import mmap
+import os
 import platform
 import sys
 from collections.abc import Callable, Iterator
@@ -190,7 +191,7 @@ def same_memory(address: int, other: int, size: int) -> bool:
 
 @cache
 def _memcmp() -> Callable[[int, int, int], int]:
-    memcmp = ctypes.CDLL("msvcrt" if sys.platform == "win32" else None).memcmp
+    memcmp = ctypes.CDLL("msvcrt" if os.name == "nt" else None).memcmp
     memcmp.argtypes = ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t
     return memcmp
 
