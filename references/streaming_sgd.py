@@ -29,17 +29,17 @@ def signs(vector: Tensor, factor: float) -> Tensor:
     return blocks.flatten()[: len(vector)]
 
 
-def streaming_sgd(problem: Problem, *, steps: int, period: int, overlap: int, outer_lr: float) -> Tensor:
+def streaming_sgd(problem: Problem, *, steps: int, period: int, overlap: int, outer_lr: float, ramp: int) -> Tensor:
     n, optimizers = problem.n, [problem.optimizer() for _ in range(problem.n)]
     shared, x = problem.x0.clone(), [problem.x0.clone() for _ in range(n)]
     blocks, under_way = ceil(len(shared) / BLOCK), list[list[Tensor]]()
 
-    def send(part: slice) -> None:
+    def send(part: slice, rate: float) -> None:
         messages = [torch.zeros_like(shared) for _ in range(n)]
         for i in range(n):
             unsent = x[i] - shared - sum(earlier[i] for earlier in under_way)
-            messages[i][part] = signs(unsent[part], 1.5 * outer_lr)
-            x[i] = x[i] + (1 - 1 / outer_lr) * messages[i]
+            messages[i][part] = signs(unsent[part], 1.5 * rate)
+            x[i] = x[i] + (1 - 1 / rate) * messages[i]
         under_way.append(messages)
 
     def merge() -> None:
@@ -54,10 +54,10 @@ def streaming_sgd(problem: Problem, *, steps: int, period: int, overlap: int, ou
             x[i] = optimizer(x[i], problem.gradient(x[i], problem.batch(i)), problem.lr(t))
         if t >= overlap:
             merge()
-        turn = t % period
-        send(slice(turn * blocks // period * BLOCK, (turn + 1) * blocks // period * BLOCK))
+        turn, rate = t % period, outer_lr if t >= ramp else 1 + (outer_lr - 1) * t / ramp
+        send(slice(turn * blocks // period * BLOCK, (turn + 1) * blocks // period * BLOCK), rate)
     while under_way:
         merge()
-    send(slice(None))
+    send(slice(None), outer_lr)
     merge()
     return shared

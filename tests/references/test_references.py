@@ -136,7 +136,7 @@ CASES: dict[str, list[Case]] = {
     ],
     "streaming-sgd": [
         Case("streaming-sgd"),
-        Case("streaming-sgd:period=2,overlap=3,outer_lr=1.2", ADAMW | {"epochs": 1}, wide),
+        Case("streaming-sgd:period=2,overlap=3,outer_lr=1.2,ramp=4", ADAMW | {"epochs": 1}, wide),
         Case("streaming-sgd:period=5,overlap=1", UNEQUAL, wide),
     ],
     "eager-diloco": [

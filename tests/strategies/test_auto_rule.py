@@ -45,8 +45,9 @@ def test_no_step_waits_for_the_link(link, latency):
     assert found.overlap * 0.1 > 2 * latency + sending + 0.01
 
 
-def test_a_slow_encoder_gets_smaller_slices():
-    assert strategy(10, compression_seconds=0.1).period > strategy(10).period
+def test_only_a_very_slow_encoder_gets_smaller_slices():
+    assert strategy(10, compression_seconds=0.025).period == 1
+    assert strategy(10, compression_seconds=0.1).period > 1
 
 
 def test_only_adaptive_optimizers_get_a_larger_outer_rate():
@@ -150,3 +151,9 @@ def test_only_short_runs_with_the_default_outer_step_are_warned():
     assert not short_run_warning(DiLoCo(period=50), None)
     assert not short_run_warning(DiLoCo(period=50, outer_momentum=0.5), 1000)
     assert not short_run_warning(LocalSGD(period=50), 1000)
+
+
+@pytest.mark.parametrize(("steps", "ramp"), [(80, 8), (5000, 50), (None, 50)])
+def test_the_outer_rate_of_streaming_rises_over_the_first_steps(steps, ramp):
+    assert strategy(10, steps=steps).ramp == ramp
+    assert strategy(10, steps=steps, optimizer_is_adaptive=False) == StreamingSGD()

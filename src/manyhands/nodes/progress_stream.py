@@ -30,11 +30,11 @@ class ProgressStream:
     """A worker's *progress* is the difference of its own weights from the shared ones. It includes all that is unsent.
 
     All workers make the same calls, so they have the same `Node.shared_weights` after each. A worker multiplies
-    what it sends by the ``rate``, also in its own weights. The node holds all lasting state.
+    what it sends by a ``rate``, also in its own weights. The node holds all lasting state.
     """
 
-    def __init__(self, node: Node, rate: float) -> None:
-        self._node, self._rate = node, rate
+    def __init__(self, node: Node) -> None:
+        self._node = node
         self._shared = node.kept(SHARED_WEIGHTS, node.initial_weights, role="anchor")
         self._own, self._statistics = node.exact_parameters(), SharedStatistics(node, self._shared)
 
@@ -44,7 +44,7 @@ class ProgressStream:
         blocks = -(-size // BLOCK)
         return slice(*(min(end * blocks // count * BLOCK, size) for end in (number, number + 1)))
 
-    async def exchange(self, step: int, part: slice, *, merge_until: float, with_statistics: bool) -> None:
+    async def exchange(self, step: int, part: slice, *, rate: float, merge_until: float, with_statistics: bool) -> None:
         """Merge what was sent up to a step, and then start to send this part of the progress to all workers.
 
         What is under way already does not travel again. If the same part arrives and leaves, that takes one pass.
@@ -63,23 +63,23 @@ class ProgressStream:
                 arrived = None
         message, code = self._begin_message(part, with_statistics=with_statistics)
         unmerged = [self._read(swap.own, part).code for swap in node.posted if swap.part == part]
-        self._update(part, arrived, LeavingCode(code, unmerged, self._rate))
+        self._update(part, arrived, LeavingCode(code, unmerged, rate))
         await node.post(step, part, message)
 
-    async def flush(self) -> None:
+    async def flush(self, rate: float) -> None:
         """Exchange all parts once more, and go on from the shared weights. What their signs lack is dropped."""
         node, size = self._node, self._node.layout.parameters
-        await self._exchange_now(slice(0, size))
+        await self._exchange_now(slice(0, size), rate)
         if self._statistics.has_new_changes:  # a script has set a buffer after its last step
-            await self._exchange_now(slice(0, 0))
+            await self._exchange_now(slice(0, 0), rate)
         for chunk in chunks(size, self._shared):
             self._own[chunk] = self._shared[chunk]
         if node.layout.buffers:
             node.sliced_weights[size:] = self._shared[size:]
 
-    async def _exchange_now(self, part: slice) -> None:
+    async def _exchange_now(self, part: slice, rate: float) -> None:
         """Send a part and the statistics, and merge all that is under way."""
-        await self.exchange(0, part, merge_until=inf, with_statistics=True)
+        await self.exchange(0, part, rate=rate, merge_until=inf, with_statistics=True)
         if self._node.posted:
             self._update(part, await self._receive(), None)
 
@@ -141,5 +141,5 @@ class ProgressStream:
                 place, at = within(part, chunk), slice(code_bytes(chunk.start), code_bytes(chunk.stop))
                 own = self._own[place]
                 exchange_progress([own], shared[place], arrived and arrived.at(at), leaving and leaving.at(at))
-                if arrived or self._rate != 1:
+                if arrived or (leaving and leaving.rate != 1):
                     self._own[place] = own

@@ -42,6 +42,11 @@ STREAMING_STATE = 5
 """the bytes that streaming SGD keeps for each weight, at most, besides its messages"""
 LINK_SHARE = 0.85
 """the share of the time for which streaming SGD may use the link. The rest lets it catch up after a pause"""
+LONGEST_RAMP, RAMP_SHARE = 50, 0.1
+"""of streaming SGD's outer rate, in steps, and as a share of the training"""
+CLEARLY_SHORTER = 0.9
+"""the share of its time that a step may take at most, to make up for older progress. Short trainings lose more by that
+than `streaming_efficiency` expects"""
 FEW_WORKERS = 3
 """with up to so many, SGD without momentum learns more with DiLoCo than with streaming SGD"""
 UNEVENNESS = 0.25
@@ -141,7 +146,7 @@ def choose(conditions: TrainingConditions) -> StrategyChoice:
     choices = [every_step] if AllReduce.name in allowed else []
     prefers_diloco = conditions.optimizer_is_plain and conditions.workers <= FEW_WORKERS and DiLoCo.name in allowed
     if StreamingSGD.name in allowed and not prefers_diloco:
-        choices += _streaming_choices(conditions, longest)
+        choices += _without_needless_delay([*_streaming_choices(conditions, longest)])
     if DiLoCo.name in allowed:
         periods = [period for period in _periods(conditions.intervals) if period <= longest]
         choices += [_periodic(conditions, *options) for options in product(periods, _compressions(conditions))]
@@ -256,10 +261,20 @@ def _streaming_choices(conditions: TrainingConditions, longest: int) -> Iterator
             yield _streaming(conditions, period, overlap, seconds)
 
 
+def _without_needless_delay(choices: list[StrategyChoice]) -> list[StrategyChoice]:
+    """The choice that learns most in a step, and those whose steps are clearly shorter."""
+    if not choices:
+        return []
+    best = max(choices, key=lambda choice: choice.worth * choice.seconds_per_step)
+    return [best, *(other for other in choices if other.seconds_per_step <= CLEARLY_SHORTER * best.seconds_per_step)]
+
+
 def _streaming(conditions: TrainingConditions, period: int, overlap: int, seconds: float) -> StrategyChoice:
     rate = streaming_rate(conditions.workers, period, conditions.optimizer_is_adaptive)
+    ramp = min(LONGEST_RAMP, round(RAMP_SHARE * (conditions.steps or ASSUMED_STEPS)))
+    scaling = f",outer_lr={rate:g},ramp={ramp}" if rate != 1 else ""
     return StrategyChoice(
-        strategy=f"{StreamingSGD.name}:period={period},overlap={overlap},outer_lr={rate:g}",
+        strategy=f"{StreamingSGD.name}:period={period},overlap={overlap}{scaling}",
         reason=f"{_times(conditions)}; this choice sends while it computes",
         seconds_per_step=seconds,
         worth=streaming_efficiency(conditions.workers, period, overlap) * _alone_seconds(conditions) / seconds,

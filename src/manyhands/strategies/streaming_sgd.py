@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 from manyhands.strategies.base import Strategy, register
 from manyhands.strategies.capabilities import MEAN_OF_WEIGHTS
 from manyhands.updates.compression import Uncompressed
-from manyhands.utils.bounds import Count, Positive
+from manyhands.utils.bounds import Count, Positive, Whole
 from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
@@ -29,6 +29,8 @@ class StreamingSGD(Strategy):
     """number of steps that a slice has to arrive. A longer latency or uneven steps need more"""
     outer_lr: Positive = 1.0
     """factor by which a worker multiplies the progress that it sends. The optimizer's learning rate stays as it is"""
+    ramp: Whole = 0
+    """number of steps over which that factor grows from 1, because the start of a training is easily unsettled"""
 
     paper = "Wang et al. 2023, CocktailSGD: Fine-tuning Foundation Models over 500Mbps Networks"
     url = "https://proceedings.mlr.press/v202/wang23t.html"
@@ -43,19 +45,23 @@ class StreamingSGD(Strategy):
             await stream.exchange(
                 batch.step,
                 stream.part(batch.step % self.period, self.period),
+                rate=self._rate(batch.step),
                 merge_until=batch.step - self.overlap,
                 with_statistics=batch.step % max(self.period, self.overlap) == 0,
             )
             if batch.step + 1 == node.plan.steps:
-                await stream.flush()
+                await stream.flush(self.outer_lr)
 
     async def finish(self, node: "Node") -> None:
-        await self._stream(node).flush()
+        await self._stream(node).flush(self.outer_lr)
+
+    def _rate(self, step: int) -> float:
+        return 1 + (self.outer_lr - 1) * step / self.ramp if step < self.ramp else self.outer_lr
 
     def _stream(self, node: "Node") -> "ProgressStream":
         from manyhands.nodes.progress_stream import ProgressStream  # it imports torch, which a list of options does not
 
-        return ProgressStream(node, self.outer_lr)
+        return ProgressStream(node)
 
     def symbols(self, layout: "Layout", workers: int, steps: int) -> dict[str, float]:
         return {"k": self.period}
