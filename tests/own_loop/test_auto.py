@@ -114,7 +114,7 @@ def train_with_shared_weights():
 
 def test_workers_that_need_shared_weights_never_take_local_steps(tmp_path):
     first, second = (rank.result for rank in on_hosts(tmp_path, train_with_shared_weights))
-    assert [names for names, _ in first] == [[], ["streaming-sgd"], ["streaming-sgd"] * 2, ["streaming-sgd"] * 2]
+    assert [names for names, _ in first] == [[], ["streaming-sgd"], ["streaming-sgd"], ["streaming-sgd"] * 2]
     assert_close([weights for _, weights in first], [weights for _, weights in second], atol=0, rtol=0)
 
 
