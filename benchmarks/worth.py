@@ -6,9 +6,9 @@ usage: python benchmarks/worth.py losses FOLDER        one host's losses by leng
        python benchmarks/worth.py table FOLDER         what has been measured so far, and the chart FOLDER/worth.png
 
 FOLDER keeps each finished run, and a repeated command does only what is missing. A link is named after the number of
-steps that a float32 exchange takes on it. The way "diloco" is the choice of "auto" without streaming-sgd. The jobs with
-pretrained models need a folder --data with banking77/{train,test}.csv and gsm8k/{train,test}.jsonl. torchft takes part
-if it is installed.
+steps that a float32 exchange takes on it, but an emulated link has at least 1 Mbit/s. The way "diloco" is the choice of
+"auto" without streaming-sgd. The jobs with pretrained models need a folder --data with banking77/{train,test}.csv and
+gsm8k/{train,test}.jsonl. torchft takes part if it is installed.
 """
 
 import argparse
@@ -147,7 +147,7 @@ class Benchmark:
             short = short._replace(steps=2 if job.is_expensive else 8)
             pool.call(train_on_host, type(job), job.folder, short, False, options=cluster(hosts))
         share, before = self.pace(pool, shares=hosts), self.pace(pool, shares=1)
-        network = format_rate(min(self.bandwidth(case, share) / PAYLOAD, RATES[1]))
+        network = format_rate(min(max(self.bandwidth(case, share) / PAYLOAD, RATES[0]), RATES[1]))
         training = self._training("auto" if case.way == "auto" else self.stated_way(case, share), case, seed)
         results = pool.call(train_on_host, type(job), job.folder, training, True, options=cluster(hosts, network))
         after = self.pace(pool, shares=1)
@@ -289,7 +289,7 @@ def read_options() -> argparse.Namespace:
     parser.add_argument("--data", type=Path, default=Path("data"))
     axes = {
         "--jobs": list(JOBS),
-        "--seeds": list(Job.seeds),
+        "--seeds": [0, 1, 2],
         "--hosts": sorted({case.hosts for case in CASES}),
         "--links": sorted({case.link for case in CASES}),
         "--ways": sorted({case.way for case in CASES}),
@@ -307,15 +307,14 @@ def main() -> None:
     if options.part != "table":
         for benchmark in benchmarks:
             benchmark.job.prepare(options.data)
-            seeds = [seed for seed in benchmark.job.seeds if seed in options.seeds]
-            for seed in seeds:
+            for seed in options.seeds:
                 print(f"{benchmark.name}, seed {seed}, one host's loss by steps: {benchmark.losses_by_steps(seed)}")
             own = [case for case in possible if benchmark.name in case.jobs]
             if options.part == "times":
-                measure_missing(benchmark, own, seeds, is_timed=True)
+                measure_missing(benchmark, own, options.seeds, is_timed=True)
             elif options.part == "efficiency":  # DDP learns the same on any link
                 compared = [case for case in own if case.way in (("ddp",) if case.link == FREE else ALLOWED)]
-                measure_missing(benchmark, compared, seeds, is_timed=False)
+                measure_missing(benchmark, compared, options.seeds, is_timed=False)
     for is_timed in (False, True):
         print_table(benchmarks, cases, is_timed)
     if options.part == "table":

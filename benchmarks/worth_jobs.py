@@ -49,7 +49,6 @@ class Job:
     """where the search for one host's best rate begins"""
     step_seconds: float
     """about one host's step. It stands for the measured one if a run is not timed"""
-    seeds: tuple[int, ...] = (0, 1, 2)
     is_adaptive = True
     """whether its optimizer is"""
     is_expensive = False
@@ -160,7 +159,7 @@ class MiniLm(Job):
     """All weights of MiniLM on Banking77, with Trainer and its linear schedule."""
 
     steps, batch, first_rate, step_seconds = 200, 32, 4e-4, 0.9
-    seeds, is_expensive = (0,), True
+    is_expensive = True
     passes = 1
     """into how many one host divides its batch"""
     name, tokens = "sentence-transformers/all-MiniLM-L6-v2", 16
@@ -237,7 +236,7 @@ class Lora(Job):
     """distilgpt2 with LoRA, on the problems and solutions of GSM8K."""
 
     steps, batch, first_rate, step_seconds = 150, 4, 0.004, 1.0
-    seeds, is_expensive = (0,), True
+    is_expensive = True
     name, tokens, tested = "distilbert/distilgpt2", 48, 96
 
     def read(self, data: Path) -> tuple[Samples, Samples]:

@@ -49,4 +49,4 @@ def draw_bars(worths: dict[str, float], upper_bounds: set[str], file: Path) -> N
         drawn.append(Segment(name=name, value=worth, text=text))
     title = "Speed of two hosts at equal final loss"
     page = {"title": title, "width": 440, "background": "white", "padding": 12, "config": THEME}
-    file.write_bytes(vl_convert.vegalite_to_png(bars(drawn, Axis(title="worth", unit="×")).spec | page, scale=2))
+    file.write_bytes(vl_convert.vegalite_to_png(bars(drawn, Axis(title="speedup", unit="×")).spec | page, scale=2))
