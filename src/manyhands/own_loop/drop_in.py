@@ -37,15 +37,18 @@ def read_ddp_strategy(given: Strategy | str) -> Strategy:
 
 
 class DistributedDataParallel(TorchDataParallel):
-    """PyTorch's class of this name, with its arguments and methods, for hosts whose link may be slow.
+    """A replacement for PyTorch's DistributedDataParallel that also works on slow links.
+
+    It has the same methods, and takes the same arguments, plus ``strategy="auto"`` and ``out=None``.
 
     Outside of a training step, all ranks have the same weights and buffers, so any rank may evaluate or save at any
     time. The ``strategy`` is ``"streaming-sgd"``, ``"all-reduce"``, or ``"auto"``, which chooses between them. With
     all-reduce, PyTorch averages the gradients as usual. With streaming-sgd, each host keeps its own gradients, and its
     progress travels while it computes. Rank 0 writes a run folder to ``out``.
 
-    If the script needs all that PyTorch's class does, as with a communication hook or ``join()``, it gets that class,
-    and one line says so. Raises UserError for another strategy, or if the ranks have different models.
+    If your script uses a communication hook or ``join()``, PyTorch averages the gradients as usual, and you get a
+    message. Raises UserError if streaming-sgd has begun by then, for another strategy, or if the ranks have different
+    models.
     """
 
     launch_options: ClassVar[tuple[Strategy, str | None] | None] = None

@@ -30,7 +30,7 @@ class StreamingSGD(Strategy):
     outer_lr: Positive = 1.0
     """factor by which a worker multiplies the progress that it sends. The optimizer's learning rate stays as it is"""
     ramp: Whole = 0
-    """number of steps over which that factor grows from 1, because the start of a training is easily unsettled"""
+    """number of steps over which that factor grows from 1, because training is less stable at the start"""
 
     paper = "Wang et al. 2023, CocktailSGD: Fine-tuning Foundation Models over 500Mbps Networks"
     url = "https://proceedings.mlr.press/v202/wang23t.html"
