@@ -27,6 +27,7 @@ from manyhands import RunView, UserError
 from manyhands.own_loop import choosing
 from manyhands.own_loop.link import WorkersLink
 from manyhands.own_loop.replacement import read_ddp_strategy, replace_ddp
+from manyhands.report.contents import Contents
 from manyhands.strategies.auto import StrategyChoice
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
@@ -692,7 +693,11 @@ def test_a_launched_script_ends_with_a_line_and_a_run_folder(strategy, script, t
     record = json.loads((tmp_path / "a/run/run.json").read_text())
     assert (record["status"], record["specification"]["optimizer"]["name"]) == ("finished", "Adam")
     assert RunView.read(tmp_path / "a/run").history[-1]["step"] == STEPS
-    assert manyhands.write_report([tmp_path / "a/run"], tmp_path / "report.html")
+    page = manyhands.write_report([tmp_path / "a/run"], tmp_path / "report.html").read_text("utf-8")
+    assert "those of rank 0 alone" in page
+    assert "cluster network" not in page  # nobody has told it
+    assert ">epochs<" not in page
+    assert ("expect" in " ".join(Contents.read([tmp_path / "a/run"]).answers[0].notes)) == (strategy == "auto")
 
 
 def test_a_script_can_end_while_its_last_message_is_held_back(tmp_path):

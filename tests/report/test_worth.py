@@ -6,6 +6,8 @@ import pytest
 
 from manyhands.cli.main import main
 from manyhands.report.contents import Contents
+from manyhands.report.run_section import ledger_tables
+from manyhands.runs.reading import RunView
 
 ONE = {10: 4.0, 20: 3.0, 30: 2.4, 40: 2.0, 50: 1.6, 60: 1.5}
 """the test loss, by seconds"""
@@ -73,6 +75,16 @@ def test_only_the_processor_that_trains_must_be_the_same(device, other, is_compa
     assert (table_in(tmp_path).rows[1][-1] == "2.00×") == is_compared
     assert any("other hardware" in reason for reason in Contents.read([tmp_path]).uncompared) != is_compared
     assert ("OMP_NUM_THREADS" in table_in(tmp_path).words) == ("cores" in other)
+
+
+def test_memory_that_a_script_has_not_counted_is_not_shown_as_zero(script, fake, tmp_path):
+    script("two", 2, ONE)
+    file = tmp_path / "two/manyhands-run/ledger.json"
+    ledger = fake.read_json(file)
+    ledger["nodes"][0]["memory"] = {"weights": 2000}
+    fake.write_json(file, ledger)
+    _, memory, _ = ledger_tables(RunView.read(file.parent), "two")
+    assert memory.rows[0][2:7] == ["2.00\u00a0kB", "–", "–", "–", "–"]
 
 
 @pytest.mark.slow

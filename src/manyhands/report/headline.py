@@ -411,8 +411,8 @@ def _last(row: Row) -> str:
 
 def _chosen(row: Row) -> str:
     """What ``auto`` has chosen for a script, and why."""
-    choice = row.series.runs[0].record.get("auto")
-    return f"auto chose {choice['strategy']}: {choice['reason'].rstrip('.')}." if choice else ""
+    run = row.series.runs[0]
+    return str(run.facts.get("auto", "")) if "auto" in run.record else ""
 
 
 def _pace(row: Row, *, named: bool) -> str:

@@ -11,10 +11,9 @@ PARTS = {
     "checkpoints": "Saving and loading checkpoints",
     "end": "The final mean",
 }
-WORDS = (
-    "Other tables and charts count only the time of the training, but all of these bytes. Bytes are summed over the "
-    "workers, and each time is that of the worker that took longest."
-)
+WORDS = "Other tables and charts count only the time of the training, but all of these bytes."
+OF_ALL_WORKERS = "Bytes are summed over the workers, and each time is that of the worker that took longest."
+OF_ONE_WORKER = "The bytes and times are those of rank 0 alone."
 
 
 def overhead_tables(run: RunView, prefix: str = "") -> list[Table]:
@@ -35,4 +34,5 @@ def overhead_tables(run: RunView, prefix: str = "") -> list[Table]:
     }
     rows = [[name, numbers.duration(seconds), numbers.size(size)] for name, (seconds, size) in parts.items()]
     header = ("Part", "Time", "Bytes sent")
-    return [Table(key=f"{prefix}overheads", title="The whole cost", words=WORDS, header=header, rows=rows)]
+    words = f"{WORDS} {OF_ONE_WORKER if len(nodes) == 1 < run.workers else OF_ALL_WORKERS}"
+    return [Table(key=f"{prefix}overheads", title="The whole cost", words=words, header=header, rows=rows)]

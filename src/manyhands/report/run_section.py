@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from manyhands.report import numbers
 from manyhands.report.charts.figure import Figure
-from manyhands.report.charts.time import PURPOSES
+from manyhands.report.charts.time import PURPOSES, memory_by_purpose
 from manyhands.report.films import Film
 from manyhands.report.settings import is_scaled
 from manyhands.report.tables import Table
@@ -95,7 +95,7 @@ def run_section(
         command=commands.repeating(run.record, run.folder),
         problems=[*([f"{run.status}: {error}"] if error else []), *run.warnings, *run.problems],
         facts=[
-            ("Specification", _pairs(run.specification)),
+            ("Specification", _pairs(_known_options(run))),
             (
                 "Strategy",
                 [(_words(key), one if isinstance(one, str) else f"{one:.4g}") for key, one in run.facts.items()],
@@ -111,9 +111,18 @@ def run_section(
     )
 
 
+def _known_options(run: RunView) -> Json:
+    """The specification of a script has mere defaults for its cluster, and for epochs that it has not stated."""
+    if "script" not in run.record:
+        return run.specification
+    has_epochs = any(row.get("epoch") is not None for row in run.history)
+    unknown = {"cluster"} if has_epochs else {"cluster", "epochs"}
+    return {name: value for name, value in run.specification.items() if name not in unknown}
+
+
 def common(runs: Sequence[RunView]) -> list[tuple[str, str]]:
     """The values of the specification that all runs share, and the machine if they share it."""
-    flat = [flatten(run.specification) for run in runs]
+    flat = [flatten(_known_options(run)) for run in runs]
     shared = [key for key in flat[0] if all(key in other and other[key] == flat[0][key] for other in flat)]
     pairs = _pairs({key: flat[0][key] for key in shared if key in MAIN_FACTORS})
     if any(map(is_scaled, runs)):
@@ -199,7 +208,7 @@ def ledger_tables(run: RunView, key: str) -> list[Table]:
     if run.ledger is None:
         return []
     nodes = run.ledger["nodes"]
-    memory = [_memory(nodes, f"{key}_memory")] if any(node.get("memory") for node in nodes) else []
+    memory = [_memory(run, nodes, f"{key}_memory")] if any(node.get("memory") for node in nodes) else []
     return [_times(run, nodes, f"{key}_times"), *memory, _traffic(nodes, f"{key}_bytes")]
 
 
@@ -234,12 +243,14 @@ def _times(run: RunView, nodes: Sequence[Json], key: str) -> Table:
     return Table(key=key, title=f"Ledger: time, {numbers.timing(run.clock)}", words=words, header=header, rows=rows)
 
 
-def _memory(nodes: Sequence[Json], key: str) -> Table:
+def _memory(run: RunView, nodes: Sequence[Json], key: str) -> Table:
     rows, measured = [], [where for where in PEAKS if all(where in node.get("peak_memory", {}) for node in nodes)]
     for node in nodes[:MOST_NODES]:
-        sizes = [(node.get("memory") or {}).get(part, 0) for part in PURPOSES]
+        sizes = memory_by_purpose(run, node.get("memory") or {})
+        total = sum(sizes.values()) if len(sizes) == len(PURPOSES) else None
         peaks = [node["peak_memory"][where] for where in measured]
-        rows.append([str(node["rank"]), str(node["role"]), *map(numbers.size, [*sizes, sum(sizes), *peaks])])
+        cells = map(numbers.size, [*map(sizes.get, PURPOSES), total, *peaks])
+        rows.append([str(node["rank"]), str(node["role"]), *cells])
     header = ("Node", "Role", *(part.capitalize() for part in PURPOSES), "Total", *(PEAKS[one] for one in measured))
     words = MEMORY_WORDS + (PEAK_WORDS if measured else "") + _shown(MOST_NODES, len(nodes))
     return Table(key=key, title="Ledger: memory", words=words, header=header, rows=rows)

@@ -38,7 +38,8 @@ def second_view(rows: Sequence[Row], by_target: Ranking) -> Table | None:
         return _table("The whole training", _about_the_end(rows), rows, [*columns, *scores_at_target(rows)])
     rows = [*by_target.rows, *(row for _, group in by_target.apart for row in group)]
     said = [
-        "You gave no target, so the report chose one that half of the strategies reached; --target sets another.",
+        "You gave no target, so the report chose one that at least half of the strategies reached; --target sets "
+        "another.",
         headline(by_target),
         *about_times_to_target(rows),
     ]

@@ -91,12 +91,15 @@ def _sentences(run: RunView, baseline: RunView, comparison: EqualLoss | None) ->
             f"{run.workers:,} workers, and {baseline.name} needs {alone} with one."
         )
     else:
-        yield "A speedup at equal loss needs a held-out loss that falls: log it as test_loss in both runs."
+        yield (
+            "A speedup at equal loss needs a held-out loss that falls: log it as test_loss in both runs. An unchanged "
+            "DDP script cannot log, so compare these times and the losses that it prints."
+        )
     ours, theirs = _cores(run), _cores(baseline)
     if ours and theirs and ours != theirs:
         yield (
-            f"{baseline.name} could use {numbers.count(theirs, 'core')}, and the first host of {run.name} {ours:,}: "
-            "the times are comparable if you gave both the same OMP_NUM_THREADS."
+            f"The run '{baseline.name}' could use {numbers.count(theirs, 'core')}, and rank 0 of '{run.name}' could "
+            f"use {ours:,}. The times are comparable if you gave both the same OMP_NUM_THREADS."
         )
 
 

@@ -91,6 +91,11 @@ def _shares(series: Sequence[Series]) -> list[Segment]:
     return drawn
 
 
+def memory_by_purpose(run: RunView, booked: Mapping[str, int]) -> dict[str, int]:
+    """A task needs nothing for a purpose that its ledger lacks. For a script, that purpose is unknown and left out."""
+    return {part: booked.get(part, 0) for part in PURPOSES if part in booked or "script" not in run.record}
+
+
 def memory_figures(series: Sequence[Series]) -> list[Figure]:
     """The memory of the worker that needs most, for each strategy and number of workers; nothing if it is not known."""
     shown: dict[tuple[str, int], Series] = {}
@@ -103,13 +108,15 @@ def memory_figures(series: Sequence[Series]) -> list[Figure]:
         if needed:
             most = max(needed, key=lambda own: sum(own.values()))
             drawn += [
-                Segment(name=one.label, value=most.get(part, 0), part=part, colour=colour)
-                for part, colour in PURPOSES.items()
+                Segment(name=one.label, value=size, part=part, colour=PURPOSES[part])
+                for part, size in memory_by_purpose(one.runs[0], most).items()
             ]
     caption = (
         "The most that a worker needs at a time for each purpose, at the worker that needs most. Activations: what the "
         "forward pass keeps for the backward pass."
     )
+    if any("script" in one.runs[0].record for one in series):
+        caption += " A script needs more than is shown, because not all of its memory is counted."
     title = "Memory of a worker"
     return [Figure(key="memory", title=title, caption=caption, chart=bars(drawn, MEMORY))] if drawn else []
 
