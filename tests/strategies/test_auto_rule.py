@@ -134,6 +134,11 @@ def test_it_says_if_one_host_is_faster():
     assert "beat one host" in str(chosen(0.01, alone_seconds=0.07))
 
 
+def test_an_expected_gain_comes_with_its_condition():
+    assert "a speedup of at most 1.8, and only if the workers divide one worker's batch" in str(chosen(10))
+    assert "speedup" not in str(chosen(10, workers=1))
+
+
 def test_every_choice_can_be_pasted_and_has_several_exchanges():
     for link, workers, steps in product((1e-6, 3, 1e6), (3, 1000), (1, 9, 10**9, None)):
         period = getattr(strategy(link, workers=workers, steps=steps), "period", 0)

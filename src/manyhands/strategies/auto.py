@@ -130,7 +130,12 @@ class StrategyChoice:
         message = f'auto chose "{self.strategy}"{offloading}: {self.reason}.'
         if self.worth < 1:
             return f"{message} No choice is expected to beat one host: this one is {self.worth:.2g} times as fast."
-        return message
+        if self.worth == 1:  # one worker
+            return message
+        return (
+            f"{message} At equal loss, expect a speedup of at most {self.worth:.1f}, and only if the workers divide "
+            "one worker's batch and keep its steps."
+        )
 
 
 def choose(conditions: TrainingConditions) -> StrategyChoice:
