@@ -153,7 +153,10 @@ def test_both_machines_end_with_the_trained_model(
 @pytest.mark.usefixtures("emulation")
 def test_a_ddp_script_trains_on_the_hosts_that_the_page_emulates(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(PLAIN_DDP)
-    done = subprocess.run([sys.executable, "-m", *ON_ONE_MACHINE.split()], cwd=tmp_path, capture_output=True, text=True)
+    *launch, script = ON_ONE_MACHINE.split()
+    command = [sys.executable, "-m", *launch, "--out", "run", script]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert "manyhands report hosts/0/run" in done.stderr.splitlines()[-1]
     assert (done.stdout + done.stderr).count("DDP would have sent 120 MB") == 2, done.stdout + done.stderr
     first, second = tmp_path / "hosts" / "0", tmp_path / "hosts" / "1"
     torch.testing.assert_close(torch.load(first / "model.pt"), torch.load(second / "model.pt"), atol=0, rtol=0)

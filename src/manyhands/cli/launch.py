@@ -396,6 +396,9 @@ def _emulate(options: Launch, command: ScriptCommand) -> int:
             roles = [["--hosts", options.hosts], *[join] * (count - 1)]
             commands = [[*launch, *role, "--address", hosts.address(host), *script] for host, role in enumerate(roles)]
             statuses = run_on_hosts(hosts, commands, folders, variables)
+        for run in dict.fromkeys(folder / options.out for folder in folders if options.out):
+            if (run / "run.json").exists():
+                options.say(f"to see the run: {shell.join(['manyhands', 'report', str(run)])}")
     except CannotEmulate as error:
         raise UserError(
             error.problem, "start each host in its own terminal instead, with --address 127.0.0.1"
