@@ -83,7 +83,7 @@ def advise_model(
         else "manyhands plan shows all layouts, with their memory.",
     ]
     if job.software.kernels == "fused":
-        content["notes"].insert(0, "Without fused kernels, add --kernels eager.")
+        content["notes"].insert(0, "If your script has no fused kernels, ask again with --kernels eager.")
     return content
 
 
