@@ -50,6 +50,10 @@ def test_only_a_very_slow_encoder_gets_smaller_slices():
     assert strategy(10, compression_seconds=0.1).period > 1
 
 
+def test_a_longer_period_is_not_taken_for_a_marginal_gain():
+    assert strategy(7, workers=4, compression_seconds=0.042).period == 1  # a period of 5 saves a tenth of a step
+
+
 def test_only_adaptive_optimizers_get_a_larger_outer_rate():
     assert strategy(5, workers=4).outer_lr > strategy(5, workers=4, optimizer_is_adaptive=False).outer_lr == 1
 

@@ -44,9 +44,9 @@ LINK_SHARE = 0.85
 """the share of the time for which streaming SGD may use the link. The rest lets it catch up after a pause"""
 LONGEST_RAMP, RAMP_SHARE = 50, 0.1
 """of streaming SGD's outer rate, in steps, and as a share of the training"""
-CLEARLY_SHORTER = 0.9
-"""the share of its time that a step may take at most, to make up for older progress. Short trainings lose more by that
-than `streaming_efficiency` expects"""
+CLEARLY_BETTER = 1.1
+"""the factor by which shorter steps must raise the worth, to make up for older progress. Short trainings lose more by
+that than `streaming_efficiency` expects"""
 FEW_WORKERS = 3
 """with up to so many, SGD without momentum learns more with DiLoCo than with streaming SGD"""
 UNEVENNESS = 0.25
@@ -267,11 +267,11 @@ def _streaming_choices(conditions: TrainingConditions, longest: int) -> Iterator
 
 
 def _without_needless_delay(choices: list[StrategyChoice]) -> list[StrategyChoice]:
-    """The choice that learns most in a step, and those whose steps are clearly shorter."""
+    """The choice that learns most in a step, and those that are clearly worth more."""
     if not choices:
         return []
     best = max(choices, key=lambda choice: choice.worth * choice.seconds_per_step)
-    return [best, *(other for other in choices if other.seconds_per_step <= CLEARLY_SHORTER * best.seconds_per_step)]
+    return [best, *(other for other in choices if other.worth >= CLEARLY_BETTER * best.worth)]
 
 
 def _streaming(conditions: TrainingConditions, period: int, overlap: int, seconds: float) -> StrategyChoice:
