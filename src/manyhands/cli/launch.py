@@ -397,7 +397,7 @@ def _emulate(options: Launch, command: ScriptCommand) -> int:
             commands = [[*launch, *role, "--address", hosts.address(host), *script] for host, role in enumerate(roles)]
             statuses = run_on_hosts(hosts, commands, folders, variables)
         for run in dict.fromkeys(folder / options.out for folder in folders if options.out):
-            if (run / "run.json").exists():
+            if not any(statuses) and (run / "run.json").exists():
                 options.say(f"to see the run: {shell.join(['manyhands', 'report', str(run)])}")
     except CannotEmulate as error:
         raise UserError(

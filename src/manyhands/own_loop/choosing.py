@@ -299,7 +299,7 @@ class StrategyChooser:
         """
         choice, workers = state["choice"] and StrategyChoice(**state["choice"]), self._node.grid.workers
         if choice and state.get("workers", workers) != workers:
-            kept = replace(choice, reason="the run keeps its choice, although workers have joined or left")
+            kept = replace(choice, worth=1, reason="the run keeps its choice, although workers have joined or left")
             choice = None if choice.strategy == ALL_REDUCE else kept
         if choice:
             self._adopt(choice)

@@ -123,14 +123,15 @@ class StrategyChoice:
     seconds_per_step: float
     """the expected mean time of a step, with the exchanges"""
     worth: float
-    """the expected speedup over one worker at equal final loss; below 1, one worker alone is faster"""
+    """the expected speedup over one worker at equal final loss; below 1, one worker alone is faster. It is exactly 1
+    if there is nothing to expect: for one worker, or if the choice was made for another number of workers"""
 
     def __str__(self) -> str:
         offloading = " with offloading" if self.offload else ""
         message = f'auto chose "{self.strategy}"{offloading}: {self.reason}.'
         if self.worth < 1:
             return f"{message} No choice is expected to beat one host: this one is {self.worth:.2g} times as fast."
-        if self.worth == 1:  # one worker
+        if self.worth == 1:
             return message
         return (
             f"{message} At equal loss, expect a speedup of at most {self.worth:.1f}, and only if the workers divide "
