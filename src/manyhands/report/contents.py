@@ -80,7 +80,7 @@ def read_run(folder: Path) -> RunView:
 
 def with_later_options(run: RunView) -> RunView:
     """A run with the defaults of options that were added since it was stored, so that it compares with new runs."""
-    if "script" in run.record:  # our defaults say nothing about it
+    if run.is_script:  # our defaults say nothing about it
         return run
     return replace(run, record=run.record | {"specification": with_defaults(run.specification)})
 

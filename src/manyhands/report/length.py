@@ -28,7 +28,7 @@ def epochs(run: RunView) -> float | None:
 def in_words(series: Series) -> str:
     """``3 epochs``, or the rounds or steps if the length was given in these; empty if it is not known."""
     first = series.runs[0]
-    if "script" in first.record and first.specification.get("epochs") == 1:  # its steps may span many passes
+    if first.is_script and first.specification.get("epochs") == 1:  # its steps may span many passes
         amount, unit = series.estimate(lambda run: reading.final(run, "step")), "step"
     elif first.specification.get("rounds"):
         amount, unit = series.estimate(lambda run: reading.final(run, "round")), "round"

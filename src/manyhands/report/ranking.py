@@ -185,7 +185,7 @@ def _data(run: RunView) -> str:
     text = run.partition_text
     if run.acts:
         return ""
-    if "script" in run.record:
+    if run.is_script:
         return "the script’s data"
     if run.sites:
         return "each with its own data"

@@ -113,7 +113,7 @@ def run_section(
 
 def _known_options(run: RunView) -> Json:
     """The specification of a script has mere defaults for its cluster, and for epochs that it has not stated."""
-    if "script" not in run.record:
+    if not run.is_script:
         return run.specification
     has_epochs = any(row.get("epoch") is not None for row in run.history)
     unknown = {"cluster"} if has_epochs else {"cluster", "epochs"}

@@ -301,7 +301,7 @@ def processor_of(run: RunView) -> str:
 
 def _hardware(run: RunView) -> object:
     """What must be equal for a speedup. A script chooses itself how many of a machine's cores and GPUs it uses."""
-    if "script" in run.record:
+    if run.is_script:
         return re.sub(r"\d+ × ", "", processor_of(run))
     return run.record.get("hardware")
 
@@ -315,7 +315,7 @@ def _device(run: RunView) -> object:
 
 def _weight_count(run: RunView) -> int | None:
     """The number of the model's trainable weights; None where it depends on the way of training."""
-    depends = run.specification.get("lora") or run.acts or "script" in run.record
+    depends = run.specification.get("lora") or run.acts or run.is_script
     return None if depends else (run.record.get("model") or {}).get("parameters")
 
 

@@ -185,7 +185,7 @@ def too_noisy(series: Iterable[Series], target: float | None) -> str:
 
 
 def _are_scripts(series: Sequence[Series]) -> bool:
-    return all("script" in one.runs[0].record for one in series)
+    return all(one.runs[0].is_script for one in series)
 
 
 def _few(names: Sequence[str]) -> str:

@@ -21,7 +21,7 @@ def with_options(runs: Sequence[RunView], rows_of: Callable[[RunView], Iterable[
     """The rows of all runs, each after the options of its run."""
     options = [
         {name: " ".join(map(str, one)) if isinstance(one, list) else one for name, one in flatten(own).items()}
-        for own in (run.specification if "script" in run.record else with_defaults(run.specification) for run in runs)
+        for own in (run.specification if run.is_script else with_defaults(run.specification) for run in runs)
     ]
     names = dict.fromkeys([*_ALWAYS, *(name for one in options for name in one)])
     shown = [name for name in names if name in _ALWAYS or len({str(one.get(name)) for one in options}) > 1]

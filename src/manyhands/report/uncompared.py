@@ -38,7 +38,7 @@ def _other_tasks(runs: Sequence[RunView]) -> Iterator[str]:
         return
     tasks = numbers.listed([f"{run.name} has {task}" for task, run in first_of.items()])
     sentence = f"Runs of different tasks are not compared with each other: {tasks}."
-    if any("script" in run.record for run in runs):
+    if any(run.is_script for run in runs):
         sentence += " The task of a script is its file’s name and its model’s class: to compare, run the same file."
     yield sentence
 

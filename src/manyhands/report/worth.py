@@ -58,7 +58,7 @@ class EqualLoss:
 
 def worth_tables(runs: Sequence[RunView]) -> list[Table]:
     """The time, test loss and worth of each run of a script; nothing unless there are several."""
-    scripts = [run for run in runs if "script" in run.record]
+    scripts = [run for run in runs if run.is_script]
     if len(scripts) < 2:
         return []
     rows = []

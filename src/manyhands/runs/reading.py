@@ -119,10 +119,15 @@ class RunView:
         """All evaluations in order of time: the rows of `history`, and the evaluations made during an epoch."""
         return list(merge(self.early, self.history, key=lambda row: finite(row.get("completed")) or 0))
 
+    @property
+    def is_script(self) -> bool:
+        """Whether a user's own training loop made the run, and not the trainer from a task."""
+        return "script" in self.record
+
     @cached_property
     def pace(self) -> RunPace | None:
         """The speed of a script's hosts; None for other runs."""
-        return read_pace(self.folder) if "script" in self.record else None
+        return read_pace(self.folder) if self.is_script else None
 
     @property
     def ignored(self) -> list[str]:

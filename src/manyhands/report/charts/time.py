@@ -93,7 +93,7 @@ def _shares(series: Sequence[Series]) -> list[Segment]:
 
 def memory_by_purpose(run: RunView, booked: Mapping[str, int]) -> dict[str, int]:
     """A task needs nothing for a purpose that its ledger lacks. For a script, that purpose is unknown and left out."""
-    return {part: booked.get(part, 0) for part in PURPOSES if part in booked or "script" not in run.record}
+    return {part: booked.get(part, 0) for part in PURPOSES if part in booked or not run.is_script}
 
 
 def memory_figures(series: Sequence[Series]) -> list[Figure]:
@@ -115,7 +115,7 @@ def memory_figures(series: Sequence[Series]) -> list[Figure]:
         "The most that a worker needs at a time for each purpose, at the worker that needs most. Activations: what the "
         "forward pass keeps for the backward pass."
     )
-    if any("script" in one.runs[0].record for one in series):
+    if any(one.runs[0].is_script for one in series):
         caption += " A script needs more than is shown, because not all of its memory is counted."
     title = "Memory of a worker"
     return [Figure(key="memory", title=title, caption=caption, chart=bars(drawn, MEMORY))] if drawn else []

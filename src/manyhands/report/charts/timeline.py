@@ -73,7 +73,7 @@ def timeline_figures(run: RunView, key: str) -> list[Figure]:
     shown = [_joined(Lane(node.name, _between(node.spans, start, end)), (end - start) * NARROWEST) for node in nodes]
     total, names = len(run.spans), {span.name for node in shown for span in node.spans}
     piped = any(map(MOVE.fullmatch, names))
-    after = " after the start-up" if "script" in run.record else " after the very first one"
+    after = " after the start-up" if run.is_script else " after the very first one"
     caption = (
         f"{'A step' if piped else 'The first steps'}{after if run.clock == 'real' else ''} of "
         f"{'every node' if total == len(shown) else f'{len(shown)} of {total:,} nodes'}. "
@@ -107,7 +107,7 @@ def _choose(run: RunView) -> list[Lane]:
 
 def _unusual_steps(run: RunView, nodes: Sequence[Lane]) -> int:
     """How many steps to skip. The first of a real run is slow, and a script pauses for checks in its first steps."""
-    if "script" not in run.record:
+    if not run.is_script:
         return 1 if run.clock == "real" else 0
     pauses = [span for node in nodes for span in node.spans if span.kind == "evaluation"]
     steps = list(zip(*(node.steps for node in nodes if node.steps), strict=False))
