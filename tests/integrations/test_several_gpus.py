@@ -1,5 +1,7 @@
 """Trainer on two hosts whose ranks have an emulated GPU each, and the mocked NCCL. The CPU is the oracle."""
 
+import os
+
 import pytest
 from safetensors.torch import load_file
 from torch.testing import assert_close
@@ -17,6 +19,7 @@ def train_sharded(has_gpu):
     from integrations.machines import DILOCO, interrupted, llama, trainer_for
 
     if has_gpu:
+        os.environ.pop("ACCELERATE_TORCH_DEVICE", None)  # .ci/lowest sets it to the CPU
         own_gpus(ProcessRank.of_torchrun())
     options = {"use_cpu": not has_gpu, "max_steps": 3, "gradient_accumulation_steps": 1, "optim": "sgd"}
     options |= {"eval_strategy": "steps", "eval_steps": 3, "save_strategy": "steps", "save_steps": 1}
