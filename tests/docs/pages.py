@@ -119,7 +119,7 @@ def tidy(text: str) -> str:
     return "\n".join(line.rstrip() for line in text.splitlines()).strip("\n") + "\n"
 
 
-NUMBER = re.compile(r"(± *)?(\d[\d,]*\.?\d*(?:e-?\d+)?)( %)?")
+NUMBER = re.compile(r"(±\s*)?(\d[\d,]*\.?\d*(?:e-?\d+)?)(\s%)?")  # commands print no-break spaces
 
 
 def agree(said: str, printed: str) -> bool:

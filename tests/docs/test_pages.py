@@ -129,3 +129,8 @@ def test_what_is_not_so_would_be_seen() -> None:
     assert not agree(said, "gossip 80.10 % ± 1.2 in 1.55 s")
     assert not agree(said, "gossip 86.90 % ± 1.2 in 2.55 s")
     assert not agree(said, "fedavg 86.90 % ± 1.2 in 1.55 s")
+
+
+def test_a_no_break_space_counts_as_a_space() -> None:
+    assert agree("86.90 % ± 1.2", "86.80\u00a0% ±\u00a03.4")
+    assert not agree("86.90\u00a0%", "80.10\u00a0%")
