@@ -94,6 +94,19 @@ def test_the_own_loop_continues_with_its_next_epoch_at_another_number_of_workers
     assert [row["step"] for row in run.read_history()] == [30, 30 + 240]  # of 6,000 images, in batches of 25
 
 
+def test_the_plain_loop_ends_with_the_weights_of_the_run(example: Example) -> None:
+    names, _ = example("plain_loop.py")
+    assert names["difference"] < 1e-6
+
+
+def test_the_own_partition_gives_each_worker_neighbouring_digits(tmp_path: Path) -> None:
+    partition = f"{EXAMPLES / 'own_partition.py'}:Circle:0.1"
+    specification = Specification(task="mnist-mini/logistic", workers=5, epochs=1, samples=500, partition=partition)
+    counts = RunFolder(lab.train(specification, out=tmp_path / "run")).read_json("partition.json")["counts"]
+    digits = [{digit for digit, count in enumerate(row) if count} for row in counts]
+    assert digits == [{0, 1, 2}, {2, 3, 4}, {4, 5, 6}, {6, 7, 8}, {8, 9, 0}]
+
+
 @pytest.mark.real_data("shakespeare")
 def test_federated_lora_on_shakespeare(example: Example) -> None:
     from transformers import AutoModelForCausalLM, AutoTokenizer

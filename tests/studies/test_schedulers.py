@@ -67,8 +67,7 @@ def test_nothing_is_trained(
 
 
 def test_the_train_job_of_the_manual_has_shared_memory_and_one_copy_of_the_data() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "how-to" / "multi-node.md").read_text(encoding="utf-8")
-    job = yaml.safe_load(page.partition("```yaml")[2].partition("```")[0])["spec"]
+    job = yaml.safe_load((Path(__file__).parents[2] / "examples" / "kubeflow_job.yaml").read_text())["spec"]
     (replicated,) = job["runtimePatches"][0]["trainingRuntimeSpec"]["template"]["spec"]["replicatedJobs"]
     pod = replicated["template"]["spec"]["template"]["spec"]
     volumes = {volume.pop("name"): volume for volume in pod["volumes"]}

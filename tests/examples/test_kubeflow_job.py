@@ -1,4 +1,4 @@
-"""The job for Kubeflow in the documentation has only fields that Kubeflow knows."""
+"""The example of a job for Kubeflow has only fields that Kubeflow knows."""
 
 from pathlib import Path
 from typing import Any
@@ -9,12 +9,11 @@ from kubeflow_trainer_api.models import TrainerV1alpha1TrainJob
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "multi-node.md"
+JOB = Path(__file__).parents[2] / "examples" / "kubeflow_job.yaml"
 
 
 def test_kubeflow_knows_all_fields_of_the_job() -> None:
-    (example,) = [part for part in PAGE.read_text().split("```") if part.startswith("yaml")]
-    job: dict[str, Any] = yaml.safe_load(example.removeprefix("yaml"))
+    job: dict[str, Any] = yaml.safe_load(JOB.read_text())
     assert job["kind"] == "TrainJob"
     job["spec"]["trainer"]["resourcesPerNode"]["limits"] = {"nvidia.com/gpu": "4"}  # its model has no numbers
     read = TrainerV1alpha1TrainJob.from_dict(job)
