@@ -10,7 +10,7 @@ import json
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import fields, is_dataclass
+from dataclasses import fields
 from functools import lru_cache
 from math import ceil
 from pathlib import Path
@@ -21,11 +21,10 @@ import torch
 
 from manyhands import Specification, Task
 from manyhands.cli.main import GROUPS
-from manyhands.cli.train import Train
 from manyhands.lab import dry_run
 from manyhands.nodes.ledger import Ledger
 from manyhands.optim.optimizers import OPTIMIZERS
-from manyhands.own_loop.states import StepEvent, StepState
+from manyhands.own_loop.states import StepState
 from manyhands.own_loop.step import transitions
 from manyhands.own_loop.suitability import Usage, check_usage, obstacle
 from manyhands.plugins.zoo.models import build
@@ -38,8 +37,6 @@ from manyhands.tasks.registry import outline_task
 from manyhands.trainer.networks import NETWORKS
 from manyhands.updates.compression import COMPRESSIONS as FAMILY
 from manyhands.utils.config.options import Option, options_of
-from manyhands.utils.config.unstated import plain
-from manyhands.utils.config.values import is_value
 from manyhands.utils.errors import UserError
 
 DOCS = Path(__file__).parent
@@ -54,6 +51,7 @@ PAGES = [
     DOCS / "evidence/reproductions.md",
     DOCS.parent / "benchmarks/speed.md",
     DOCS.parent / "studies/README.md",
+    DOCS.parent / "src/manyhands/own_loop/README.md",
 ]
 REFERENCES = DOCS.parent / "references"
 SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
@@ -82,12 +80,8 @@ VARIANTS = {
     "fedavg": tuple(name for name, kind in STRATEGIES.items() if kind.unit == "round" and name != "fedavg"),
 }
 """the variants of a strategy, whose sections do not repeat what they share with it"""
-EXPLAINED = {"aggregation", "cohort", "compression", "privacy", "topology", "partition"}
+EXPLAINED = {"aggregation", "cohort", "compression", "privacy", "topology"}
 """options whose values have a table of their own in the manual, so that a list of options does not repeat them"""
-COMMON_OPTIONS = (
-    "--seed --until --validation --patience --keep --accumulate --schedule --warm-up --optimizer --samples --augment"
-)
-"""the options that the manual lists in addition to those of ``manyhands train --help``"""
 WITHOUT_ROUNDS = ("cohort", "deadline", "over-selection", "bucket", "privacy", "secure")
 REFUSED = {
     "ditto": ("privacy dp-sgd",),
@@ -310,34 +304,11 @@ def networks(_: Strategy) -> str:
     return _table(["name", "bandwidth", "latency"], rows)
 
 
-def train_options(_: Strategy) -> str:
-    """The options of ``manyhands train`` that most users need."""
-    rows = []
-    for option in _flags(Train, ""):
-        if option.flag not in f"{Train.first} {COMMON_OPTIONS}".split():
-            continue
-        default = plain(option.default)
-        has_default = default not in (None, "", ()) and not isinstance(default, bool)
-        usage = f"{option.flag} {option.takes}" if "|" in option.takes else option.flag
-        meaning = f"do not {_about(option)}" if default is True else _about(option)
-        rows.append([f"`{usage}`", f"`{default}`" if has_default else "", meaning])
-    return _table(["option", "default", "meaning"], rows)
-
-
 def _about(option: Option) -> str:
     """The help of an option, without a list of values that the manual has elsewhere."""
     if option.field.name in EXPLAINED:
         return option.help.removesuffix(": " + ": ".join(option.usages))
     return option.help
-
-
-def _flags(kind: type, prefix: str) -> Iterator[Option]:
-    """The options of a dataclass and of the dataclasses in its fields, as the command line has them."""
-    for option in options_of(kind, prefix):
-        if is_dataclass(option.kind) and not is_value(option.kind):
-            yield from _flags(option.kind, prefix if "flat" in option.field.metadata else f"{option.name}.")
-        else:
-            yield option
 
 
 def capabilities(_: Strategy) -> str:
@@ -397,10 +368,6 @@ def step_states(_: Strategy) -> str:
     return _table(["state", "meaning"], [[f"`{state.name}`", state.value] for state in StepState])
 
 
-def step_events(_: Strategy) -> str:
-    return _table(["event", "meaning"], [[f"`{event.name}`", event.value] for event in StepEvent])
-
-
 def step_transitions(_: Strategy) -> str:
     rows = [
         [
@@ -418,8 +385,8 @@ BLOCKS: dict[str, Callable[[Strategy], str]] = {
     block.__name__: block
     for block in (
         *(facts, details, held, symbols, compression, references),
-        *(verdicts, rule, reproductions, reasons, missed, commands, networks, train_options, capabilities),
-        *(step_states, step_events, step_transitions),
+        *(verdicts, rule, reproductions, reasons, missed, commands, networks, capabilities),
+        *(step_states, step_transitions),
     )
 }
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from pages import ROOT
 
-FOLDERS = (".", "benchmarks", "studies", "src/manyhands/_compat", "src/manyhands/runs", "docs/**")
+FOLDERS = (".", "benchmarks", "studies", "src/manyhands/**", "docs/**")
 PAGES = [page for folder in FOLDERS for page in sorted(ROOT.glob(f"{folder}/*.md"))]
 LINK = re.compile(r"!?\[[^\]]*\]\(([^)\s]+)\)")
 PICTURES = sorted((ROOT / "docs").glob("**/pictures/*"))
