@@ -40,7 +40,8 @@ class AdviceOptions:
     per_host: Count = 1
     """GPUs or workers in each machine, which share its --network"""
     workers: tuple[Count, ...] = ()
-    """GPUs or workers in all; a task tries each number; default: --hosts × --per-host or 8; for a task also 1 2 4"""
+    """total number of GPUs or workers; default: --hosts × --per-host or 8. A task tries each number that you give, and
+    by default also 1, 2 and 4"""
     network: str = "1G"
     """network by name (1G, 10G, wan, 4g …), as in 100Mbit/s or 300Mbit/s,1ms, or a file from manyhands calibrate"""
     slow: tuple[str, ...] = ()

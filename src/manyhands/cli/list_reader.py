@@ -74,7 +74,7 @@ class ListReader(Reader):
         for option in options:
             if option.flag not in self.flags and option.flag not in later:
                 self._of_members.add(option.flag)
-                about = {"help": f"train on this {NETWORK}"} if option.flag == "--cluster.network" else {}
+                about = {"help": f"network to train on: {NETWORK}"} if option.flag == "--cluster.network" else {}
                 self._add_list(group, option, arguments_for(option, option.takes) | about)
 
     def _option(self, group: Any, option: Option, word: str) -> Build:
