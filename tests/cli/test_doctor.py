@@ -4,9 +4,11 @@ import json
 from pathlib import Path
 
 import pytest
+import torch
 
 from manyhands.cli import doctor
 from manyhands.cli.main import main
+from manyhands.learner.inspection import profiling
 
 
 @pytest.fixture(autouse=True)
@@ -45,6 +47,20 @@ def test_text(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
         "missing",
     ]
     assert any(line.startswith("  mnist-mini/lenet5  auto is ") for line in lines)
+
+
+@pytest.mark.slow
+def test_every_call_tries_the_kernels_on_the_same_images(monkeypatch: pytest.MonkeyPatch) -> None:
+    images, profile_task = [], profiling.profile_task
+
+    def remember(task):
+        images.append(task.train.inputs)
+        return profile_task(task)
+
+    monkeypatch.setattr(profiling, "profile_task", remember)
+    for _ in range(2):
+        assert main(["doctor", "--json"]) == 0
+    assert torch.equal(images[0], images[-1])
 
 
 def test_what_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
