@@ -27,3 +27,9 @@ def classes_of_pages_are_forgotten() -> Iterator[None]:
     yield
     for member in own_members() - before:
         member.family.pop(member.name, None)
+
+
+@pytest.fixture(autouse=True)
+def folders_of_pages_leave_the_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Such a command also adds the file's folder to the path, where ``examples/own_loop.py`` would hide a helper."""
+    monkeypatch.setattr(sys, "path", [*sys.path])

@@ -100,7 +100,7 @@ def test_the_plain_loop_ends_with_the_weights_of_the_run(example: Example) -> No
 
 
 def test_the_own_partition_gives_each_worker_neighbouring_digits(tmp_path: Path) -> None:
-    partition = f"{EXAMPLES / 'own_partition.py'}:Circle:0.1"
+    partition = runpy.run_path(str(EXAMPLES / "own_partition.py"))["Circle"](reach=0.1)
     specification = Specification(task="mnist-mini/logistic", workers=5, epochs=1, samples=500, partition=partition)
     counts = RunFolder(lab.train(specification, out=tmp_path / "run")).read_json("partition.json")["counts"]
     digits = [{digit for digit, count in enumerate(row) if count} for row in counts]
