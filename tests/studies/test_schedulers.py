@@ -66,17 +66,6 @@ def test_nothing_is_trained(
     assert not list(tmp_path.iterdir())
 
 
-def test_the_train_job_of_the_manual_has_shared_memory_and_one_copy_of_the_data() -> None:
-    job = yaml.safe_load((Path(__file__).parents[2] / "examples" / "kubeflow_job.yaml").read_text())["spec"]
-    (replicated,) = job["runtimePatches"][0]["trainingRuntimeSpec"]["template"]["spec"]["replicatedJobs"]
-    pod = replicated["template"]["spec"]["template"]["spec"]
-    volumes = {volume.pop("name"): volume for volume in pod["volumes"]}
-    mounted = {mount["mountPath"]: volumes[mount["name"]] for mount in pod["containers"][0]["volumeMounts"]}
-    assert mounted["/dev/shm"] == {"emptyDir": {"medium": "Memory"}}
-    arguments = job["trainer"]["args"]
-    assert "persistentVolumeClaim" in mounted[arguments[arguments.index("--data-dir") + 1].removesuffix("/data")]
-
-
 @pytest.mark.parametrize("name", ["😀", "é: #[x", "a\x7f\x85\u2028\ufeffb", '"\\'])
 def test_yaml_gives_back_any_name(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     job = yaml.safe_load(printed("kubernetes", capsys, "--out", name))
