@@ -115,9 +115,10 @@ print((model(x).argmax(1) == y).float().mean().item())
 
 @pytest.mark.slow
 def test_the_same_budget_repeats_it_and_a_larger_one_continues_it(
-    advice: Advice, mine: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    advice: Advice, mine: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     out = shutil.copytree(advice.folder, tmp_path / "out")
+    monkeypatch.setattr("manyhands.cli.advise.Budget", lambda length: Budget(length, lambda: len(runs_in(out))))
     words = "--workers 4 --strategy local-sgd:period=4 --batch-size 4 --epochs 2 --profile nominal --network 10G"
     words += " --steps 1000000"
     assert main(["advise", "--task", mine, *words.split(), "--budget", "24s", "--out", str(out), "--json"]) == 0

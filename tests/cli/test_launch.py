@@ -231,8 +231,7 @@ def hosts_come_and_go_around_a_store(start: Start) -> None:
 
 
 def the_grace_also_holds_when_a_host_joins(start: Start) -> None:
-    script = WAITING.replace('wait_for("saved")', "time.sleep(20)")  # torchrun's own limit is 30 s
-    first = start(f"{FIRST} --hosts 1:2 --grace 1 train.py", script)
+    first = start(f"{FIRST} --hosts 1:2 --grace 1 train.py")  # it is never allowed to finish saving
     first.shows("one of 1")
     start(first.join).shows("one of 2")
     first.shows("killed 1 s after SIGTERM")

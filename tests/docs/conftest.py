@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from manyhands.advice.budget import Budget
 from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.config.values import Value
 
@@ -33,3 +34,13 @@ def classes_of_pages_are_forgotten() -> Iterator[None]:
 def folders_of_pages_leave_the_path(monkeypatch: pytest.MonkeyPatch) -> None:
     """Such a command also adds the file's folder to the path, where ``examples/own_loop.py`` would hide a helper."""
     monkeypatch.setattr(sys, "path", [*sys.path])
+
+
+@pytest.fixture(autouse=True)
+def budgets_count_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """For ``advise --budget``, each run takes a second, however busy the machine is."""
+
+    def count_runs() -> int:
+        return len(list(tmp_path.rglob("run.json")))
+
+    monkeypatch.setattr("manyhands.cli.advise.Budget", lambda length: Budget(length, count_runs))

@@ -4,7 +4,7 @@ import re
 
 SHORTER = {
     r"--(from|resume|replay|print) ": "",
-    r"advise .*--budget": "--budget 10s",
+    r"advise .*--budget": "--budget 6s --epochs 1",  # six runs, by the clock in conftest.py
     r"bench communication": "--repeats 1",
     r"bench batch-size .*resnet": "--samples 64 --repeats 1",
     r"bench batch-size": "--samples 512 --repeats 1",

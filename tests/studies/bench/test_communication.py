@@ -1,5 +1,7 @@
 """Sizes and formulas of the operations; and one small measurement for real."""
 
+import time
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -76,10 +78,14 @@ def test_bus_bandwidth_is_the_rate_of_the_link(operation: str, traffic: float) -
 def test_operations_of_three_processes_for_real() -> None:
     with ProcessPool(3, Processes(threads=1)) as pool:
         for operation in FACTORS:
+            start = time.perf_counter()
             answers = pool.call(time_operation, operation, 12 * 1024, 3)
+            whole_call = time.perf_counter() - start  # on any machine, this bounds the times if they are in seconds
             assert [len(times) for times in answers] == [3, 3, 3]
             slowest = [max(times) for times in zip(*answers, strict=True)]
-            assert all(0 < seconds < 10 for seconds in slowest), operation
+            assert all(0 < seconds < whole_call for seconds in slowest), operation
+        start = time.perf_counter()
         rate, latency = pool.call(link_limit, "127.0.0.1", nodes=2)[0]
-    assert rate > 1e6
-    assert 0 < latency < 1
+        whole_call = time.perf_counter() - start
+    assert rate * whole_call > 1e6  # the bytes that it has sent, at least
+    assert 0 < latency < whole_call

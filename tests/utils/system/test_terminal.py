@@ -19,6 +19,14 @@ import sys, time
 from manyhands.utils.system import terminal
 terminal.Pace.steady_rate = lambda pace, total: 1.0 if total == 12 else None  # whenever the bars are drawn
 shares = iter([float("nan"), 0.25, 0.5])
+drawings, cells = [], terminal.Bar.cells
+terminal.Bar.cells = lambda line: drawings.append(line) or cells(line)
+
+def wait_until_drawn(line):
+    enough = drawings.count(line) + 3  # rich may ask twice for one picture, so the third call follows a whole one
+    while terminal.is_watched() and drawings.count(line) < enough:
+        time.sleep(0.05)
+
 with terminal.silenced("silent" in sys.argv):
     with terminal.bar("all", 3, "runs") as whole:
         whole.move(1)
@@ -27,11 +35,11 @@ with terminal.silenced("silent" in sys.argv):
             line.move(state="91.2 % at 4.1 s")
             while terminal.is_watched() and line.completed < 9:
                 time.sleep(0.05)
-            time.sleep(0.6)
+            wait_until_drawn(line)
         terminal.tell("1/3 done")
         with terminal.bar("train-images-idx3-ubyte.gz", None, "B") as line:
             line.move(1e6, total=9912422)
-            time.sleep(0.6)
+            wait_until_drawn(line)
 terminal.console().print("a table", style="bold")
 """
 
