@@ -86,8 +86,7 @@ REVISED: dict[int, dict[str, Result]] = {
 """by revision of behaviour: the results that it has changed"""
 
 
-@pytest.mark.slow
-@pytest.mark.every_case
+@pytest.mark.fast_cases("single", "all-reduce", "parameter-server", "gossip", "diloco:period=3", "fedopt", "zero mlp")
 @pytest.mark.parametrize("case", GOLDEN)
 def test_last_row(case: str, tmp_path: Path) -> None:
     run = run_of(case, tmp_path / "run")

@@ -127,7 +127,6 @@ def assert_same_history(run: Path, expected: Path) -> None:
     assert ours == pytest.approx(theirs, rel=1e-4)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("release", "case"), stopped_runs())
 def test_a_stopped_run_ends_as_it_would_have_or_says_why_not(
     release: str, case: str, stored: Stored, enter: Enter, capsys: pytest.CaptureFixture[str]
