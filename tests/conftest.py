@@ -40,7 +40,7 @@ if sys.platform == "win32":
     os.environ["PYTHONUTF8"] = "1"
     io.text_encoding = lambda encoding, stacklevel=2: encoding or "utf-8"
 
-pytest_plugins = ["tiers", "sampling", "shared_profiling", "failed_trials", "both_sides"]
+pytest_plugins = ["tiers", "missing_libraries", "shared_profiling", "failed_trials", "both_sides"]
 
 SYSTEMS = {"linux": ("Linux", sys.platform == "linux"), "unix": ("Linux or macOS", sys.platform != "win32")}
 """by marker: what a test needs, and whether it is here"""
@@ -85,12 +85,7 @@ def survivors_stay() -> Iterator[None]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """``@pytest.mark.real_data("mnist")`` needs that dataset, ``@pytest.mark.real_data`` all of them.
-
-    The tests of the README and the documentation come first. They are the longest: at the end, one process would run
-    them alone.
-    """
-    items.sort(key=lambda item: not item.nodeid.startswith(("tests/test_readme.py", "tests/docs/")))
+    """``@pytest.mark.real_data("mnist")`` needs that dataset, ``@pytest.mark.real_data`` all of them."""
     for item in items:
         for name, (needs, here) in SYSTEMS.items():
             if item.get_closest_marker(name) and not here:
@@ -216,6 +211,7 @@ def emulation() -> None:
     from manyhands.clusters.emulated_hosts.hosts import Hosts
     from manyhands.utils.errors import UserError
 
+    pytest.importorskip("pyroute2")
     try:
         with Hosts(2, 1e9 / 8):
             pass

@@ -54,7 +54,6 @@ def test_only_equal_tasks_share_an_examination(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.slow
-@pytest.mark.every_case
 @pytest.mark.parametrize("program", [["mine.py"], ["-m", "mine"], ["-c", PROGRAM]], ids=["file", "module", "code"])
 def test_a_forked_program_ends_as_in_a_new_interpreter(program: list[str], tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(PROGRAM)

@@ -1,4 +1,5 @@
-# The README's commands on Linux, macOS and Windows, each in the shell that people have there, and the checkers.
+# The README's commands on Linux, macOS and Windows, each in the shell that people have there, the checkers,
+# and the fixed core of the slow tests.
 name: tests
 
 on:
@@ -48,7 +49,7 @@ jobs:
       - run: pytest -n 2
 
   check:
-    name: linter and type checker
+    name: checkers and core tests
     runs-on: ubuntu-latest
     timeout-minutes: 30
     steps:
@@ -68,3 +69,7 @@ jobs:
         run: lint-imports
       - name: Check the types
         run: mypy src/manyhands tests/utils/config/typed_words.py
+      - name: Run the fast tests with all libraries
+        run: pytest -n 2 --require-libraries
+      - name: Run the fixed core
+        run: python tests/suite.py core --require-libraries

@@ -31,7 +31,6 @@ def two_hosts(monkeypatch):
         host.shutdown()
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(("has_finished", "restarts"), [(False, True), (True, False)])
 def test_a_host_that_leaves_restarts_the_other_unless_it_has_finished(has_finished, restarts, two_hosts):
     leaving, staying = two_hosts

@@ -304,7 +304,6 @@ def over_a_slow_link(place, name):
     return link.sizes, len(link.beats - {0}), left
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("name", ["add_up", "broadcast", "bucket", "sum", "rows", "all_gather", "reduce_scatter"])
 def test_a_slow_transfer_shows_its_progress_and_leaves_little_for_the_script_to_wait_for(name, gpus):
     for sizes, different_beats, left in gpus.call(over_a_slow_link, name):

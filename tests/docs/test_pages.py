@@ -20,10 +20,8 @@ from manyhands.tasks.partition import PARTITIONS
 PAGES = sorted((ROOT / "docs").rglob("*.md"))
 WITH_OUTPUT = [page for page in PAGES if any(block.language == "output" for block in blocks(page))]
 RUN = [page for page in sorted({*GUIDES, *WITH_OUTPUT}) if any(not block.file for block in runnable(page))]
-LONG = {"course", "fine-tune", "multi-node"}
-"""pages whose commands need about a minute or more"""
 OPTIONAL = {"mlflow": "mlflow", "wandb": "wandb", "LunarLander": "Box2D"}
-"""by a word in a block: the module that it needs, and that the extra ``test`` does not install"""
+"""by a word in a block: the module that it needs, and that the extra ``dev`` does not install"""
 
 
 def name(page: Path) -> str:
@@ -77,8 +75,6 @@ def cases() -> Iterator[object]:
 def test_what_a_page_tells_to_run_prints_what_it_says(
     page: Path, chosen: list[Block], tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if page.stem in LONG and request.config.getoption("sample"):
-        pytest.skip("the whole page is too long for a sample")
     if page.stem == "multi-node":
         request.getfixturevalue("emulation")
         monkeypatch.setenv("RAY_ADDRESS", request.getfixturevalue("ray_cluster").address)
@@ -91,7 +87,6 @@ def test_what_a_page_tells_to_run_prints_what_it_says(
 
 
 @pytest.mark.slow
-@pytest.mark.every_case
 @pytest.mark.parametrize("page", [page for page in HOW_TOS if page in RUN], ids=name)
 def test_the_first_command_of_a_how_to_succeeds(page: Path, tmp_path: Path) -> None:
     first = next(block for block in runnable(page) if block.commands)

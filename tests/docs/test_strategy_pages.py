@@ -37,7 +37,6 @@ def test_each_strategy_has_one_section_with_the_facts_from_the_code() -> None:
             assert f"<!-- {block} -->\n" in section, name
 
 
-@pytest.mark.every_case
 @pytest.mark.fast_cases("decentralised")
 @pytest.mark.parametrize("page", tables.PAGES, ids=lambda page: page.stem)
 def test_what_follows_from_the_code_is_up_to_date(page: Path) -> None:

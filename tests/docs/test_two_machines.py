@@ -128,7 +128,7 @@ def the_first_returns_with_an_empty_disk(commands: Commands, first: Machine, sec
 @pytest.mark.parametrize(
     ("story", "commands"),
     [
-        pytest.param(both_stay, LAUNCH, id="fixed launch", marks=pytest.mark.every_case),
+        pytest.param(both_stay, LAUNCH, id="fixed launch"),
         pytest.param(both_stay, TORCHRUN, id="fixed torchrun"),
         pytest.param(the_first_returns_with_an_empty_disk, LAUNCH, id="elastic launch"),
         pytest.param(the_first_returns_with_an_empty_disk, TORCHRUN, id="elastic torchrun"),

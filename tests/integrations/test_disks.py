@@ -11,7 +11,7 @@ from hosts import LIBRARIES, on_hosts
 from manyhands import UserError
 from manyhands.own_loop.library_files import LibraryCheckpoint
 
-pytestmark = [pytest.mark.slow, pytest.mark.unix]
+pytestmark = [pytest.mark.slow, pytest.mark.unix, pytest.mark.needs("lightning", "peft")]
 each_library = pytest.mark.parametrize("library", ["trainer", "lightning", "accelerate"])
 KEPT = {
     "trainer": {"checkpoint-2"},
@@ -176,7 +176,6 @@ def test_sigterm_on_one_host_costs_no_step(library, trained, tmp_path):
     assert_continues(train(tmp_path, library), 5, trained(library))
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("name", ["../x", "/x", "a/../../x", "a//x", "", ".", "C:x", "..\\x"])
 def test_only_plain_names_are_accepted(name, tmp_path):
     checkpoint = LibraryCheckpoint(tmp_path, "state.json")

@@ -5,7 +5,7 @@ from torch.testing import assert_close
 
 from manyhands import RunView
 
-pytestmark = [pytest.mark.slow, pytest.mark.every_case, pytest.mark.unix]
+pytestmark = [pytest.mark.slow, pytest.mark.unix, pytest.mark.needs("lightning", "peft")]
 
 
 def scenario(name, *arguments):

@@ -15,7 +15,7 @@ from manyhands.utils.system.network import loopback_interface
 from ports import free_port
 from shared_folders import once, shared_folder
 
-pytestmark = [pytest.mark.slow, pytest.mark.every_case, pytest.mark.unix]  # the cases share their trainings
+pytestmark = [pytest.mark.slow, pytest.mark.unix, pytest.mark.needs("lightning", "peft")]
 LIBRARIES = ("trainer", "lightning", "accelerate")
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",

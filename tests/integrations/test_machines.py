@@ -7,7 +7,7 @@ from torch.testing import assert_close
 
 from hosts import LIBRARIES, on_hosts
 
-pytestmark = [pytest.mark.slow, pytest.mark.unix]
+pytestmark = [pytest.mark.slow, pytest.mark.unix, pytest.mark.needs("lightning", "peft")]
 
 
 def scenario(name, *arguments):
@@ -60,7 +60,6 @@ def test_weight_says_when_it_cannot_divide_the_batches(at_two_hosts):
         pytest.param(False, True, {"bf16": True}, 0.05, id="own optimizer, bf16"),
     ],
 )
-@pytest.mark.every_case
 def test_a_sharded_model_trains_resumes_and_saves_like_a_whole_one(lora, own_optimizer, options, tolerance, tmp_path):
     for results, share in results_of(tmp_path, "sharded", lora, own_optimizer, options, per_host=2):
         assert share == pytest.approx(0.5, abs=0.02)
@@ -82,7 +81,6 @@ def test_sharding_rounds_no_label_and_saves_frozen_embeddings(tmp_path):
         assert_close(*logits)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(("is_fast", "name"), [(True, "all-reduce"), (False, "diloco")])
 def test_auto_in_trainer_equals_its_choice(is_fast, name, at_two_hosts):
     for choice, intervals, collectives, weights in at_two_hosts(scenario, "auto_in_trainer", is_fast):

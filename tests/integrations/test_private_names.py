@@ -104,10 +104,9 @@ def test_transformers(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.every_case
 @pytest.mark.parametrize("name", ["sft", "dpo"])
 def test_trl(name, tmp_path, monkeypatch, capsys):
-    pytest.importorskip("trl", reason="needs trl, from the extra dev")
+    pytest.importorskip("trl")
     from integrations.waits import trl_trainer
     from manyhands.integrations.trl_metrics import gathers_only_metrics
 

@@ -11,7 +11,7 @@ from emulated_nccl import own_gpus
 from hosts import LIBRARIES, on_hosts
 from manyhands.clusters.processes.worker_process import ProcessRank
 
-pytestmark = [pytest.mark.slow, pytest.mark.unix]
+pytestmark = [pytest.mark.slow, pytest.mark.unix, pytest.mark.needs("lightning", "peft")]
 
 
 def train_sharded(has_gpu):

@@ -1,6 +1,5 @@
 """Libraries that build DDP themselves train with `manyhands.DistributedDataParallel` in its place."""
 
-from importlib.util import find_spec
 from unittest.mock import patch
 
 import pytest
@@ -8,7 +7,7 @@ import torch
 from torch import nn
 from torch.testing import assert_close
 
-pytestmark = [pytest.mark.slow, pytest.mark.every_case, pytest.mark.unix]
+pytestmark = [pytest.mark.slow, pytest.mark.unix, pytest.mark.needs("lightning", "peft")]
 STEPS = 12
 
 
@@ -93,7 +92,7 @@ def weights_after(name):
     return weights
 
 
-needs_trl = pytest.mark.skipif(not find_spec("trl"), reason="needs trl, from the extra dev")
+needs_trl = pytest.mark.needs("trl")
 
 
 @pytest.mark.parametrize(

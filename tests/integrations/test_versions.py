@@ -25,7 +25,7 @@ def test_later_versions_are_accepted(version):
 
 
 @pytest.mark.slow
-@pytest.mark.every_case
+@pytest.mark.needs("accelerate", "lightning", "transformers")
 @pytest.mark.parametrize(
     ("integration", "library", "version"),
     [

@@ -1,7 +1,6 @@
 """Between two exchanges, no library lets the workers wait for each other, and each logs what it would with DDP."""
 
 import json
-from importlib.util import find_spec
 from unittest.mock import patch
 
 import pytest
@@ -10,8 +9,8 @@ from torch.testing import assert_close
 
 from hosts import LIBRARIES, on_hosts
 
-pytestmark = [pytest.mark.slow, pytest.mark.every_case, pytest.mark.unix]
-needs_trl = pytest.mark.skipif(not find_spec("trl"), reason="needs trl, from the extra dev")
+pytestmark = [pytest.mark.slow, pytest.mark.unix, pytest.mark.needs("lightning", "peft")]
+needs_trl = pytest.mark.needs("trl")
 TRL = [pytest.param(name, marks=needs_trl) for name in ("sft", "dpo")]
 DILOCO = "diloco:period=5"
 

@@ -128,7 +128,6 @@ class Noisy(Dataset):
 
 
 @pytest.mark.slow
-@pytest.mark.every_case
 @pytest.mark.parametrize("options", [{}, {"batch_size": 3}, {"validation": 0.25, "batch_size": 6}])
 @pytest.mark.parametrize("collate", [None, lambda items: default_collate(items[::-1])], ids=["stacked", "collated"])
 def test_a_trial_reads_no_item(collate, options, tmp_path):

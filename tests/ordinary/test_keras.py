@@ -76,7 +76,6 @@ def assert_same_weights(model, expected):
     torch.testing.assert_close(model.get_weights(), expected.get_weights(), atol=1e-5, rtol=0)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("name", MODELS)
 def test_one_worker_gives_the_weights_of_fit_and_the_scores_of_evaluate(name, keras, cases, tmp_path):
     model, data = built(getattr(cases, name)), cases.DATA[name]
@@ -123,7 +122,6 @@ def test_strategies_treat_the_model_like_its_twin_in_torch(strategy, keras, case
         assert run.history[-1][key] == pytest.approx(expected.history[-1][key], abs=1e-5)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(
     ("masks", "ignored", "form"),
     [(True, None, "object"), (False, 0, "object"), (True, 1, "object"), (False, 0, "list"), (False, 0, "dict")],
@@ -145,7 +143,6 @@ def test_a_masked_loss_weighs_each_batch_by_its_real_positions(masks, ignored, f
     assert "Keras loss" not in str(RunView.read(run).warnings)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(
     ("heads", "masks", "ignored", "is_warned"),
     [(1, False, 0, True), (1, True, None, False), (2, True, None, True), (2, False, 0, True), (2, False, None, False)],
@@ -182,7 +179,6 @@ def batch_losses(keras):
     }
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("masks", [False, True])
 @pytest.mark.parametrize("loss", ["mean", "sum", "per position", "masked mean", "loss object", "dice", "torch"])
 def test_a_loss_gets_a_warning_just_if_divided_batches_differ_from_fit(loss, masks, keras, tmp_path):
@@ -294,7 +290,6 @@ def test_one_hot_targets_are_classes_for_a_partition(cases):
     assert experiment.task.labels(experiment.task.train).tolist() == cases.CLASSES[TRAIN].tolist()
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("form", ["one-hot", "one-hot in a dict", "column", "floats"])
 def test_a_dataset_has_the_classes_and_the_results_of_its_arrays(form, keras, cases, tmp_path):
     one_hot = np.eye(3)[cases.CLASSES]
@@ -365,7 +360,6 @@ def test_a_step_weighs_samples_as_fit_does(keras, cases, tmp_path):
     assert run.history[-1]["test_accuracy"] == pytest.approx(model.evaluate(cases.ROWS, cases.CLASSES, verbose=0)[1])
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("way", ["option", "object", "layers", "function"])
 def test_an_augmentation_neither_scales_bytes_nor_mixes_channels(way, keras, cases, tmp_path):
     layers = keras.Sequential([keras.layers.RandomFlip(seed=1), keras.layers.RandomTranslation(0.2, 0.2)])
@@ -397,7 +391,6 @@ def small_images(keras, shape, **fields):
     return Task(model=model, train=(images, torch.ones(16, 1)), test=(images, torch.ones(16, 1)), **fields)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(("shape", "pixels"), [((3, 8, 8), (2, 3)), ((8, 8, 5), (1, 2))])
 def test_crops_leave_the_channels_and_bytes_of_an_own_step_alone(shape, pixels, keras):
     task = small_images(keras, shape, augmentation=Augmentation(2), step=lambda model, batch: model(batch[0]).mean())
@@ -479,7 +472,6 @@ def test_what_a_run_cannot_follow_is_refused_by_name(keras, cases):
             prepare(specify(), Task(model=cases.perceptron, train=data, test=data))
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(("members", "words"), [({"stateless_call": None}, "torch backend"), ({}, "Keras 2")])
 def test_another_keras_gets_one_line(members, words):
     kind = type("Model", (), {"__module__": "keras.src.models", "trainable_weights": [], **members})

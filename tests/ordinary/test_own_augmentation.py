@@ -55,7 +55,6 @@ def test_the_random_numbers_differ_by_seed_worker_and_batch():
     assert first_inputs(task).equal(batches[0])
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("augmentation", [noisy, nn.Dropout(0.5).eval(), lambda images, generator: images // 2])
 def test_a_stopped_run_and_processes_give_the_same_weights(augmentation, tmp_path):
     task, options = task_of(augmentation=augmentation), specify("all-reduce")
@@ -86,7 +85,6 @@ def test_a_transform_of_torchvision_draws_for_each_image():
     assert len(inputs.unique()) == len(inputs)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(
     ("augmentation", "advice"),
     [

@@ -33,7 +33,6 @@ def test_a_last_softmax_changes_nothing_with_the_default_loss(strategy, last, tm
         assert run.history[-1][key] == pytest.approx(plain.history[-1][key], abs=1e-5)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(
     ("fields", "notes"),
     [

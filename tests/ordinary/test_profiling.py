@@ -60,7 +60,6 @@ class Reversal(nn.Module):
         return x.detach() - self.alpha * (x - x.detach())
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(("layer", "takes_turns"), [(nn.Tanh(), False), (nn.Dropout(), True), (Reversal(), True)])
 def test_threads_take_turns_only_for_a_reused_layer_with_a_state(layer, takes_turns):
     traits = profile_task(Task(model=lambda: dense().insert(2, layer), **DATA)).traits
@@ -76,7 +75,6 @@ def test_a_reused_dropout_that_another_model_has_switched_off_gets_a_note():
     assert not profile_task(task).notes
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("changes_original", [True, False])
 def test_a_step_that_changes_the_original_of_a_copied_layer_gets_a_note(changes_original):
     pretrained, layer = dense(), Reversal()
@@ -114,7 +112,6 @@ def with_lazy_norm(pretrained):
     return nn.Sequential(pretrained, nn.LazyBatchNorm1d(), nn.Linear(3, 3))
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("make", [with_new_head, with_same_memory, with_lazy_norm])
 def test_a_fine_tuned_model_loads_however_its_part_is_reused(make, tmp_path):
     pretrained = dense()
@@ -196,7 +193,6 @@ def test_a_reused_layer_follows_what_the_step_sets(strategy, tmp_path):
     assert_same(RunFolder(train(specification, task=task, out=tmp_path)).read_model(), expected)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("cluster", ["simulated", "processes"])
 def test_a_reused_layer_trains_like_a_new_one(cluster, tmp_path):
     dropout = nn.Dropout()

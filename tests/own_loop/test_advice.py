@@ -18,7 +18,7 @@ from manyhands.strategies import parse_strategy
 from .advised import STEPS, Lookup, Script, accumulate, announce, end_job, loss_of, network, nothing, sgd, train
 from .scripts import OwnSteps
 
-pytestmark = [pytest.mark.usefixtures("nothing_stays"), pytest.mark.slow, pytest.mark.every_case]
+pytestmark = [pytest.mark.usefixtures("nothing_stays"), pytest.mark.slow]
 BY_STEPS, BY_EPOCHS = {"steps": STEPS}, {"epochs": 2, "steps_per_epoch": 2}
 LOSSLESS = "all-reduce:compression=top-k:1.0"
 

@@ -543,7 +543,6 @@ def assert_same_bits(first, *others):
         assert_close(other, first, atol=0, rtol=0)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("script", SCRIPTS)
 def test_all_ranks_see_the_same_weights_after_each_step_and_learn_as_with_ddp(script, at_ranks):
     ((seen, loss, said), (seen_with_ddp, loss_of_ddp, _)), ((other, _, _), _) = at_ranks(script)
@@ -679,7 +678,6 @@ def launched(strategy, script):
     return bits(model)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(("strategy", "script"), [(STREAMING, "tidy"), ("auto", "abrupt")])
 def test_a_launched_script_ends_with_a_line_and_a_run_folder(strategy, script, tmp_path):
     first, second = on_hosts(tmp_path, launched, strategy, script, imported=IMPORTED)

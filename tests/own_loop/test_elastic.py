@@ -23,7 +23,7 @@ from .test_ranks import ENVIRONMENT
 
 def launched(test):
     """The cases of these tests share one launch."""
-    return pytest.mark.slow(pytest.mark.every_case(pytest.mark.unix(test)))
+    return pytest.mark.slow(pytest.mark.unix(test))
 
 
 @pytest.fixture(scope="module")

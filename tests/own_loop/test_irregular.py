@@ -9,7 +9,7 @@ from shared_folders import shared_folder
 
 from .test_ranks import torchrun
 
-pytestmark = [pytest.mark.slow, pytest.mark.every_case, pytest.mark.unix]  # the cases share one launch
+pytestmark = [pytest.mark.slow, pytest.mark.unix]
 
 
 @pytest.fixture(scope="module")

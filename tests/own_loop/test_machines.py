@@ -95,7 +95,6 @@ def assert_pairs_close(ranks, case, tolerance):
         assert_close(*rank[case], atol=tolerance, rtol=0)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("case", [f"beside_torch {inside}" for inside in INSIDE])
 def test_diloco_equals_a_loop_by_hand_around_torchs_own_wrapper(case, ranks, folder):
     assert_pairs_close(ranks, case, 1e-6)

@@ -23,7 +23,7 @@ from shared_folders import once, shared_folder
 from . import scripts
 from .scripts import BESIDE_DDP, CASES, EPOCHS, STEPS
 
-pytestmark = [pytest.mark.slow, pytest.mark.every_case, pytest.mark.unix]  # the cases share their trainings
+pytestmark = [pytest.mark.slow, pytest.mark.unix]
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": loopback_interface()}
 
 

@@ -20,7 +20,7 @@ from . import sequences
 from .sequences import RANKS, STRATEGIES, PlainLoop
 from .test_ranks import ENVIRONMENT
 
-pytestmark = [pytest.mark.slow, pytest.mark.every_case, pytest.mark.unix]
+pytestmark = [pytest.mark.slow, pytest.mark.unix]
 LONG_SEARCH = int(os.environ.get("SEQUENCES", 0))
 
 

@@ -55,7 +55,6 @@ def kill_at(operation, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.every_case
 @pytest.mark.parametrize("is_same_run", [True, False], ids=["own", "of another run"])
 @pytest.mark.parametrize("last_file", ["state", None], ids=["folder", "file"])
 def test_a_killed_save_leaves_the_old_checkpoint_or_the_new_one(last_file, is_same_run, tmp_path, monkeypatch):

@@ -11,7 +11,7 @@ from manyhands import RunView
 from ports import free_port
 from stored.scripts import ARCHIVES, RANKS, SAVED_AT, SCRIPTS, STEPS, train
 
-pytestmark = [pytest.mark.slow, pytest.mark.every_case, pytest.mark.unix]
+pytestmark = [pytest.mark.slow, pytest.mark.unix, pytest.mark.needs("accelerate", "lightning", "transformers")]
 
 
 @pytest.mark.parametrize("archive", sorted(ARCHIVES.glob("*.tar.xz")), ids=lambda file: file.name)

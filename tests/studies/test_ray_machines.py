@@ -8,7 +8,7 @@ import pytest
 
 from manyhands.cli.main import main
 
-pytest.importorskip("ray", reason="Ray is not installed")
+pytest.importorskip("ray")
 pytestmark = pytest.mark.slow
 
 STUDY = """

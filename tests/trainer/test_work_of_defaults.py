@@ -75,7 +75,6 @@ ENDINGS: dict[str, tuple[Callable[[Tensor, bool], Tensor], bool]] = {
 """what a model does last, and whether the kernels can evaluate it"""
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("name", ENDINGS)
 def test_kernels_evaluate_what_the_model_computes_in_evaluation_mode(name, native_calls, tmp_path):
     ending, has_kernels = ENDINGS[name]

@@ -3,7 +3,6 @@
 import json
 import subprocess
 import sys
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -80,7 +79,7 @@ def broken():
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not find_spec("nvflare"), reason="needs the extra nvflare")
+@pytest.mark.needs("nvflare")
 @pytest.mark.unix
 def test_no_log_of_nvflare_has_a_cell(simulated, tmp_path):
     """A provisioned NVFlare streams the logs of the sites to the server, so those count too."""
@@ -104,7 +103,7 @@ def test_no_log_of_nvflare_has_a_cell(simulated, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not find_spec("nvflare"), reason="needs the extra nvflare")
+@pytest.mark.needs("nvflare")
 @pytest.mark.unix
 def test_nvflare_gives_the_weights_of_the_simulation(simulated: Path, tmp_path: Path) -> None:
     assert main(["nvflare", str(simulated), "--sites", "North", "south", "--out", str(tmp_path / "trial")]) == 0

@@ -13,7 +13,7 @@ from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.specification import Specification
 from waiting import until
 
-ray = pytest.importorskip("ray", reason="Ray is not installed")
+ray = pytest.importorskip("ray")
 pytestmark = pytest.mark.slow
 
 

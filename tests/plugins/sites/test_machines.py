@@ -11,6 +11,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+import cryptography  # noqa: F401  without the extra sites, this skips the module
 import pytest
 from federation import NAMES, everything, finish, in_thread, network, own, specified, states, weights
 

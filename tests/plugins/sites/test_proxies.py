@@ -7,6 +7,7 @@ import sys
 from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 
+import cryptography  # noqa: F401  without the extra sites, this skips the module
 import pytest
 from federation import in_thread
 

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
 from manyhands import lab
 from manyhands.runs.folder import RunFolder
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.needs("websockets", "cryptography")]
 
 
 def in_turn(model, optimizers, batch):

@@ -38,7 +38,6 @@ def test_the_metrics_are_those_of_scikit_learn(classes):
     assert np.isnan(auc(logits, 0 * targets))
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(("slope", "has_learned"), [(1.2, True), (0, False)])
 def test_a_model_that_never_predicts_the_rare_class_is_judged_by_its_risks(slope, has_learned, tmp_path):
     run = trained(patients(tmp_path, slope), tmp_path)

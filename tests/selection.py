@@ -1,0 +1,180 @@
+"""Which files of tests suit a change, and fit into a time. `suite` runs them.
+
+Only whole files are chosen, because their cases share costly fixtures. No clock is read: the choice depends on the
+changes, a seed and ``durations.json``. Paths are relative to the repository, with forward slashes.
+"""
+
+import hashlib
+import json
+import re
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from functools import cache
+from math import ceil
+from pathlib import Path, PurePosixPath
+
+ROOT = Path(__file__).parents[1]
+DURATIONS = ROOT / "tests" / "durations.json"
+"""the seconds of each file, with its fixtures, while `PROCESSES` files share two cores"""
+PROCESSES = 3
+"""They keep two cores busy, because many tests wait for other programs."""
+NEW_FILE_SECONDS = 30
+PART_MINUTES = 25
+"""of the tests in one part of a full run. That leaves time for the installation, and for slower machines"""
+SHARE_OF_OTHERS = 0.1
+"""of the time, for files that no change points to"""
+
+CORE = (
+    "tests/golden/test_histories.py",
+    "tests/stored/test_releases.py",
+    "tests/conformance/test_clusters_agree.py",
+    "tests/conformance/test_killed.py",
+    "tests/own_loop/test_drop_in.py",
+    "tests/integrations/test_entrances.py",
+    "tests/report/test_pdf.py",
+)
+PACKAGE = "src/manyhands/"
+ALSO_TESTED_IN = {
+    "__init__.py": "test_public_surface test_lazy_imports",
+    "_compat/": "compat/ stored/ test_public_surface",
+    "advice/": "cli/test_advise cli/test_plan cli/test_predict",
+    "cli/": "studies/ test_bad_ test_advice_works test_wrong_input",
+    "clusters/": "conformance/",
+    "clusters/launch/": "cli/test_launch clusters/test_launch docs/test_two_machines",
+    "clusters/processes/": "own_loop/",
+    "lab.py": "test_lab conformance/",
+    "learner/": "ordinary/",
+    "learner/parallel/": "conformance/test_divided conformance/test_layouts test_divided_input",
+    "nodes/": "conformance/ references/",
+    "optim/": "ordinary/test_optimizers",
+    "own_loop/": "integrations/ stored/test_scripts",
+    "plugins/keras/": "ordinary/test_keras own_loop/test_keras",
+    "plugins/kernels/": "ordinary/ conformance/test_native_kernels test_build",
+    "plugins/rl/": "conformance/test_acting",
+    "report/": "cli/test_report cli/test_compare test_names_stay_text test_run_summary",
+    "runs/": "stored/",
+    "strategies/": "conformance/ references/",
+    "studies/": "cli/test_compare cli/test_bench",
+    "tasks/": "ordinary/",
+    "trainer/": "conformance/ ordinary/ test_lab",
+    "updates/": "conformance/ references/",
+    "utils/": "test_bad_input",
+}
+"""by the start of a path in the package: the starts of paths in ``tests/``, apart from the folder that mirrors it.
+
+Imports alone would miss subprocesses and plug-ins.
+"""
+TESTED_IN = {
+    "README.md": "docs/ test_readme",
+    "benchmarks/": "test_benchmarks test_gpu_benchmark test_worth",
+    "constraints.txt": "test_packaging",
+    "docs/": "docs/",
+    "examples/": "examples/",
+    "hatch_build.py": "test_build",
+    "notebooks/": "test_lessons",
+    "pyproject.toml": "test_packaging test_build",
+    "references/": "references/",
+    "studies/": "studies/test_published studies/test_reproduction",
+}
+"""the same for the rest of the repository"""
+
+
+def durations() -> dict[str, float]:
+    """The seconds of all files of tests, in the order of their paths."""
+    stored = json.loads(DURATIONS.read_text(encoding="utf-8"))
+    files = sorted(file.relative_to(ROOT).as_posix() for file in ROOT.glob("tests/**/test_*.py"))
+    return {file: stored.get(file, NEW_FILE_SECONDS) for file in files}
+
+
+def parts(seconds: dict[str, float]) -> list[list[str]]:
+    """Divide all files into parts of about equal length. Neighbours stay together, so a new file moves few others."""
+    total = sum(seconds.values())
+    count = ceil(total / (60 * PART_MINUTES * PROCESSES))
+    divided = [[] for _ in range(count)]
+    start = 0.0
+    for file, length in seconds.items():
+        middle = start + length / 2
+        divided[int(count * middle / total)].append(file)
+        start += length
+    return divided
+
+
+def for_the_gate(affected: Sequence[str], seconds: dict[str, float], minutes: float, seed: str) -> list[str]:
+    """The core, then the affected files, and then others in the order that the seed decides."""
+    chosen = fitting(affected, seconds, minutes * (1 - SHARE_OF_OTHERS), required=CORE)
+    others = sorted(seconds, key=lambda file: hashlib.sha256(f"{seed} {file}".encode()).digest())
+    return fitting(others, seconds, minutes, required=chosen)
+
+
+def fitting(
+    wanted: Iterable[str], seconds: dict[str, float], minutes: float, required: Sequence[str] = ()
+) -> list[str]:
+    """The required files, and each wanted one that still fits. One process runs a whole file."""
+    chosen = list(required)
+    left = 60 * minutes * PROCESSES - sum(seconds[file] for file in chosen)
+    for file in wanted:
+        if file not in chosen and seconds[file] <= min(left, 60 * minutes):
+            chosen.append(file)
+            left -= seconds[file]
+    return chosen
+
+
+def affected_by(commits: Sequence[Sequence[str]], seconds: dict[str, float]) -> list[str]:
+    """The files that test these changes, the most useful first. ``commits``: the paths of each, the newest first."""
+    relevance = Counter()
+    for age, paths in enumerate(commits):
+        for file in seconds:
+            closest = max((closeness(path, file) for path in paths), default=0)
+            relevance[file] = max(relevance[file], closest / (1 + age))
+    return sorted(+relevance, key=lambda file: (-relevance[file], seconds[file]))
+
+
+def closeness(changed: str, test: str) -> int:
+    """How directly a file of tests checks a changed file; 0 if nothing says that it does."""
+    if changed == test:
+        return 16
+    stem = PurePosixPath(changed).stem.replace("-", "_")
+    is_in_own_folder = test.startswith(_own_tests(changed))
+    is_in_table = test.startswith(_look_up(ALSO_TESTED_IN, changed, below=PACKAGE))
+    is_namesake = (is_in_own_folder or is_in_table) and stem in PurePosixPath(test).stem
+    is_imported = not _imports(test).isdisjoint(_module_names(changed))
+    return 4 * is_in_own_folder + 3 * is_in_table + 4 * is_namesake + 2 * is_imported
+
+
+@cache
+def _own_tests(changed: str) -> tuple[str, ...]:
+    """The starts of the paths of a file's own tests. For the package, that is the nearest folder that mirrors it."""
+    path = PurePosixPath(changed.replace(PACKAGE, "tests/"))
+    if not path.is_relative_to("tests"):
+        return _look_up(TESTED_IN, changed)
+    if changed.startswith("tests/") and path.name.startswith("test_"):
+        return ()
+    for folder in path.parents[:-2]:  # tests/ itself mirrors nothing
+        if any((ROOT / folder).glob("test_*.py")):
+            return (f"{folder}/test_",)
+    return ()
+
+
+def _look_up(table: dict[str, str], changed: str, below: str = "") -> tuple[str, ...]:
+    rows = [tests for start, tests in table.items() if changed.startswith(below + start)]
+    return tuple(f"tests/{start}" for row in rows for start in row.split())
+
+
+def _module_names(path: str) -> set[str]:
+    """The names under which a test could import a file. Helpers and scripts are found in their own folders."""
+    if not path.endswith(".py"):
+        return set()
+    words = path.removesuffix(".py").removesuffix("/__init__").split("/")
+    if path.startswith(PACKAGE):
+        return {".".join(words[1:])}
+    return {".".join(words[1:]), words[-1]}
+
+
+@cache
+def _imports(test: str) -> set[str]:
+    """The modules that a file imports, also in the texts of its scripts. ``from a import b`` gives a and a.b."""
+    text = (ROOT / test).read_text(encoding="utf-8")
+    modules = set(re.findall(r"^ *(?:import|from) \.?([\w.]+)", text, re.MULTILINE))
+    for package, names in re.findall(r"from ([\w.]+) import (.+)", text):
+        modules.update(f"{package}.{name}".lstrip(".") for name in names.split(", "))
+    return modules

@@ -1,0 +1,129 @@
+"""Runs a selection of the files of tests, each with its fast and its slow cases. Other options go to pytest.
+
+changed   the tests of the changes in the working tree
+core      the fixed core
+gate      the core, the tests of the last commits, and others that the commit's hash chooses
+tests-N   one part of all tests
+parts     only prints the names of these parts
+"""
+
+import argparse
+import json
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from xml.etree import ElementTree
+
+import selection
+from selection import PROCESSES, ROOT
+
+MINUTES = 8
+RECENT_COMMITS = 20
+"""A clone cannot know which of its commits have passed the gate, so this many count as new."""
+
+
+def main() -> int:
+    seconds = selection.durations()
+    parts = {f"tests-{number}": files for number, files in enumerate(selection.parts(seconds), 1)}
+    options, for_pytest = _parser(list(parts)).parse_known_args()
+    if options.which == "parts":
+        print(*parts)
+        return 0
+
+    affected = []
+    if options.which == "changed":
+        affected = selection.affected_by([changes_since(options.since or "HEAD")], seconds)
+        chosen = selection.fitting(affected, seconds, options.minutes)
+    elif options.which == "gate":
+        commits = [changes_since(options.since)] if options.since else recent_commits()
+        affected = selection.affected_by(commits, seconds)
+        chosen = selection.for_the_gate(affected, seconds, options.minutes, seed=git("rev-parse", "HEAD"))
+    elif options.which == "core":
+        chosen = list(selection.CORE)
+    else:
+        chosen = parts[options.which]
+
+    if options.list:
+        print(*chosen, sep="\n")
+        return 0
+    status = 0
+    if chosen:  # without files, pytest would run all
+        longest_first = sorted(chosen, key=seconds.get, reverse=True)  # so that the processes end together
+        status = run(longest_first, for_pytest, options.store_durations)
+    print(what_is_left_out(chosen, affected, seconds))
+    return status
+
+
+def _parser(parts: list[str]) -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
+    )
+    parser.add_argument("which", choices=["changed", "core", "gate", *parts, "parts"])
+    parser.add_argument("--since", metavar="COMMIT", help="the changes are all since you branched from this commit")
+    parser.add_argument("--minutes", type=float, default=MINUTES, help="the limit on two cores (default: %(default)s)")
+    parser.add_argument("--list", action="store_true", help="only print the files")
+    parser.add_argument("--store-durations", metavar="FILE", type=Path, help="update this file if the tests pass")
+    return parser
+
+
+def git(*words: str) -> str:
+    try:
+        return subprocess.check_output(["git", "-c", "core.quotePath=false", *words], cwd=ROOT, encoding="utf-8")
+    except (OSError, subprocess.CalledProcessError):
+        sys.exit(f"git {words[0]} has failed, so the changes are unknown")
+
+
+def changes_since(commit: str) -> list[str]:
+    """The paths that have changed, whether committed, staged, edited or new."""
+    tracked = git("diff", "--name-only", "--no-renames", "--merge-base", commit, "--")
+    return (tracked + git("ls-files", "--others", "--exclude-standard")).splitlines()
+
+
+def recent_commits() -> list[list[str]]:
+    """The paths that each has changed, the newest first. A merge has those of its branch."""
+    log = git("log", f"-{RECENT_COMMITS}", "--first-parent", "--name-only", "--no-renames", "--format=%x00")
+    return [commit.strip().splitlines() for commit in log.split("\0")[1:]]
+
+
+def run(files: list[str], for_pytest: list[str], durations: Path | None) -> int:
+    with TemporaryDirectory() as folder:
+        results = Path(folder, "results.xml")
+        command = [sys.executable, "-m", "pytest", "-m", "slow or not slow", f"--junitxml={results}"]
+        command += [f"-n{PROCESSES}", "--dist=loadfile", "--no-loadscope-reorder"]
+        status = subprocess.call([*command, *files, *for_pytest], cwd=ROOT)
+        if durations and status == 0:
+            store_durations(results, durations)
+    return status
+
+
+def store_durations(results: Path, file: Path) -> None:
+    """Update the durations from pytest's JUnit report, and forget the files that are gone."""
+    measured = Counter()
+    for case in ElementTree.parse(results).iter("testcase"):
+        module = case.get("classname").partition(".Test")[0]
+        measured[module.replace(".", "/") + ".py"] += float(case.get("time"))
+    seconds = json.loads(file.read_text(encoding="utf-8")) | measured
+    rounded = {test: max(1, round(seconds[test])) for test in sorted(seconds) if (ROOT / test).exists()}
+    file.write_text(json.dumps(rounded, indent=0) + "\n", encoding="utf-8")
+
+
+def what_is_left_out(chosen: list[str], affected: list[str], seconds: dict[str, float]) -> str:
+    if not chosen and not affected:
+        return "No changed file has tests. To include the commits of your branch, add --since main."
+    left_out = [file for file in seconds if file not in chosen]
+    minutes = sum(map(seconds.get, left_out)) / PROCESSES / 60
+    folders = Counter(Path(*Path(file).parent.parts[:2]).name for file in left_out)
+    lines = [
+        f"Left out: {len(left_out)} of {len(seconds)} test files, {minutes:.0f} minutes. To run all: .ci/run full",
+        "By folder: " + ", ".join(f"{folder} {count}" for folder, count in folders.most_common()),
+    ]
+    if missed := [file for file in affected if file not in chosen]:
+        lines.append(f"The changes affect {len(missed)} of them. To run the closest:")
+        lines.append(f'pytest -n {PROCESSES} -m "slow or not slow" {" ".join(missed[:10])}')
+    return "\n".join(lines)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
