@@ -24,6 +24,7 @@ from statistics import median
 from typing import Any
 
 import gpu_checks
+import gpu_codes
 import gpu_machines
 import gpu_speed
 from gpu_checks import Check
@@ -40,7 +41,8 @@ Result = dict[str, Any]
 
 def checks() -> dict[str, Check]:
     """By name, the most important ones first."""
-    return gpu_checks.essentials() | gpu_machines.checks() | gpu_speed.measurements() | gpu_checks.variants()
+    first = gpu_checks.essentials() | gpu_codes.checks() | gpu_machines.checks()
+    return first | gpu_speed.measurements() | gpu_checks.variants()
 
 
 def main() -> int:

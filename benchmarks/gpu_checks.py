@@ -41,7 +41,7 @@ from table import Interrupt, Run, distance, specify
 
 WEIGHTS = 1e-4
 """relative difference of weights that rounding can explain; a run with TF32 differs by more"""
-UNSTEADY = {"compression sign": 0.05, "compression bf16": 0.01, "powersgd": 0.01, "adasum": 0.01}
+UNSTEADY = {"compression sign": 0.05, "eden": 0.05, "compression bf16": 0.01, "powersgd": 0.01, "adasum": 0.01}
 """the same where rounding can turn a number into quite another one, by a part of the name of the run"""
 DRAWN = ("int8", "qsgd", "dropout")
 """what draws random numbers on the device, which gives others there: the loss is compared"""

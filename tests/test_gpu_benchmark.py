@@ -45,6 +45,14 @@ def test_checks_pass_on_the_processor(capsys: pytest.CaptureFixture[str]) -> Non
     assert printed.endswith(table + "\n")
 
 
+@pytest.mark.slow
+def test_the_checks_of_codes_pass_on_the_processor(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(BENCHMARKS)
+    codes = importlib.import_module("gpu_codes")
+    monkeypatch.setattr(codes, "SHAPES", ((30, 40), (7,)))
+    assert ["the CPU's bits" in check.act("cpu").text for check in codes.checks().values()] == [True] * 4
+
+
 def test_the_notebook_says_if_the_project_was_not_uploaded() -> None:
     with pytest.raises(SystemExit, match=r"^The project is not in manyhands\.zip\. Upload it"):
         run_notebook("manyhands.zip")

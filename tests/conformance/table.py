@@ -30,6 +30,7 @@ EXTRA = {
     "all-reduce": [
         *(f"collective={name}" for name in COLLECTIVES if name != "native"),
         *("compression=bf16", "compression=sign", "compression=random-k:9,collective=ring", "compression=powersgd:2"),
+        "compression=eden:2",
     ],
     "data-parallel": ["compression=qsgd:7"],
     "decoupled-diloco": ["period=3,quorum=0.25", "compression=int8"],

@@ -18,7 +18,8 @@ LOSSY = (
     *("block-top-k:0.2", "block-top-k:2,dct=true", "block-top-k:0.2,2"),
 )
 LOSSLESS = (f"top-k:{SIZE}", "top-k:1.0", f"random-k:{SIZE}", "random-k:1.0", "powersgd:9")
-ALL = ("none", *LOSSY, *LOSSLESS)
+UNBIASED = ("eden:1", "eden:2", "eden:4")
+ALL = ("none", *LOSSY, *UNBIASED, *LOSSLESS)
 
 
 class Workers:

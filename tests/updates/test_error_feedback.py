@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from compressing import ALL, LOSSLESS, LOSSY, SIZE, Workers, distance, vector
+from compressing import ALL, LOSSLESS, LOSSY, SIZE, UNBIASED, Workers, distance, vector
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -12,7 +12,7 @@ SUMMED_EXACTLY = [text for text in ALL if text != "bf16"]
 
 
 @pytest.mark.fast_cases("none", "bf16")
-@pytest.mark.parametrize("text", ALL)
+@pytest.mark.parametrize("text", [text for text in ALL if text not in UNBIASED])
 @everywhere_the_same
 @given(seed=st.integers(0, 10**6), steps=st.integers(1, 12))
 def test_messages_and_residual_add_up_to_the_vectors(text: str, seed: int, steps: int) -> None:

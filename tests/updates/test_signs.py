@@ -49,7 +49,7 @@ def test_a_block_that_is_not_finite_sends_nothing(value):
 @pytest.mark.parametrize("size", [1, 129, 256, 1500, 70_001])
 @pytest.mark.parametrize("rate", [1, 1.3])
 def test_the_compiled_code_has_the_bits_of_pytorch(size, rate, monkeypatch):
-    if not signs.compiled().has_kernels():
+    if not signs.code_kernels(torch.empty(0)).has_kernels():
         pytest.skip("needs the kernels")
 
     def exchange(*ends):
@@ -64,13 +64,13 @@ def test_the_compiled_code_has_the_bits_of_pytorch(size, rate, monkeypatch):
         return codes, own, shared
 
     compiled = exchange(0, 3, 3, 512, 700, 701)
-    monkeypatch.setattr(signs, "is_plain", lambda tensor: False)
+    monkeypatch.setattr("manyhands.updates.compiled.is_plain", lambda tensor: False)
     torch.testing.assert_close(compiled, exchange(), rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("is_compiled", [False, True])
 def test_weights_without_progress_keep_their_bits(is_compiled, monkeypatch):
-    monkeypatch.setattr(signs, "is_plain", lambda tensor: is_compiled)
+    monkeypatch.setattr("manyhands.updates.compiled.is_plain", lambda tensor: is_compiled)
     first, changes = torch.tensor([-0.0, 0.0]).repeat(256), torch.zeros(512)
     changes[3] = 1
     own, shared, codes = first.clone(), first.clone(), [encode(torch.zeros(512)), encode(changes)]

@@ -1,3 +1,3 @@
 """What happens to updates on their way between workers and servers: compression, aggregation and privacy."""
 
-from manyhands.updates import blocks, powersgd, quantisation  # noqa: F401  (registers compressions)
+from manyhands.updates import blocks, eden, powersgd, quantisation  # noqa: F401  (registers compressions)

@@ -10,13 +10,31 @@ from manyhands.updates.compression import Compression, CompressionKernels
 if TYPE_CHECKING:
     from torch import Tensor
 
+    from manyhands.updates.eden_codes import CodeLayout
     from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
 
 PROVIDER = "manyhands.plugins.kernels.exchange"
 """the module that has the functions of `ExchangeKernels`"""
+GPU_PROVIDER = "manyhands.plugins.kernels.gpu.exchange"
+"""the one that has those of `CodeKernels`"""
 
 
-class ExchangeKernels(Protocol):
+class CodeKernels(Protocol):
+    """What both CPUs and GPUs have kernels for. Each function returns False if PyTorch must do the work."""
+
+    def exchange_progress(
+        self, own: Sequence["Tensor"], shared: "Tensor", arrived: "ArrivedCodes | None", leaving: "LeavingCode | None"
+    ) -> bool:
+        """See `manyhands.updates.signs`."""
+
+    def encode_eden(self, numbers: "Tensor", layout: "CodeLayout", seed: int, message: "Tensor") -> bool:
+        """See `manyhands.updates.eden_codes`."""
+
+    def decode_eden(self, messages: "Tensor", layout: "CodeLayout", mean: "Tensor") -> bool:
+        """See `manyhands.updates.eden_codes`."""
+
+
+class ExchangeKernels(CodeKernels, Protocol):
     def kernels_of(self, compression: Compression) -> CompressionKernels | None:
         """The kernels for a built-in compression, if this machine has some."""
 
@@ -24,11 +42,6 @@ class ExchangeKernels(Protocol):
         self, weights: "Tensor", gradient: "Tensor", velocity: "Tensor", lr: float, momentum: float
     ) -> bool:
         """Take a step with Nesterov momentum; False if PyTorch must do it."""
-
-    def exchange_progress(
-        self, own: Sequence["Tensor"], shared: "Tensor", arrived: "ArrivedCodes | None", leaving: "LeavingCode | None"
-    ) -> bool:
-        """See `manyhands.updates.signs`; False if PyTorch must do it."""
 
     def has_kernels(self) -> bool:
         """Whether this machine has the compiled code."""
@@ -39,6 +52,16 @@ def compiled() -> ExchangeKernels:
     """Load the plug-in."""
     kernels: ExchangeKernels = resolve_name(PROVIDER)
     return kernels
+
+
+def code_kernels(like: "Tensor") -> CodeKernels | None:
+    """Those for a tensor's device, if they can find its numbers by its address."""
+    import torch
+
+    if type(like) is torch.Tensor and like.is_cuda and like.is_contiguous():
+        on_gpu: CodeKernels = resolve_name(GPU_PROVIDER)
+        return on_gpu
+    return compiled() if is_plain(like) else None
 
 
 def is_plain(tensor: "Tensor") -> bool:

@@ -1,7 +1,7 @@
 """Compression: how to write a vector in fewer bytes, with error feedback for what is lost.
 
-Quantisation and PowerSGD have their own files. They all import torch inside functions, so that the program can read a
-configuration without it.
+Quantisation, EDEN and PowerSGD have their own files. They all import torch inside functions, so that the program can
+read a configuration without it.
 """
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -210,6 +210,26 @@ class Compression(Value):
 def gathering_is_shorter(payload: "Tensor", size: int, workers: int) -> bool:
     """Whether gathering such messages sends at most the bytes of an all-reduce of their vectors, float32 [size]."""
     return workers * payload.nbytes <= 2 * 4 * size
+
+
+class UnbiasedCompression(Compression):
+    """A compression whose errors cancel out, so that a mean over workers needs no error feedback."""
+
+    def mean_of(self, payloads: "Sequence[Tensor]", stream: Stream) -> "Tensor":
+        """The mean of the vectors in some messages, float32 [n]."""
+        raise NotImplementedError
+
+    def decode(self, payload: "Tensor", stream: Stream) -> "Tensor":
+        return self.mean_of([payload], stream)
+
+    async def mean_without_feedback(
+        self, vector: "Tensor", stream: Stream, all_reduce: AllReduce, all_combine: AllCombine
+    ) -> "Tensor":
+        """The first result of `Compression.mean`."""
+        payload = self.encode(vector, stream)
+        if gathering_is_shorter(payload, len(vector), stream.workers):
+            return await all_combine(payload, partial(self.mean_of, stream=stream))
+        return await all_reduce(self.decode(payload, stream))
 
 
 class ChunkReader:
@@ -582,6 +602,8 @@ class Coder:
             return (await self.compression.mean(vector, self.stream, all_reduce, all_combine))[0]
         if over == "senders":  # an all-reduce would lose who has sent what, so the messages are always gathered
             return await all_combine(self.encode(vector), partial(self.compression.mean_of_senders, stream=self.stream))
+        if isinstance(self.compression, UnbiasedCompression) and self.decay == 1:  # otherwise it keeps a momentum
+            return await self.compression.mean_without_feedback(vector, self.stream, all_reduce, all_combine)
         wanted = self._with_residual(vector)
         mean, own = await self.compression.mean(wanted, self.stream, all_reduce, all_combine)
         self.residual(vector).sub_(own)

@@ -372,7 +372,7 @@ def pack(numbers: "Tensor", width: int) -> "Tensor":
     import torch
 
     eighths = padded(numbers.to(_integer_type(width)), 8).view(8, -1)
-    planes, places = eighths.new_empty(width, eighths.shape[1], dtype=torch.uint8), _places(eighths)
+    planes, places = eighths.new_empty(width, eighths.shape[1], dtype=torch.uint8), bit_places(eighths)
     for bit, plane in enumerate(planes.unbind()):
         bits = ((eighths >> bit) & 1).to(torch.uint8)
         torch.sum(bits << places, 0, dtype=torch.uint8, out=plane)
@@ -381,14 +381,14 @@ def pack(numbers: "Tensor", width: int) -> "Tensor":
 
 def unpack(payload: "Tensor", count: int, width: int) -> "Tensor":
     """The numbers in the result of `pack`, of an integer type [count]."""
-    planes, places = payload.view(width, -1), _places(payload)
+    planes, places = payload.view(width, -1), bit_places(payload)
     eighths = planes.new_zeros(8, planes.shape[1], dtype=_integer_type(width))
     for bit, plane in enumerate(planes.unbind()):
         eighths |= (plane >> places).bitwise_and_(1).to(eighths.dtype).bitwise_left_shift_(bit)
     return eighths.view(-1)[:count]
 
 
-def _places(like: "Tensor") -> "Tensor":
+def bit_places(like: "Tensor") -> "Tensor":
     """The positions of the eight bits in a byte: uint8 [8, 1]."""
     import torch
 

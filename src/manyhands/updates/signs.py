@@ -15,7 +15,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from manyhands.updates.compiled import compiled, is_plain
+from manyhands.updates.compiled import code_kernels
 from manyhands.updates.sign_codes import OVERSHOOT, ArrivedCodes, LeavingCode
 
 BLOCK, BLOCK_BYTES = 256, 34
@@ -36,9 +36,16 @@ def exchange_progress(
     The mean of the codes is added to the shared weights, and to the own ones in the place of what was sent. Only the
     compiled code takes the ``own`` weights in more than one piece.
     """
-    if is_plain(shared) and compiled().exchange_progress(own, shared, arrived, leaving):
-        return
-    (weights,), size = own, len(shared)
+    kernels = code_kernels(shared)
+    if not (kernels and kernels.exchange_progress(own, shared, arrived, leaving)):
+        (weights,) = own
+        exchange_in_pytorch(weights, shared, arrived, leaving)
+
+
+def exchange_in_pytorch(
+    weights: Tensor, shared: Tensor, arrived: ArrivedCodes | None, leaving: LeavingCode | None
+) -> None:
+    size = len(shared)
     if arrived:
         negated_mean = torch.zeros_like(shared)  # subtracting zero keeps all bits, but adding it changes those of -0.0
         for code, share in zip(arrived.codes, arrived.shares, strict=True):
@@ -57,7 +64,7 @@ def exchange_progress(
 def encode(numbers: Tensor, factor: float = OVERSHOOT) -> Tensor:
     """The code of a float32 vector, uint8. Its scales are the mean magnitudes times this factor."""
     halves = F.pad(numbers, (0, -len(numbers) % BLOCK)).view(-1, 2, HALF)
-    is_used, is_negative, sums = halves != 0, halves < 0, _sums(halves.abs())
+    is_used, is_negative, sums = halves != 0, halves < 0, sums_by_halves(halves.abs())
     has_zeros, is_second = ~is_used.flatten(1).all(1), sums[:, 1] > sums[:, 0]
 
     def of_larger_half(values: Tensor) -> Tensor:
@@ -84,7 +91,7 @@ def decode(code: Tensor, size: int, factor: float = 1.0) -> Tensor:
     return signed.where(is_used, 0).flatten()[:size]
 
 
-def _sums(rows: Tensor) -> Tensor:
+def sums_by_halves(rows: Tensor) -> Tensor:
     """Add up the last dimension by halves. The order of ``sum`` would depend on the device."""
     while rows.shape[-1] > 1:
         rows = torch.add(*rows.chunk(2, -1))

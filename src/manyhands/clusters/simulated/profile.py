@@ -349,8 +349,11 @@ class DeviceProfile:
     def compression_ns(self, name: str, use: Use) -> int:
         """The time (ns) of a use of a compression: linear between the lengths that were measured.
 
-        A compression that was not measured takes as long as QSGD, which is the slowest.
+        A compression that was not measured takes as long as QSGD, which is the slowest. EDEN takes as long as e3m0,
+        whose kernels are about as fast.
         """
+        if name == "eden" and name not in self.compression:
+            name = "e3m0"
         seconds: Sequence[float] = self.compression.get(name, self.compression["qsgd"])[use.kind]
         place = min(bisect_left(SIZES, use.size, lo=1), len(SIZES) - 1)
         (low, high), (start, end) = SIZES[place - 1 : place + 1], seconds[place - 1 : place + 1]

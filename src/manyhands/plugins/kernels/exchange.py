@@ -1,8 +1,8 @@
-"""The `ExchangeKernels`: calls `quantisation.cpp` for int8 and e3m0, `nesterov.cpp` and `signs.cpp`."""
+"""The `ExchangeKernels`: calls `quantisation.cpp` for int8 and e3m0, `eden.cpp`, `nesterov.cpp` and `signs.cpp`."""
 
 import ctypes
 from collections.abc import Iterator, Sequence
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from typing import ClassVar
 
 import torch
@@ -15,6 +15,7 @@ from manyhands.plugins.kernels.native import library
 from manyhands.updates.chunks import Piece, chunks, scratch
 from manyhands.updates.compiled import is_plain
 from manyhands.updates.compression import Compression, CompressionKernels, Feedback, Stream
+from manyhands.updates.eden_codes import LEVELS, CodeLayout
 from manyhands.updates.quantisation import E3M0, Bucketed, Int8
 from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
 from manyhands.updates.signs import code_bytes
@@ -61,6 +62,30 @@ def exchange_progress(
     functions.manyhands_exchange_progress(exchange)
     increment_version((*own, shared))
     return True
+
+
+def encode_eden(numbers: Tensor, layout: CodeLayout, seed: int, message: Tensor) -> bool:
+    if not (functions := _functions()):
+        return False
+    destination = vector_address(message, layout.message_bytes, torch.uint8)
+    functions.manyhands_encode_eden(_as_structure(layout), vector_address(numbers, layout.size), seed, destination)
+    return True
+
+
+def decode_eden(messages: Tensor, layout: CodeLayout, mean: Tensor) -> bool:
+    if not (functions := _functions()):
+        return False
+    source = address(messages, TensorForm(len(messages) * layout.message_bytes, torch.uint8))
+    functions.manyhands_decode_eden(_as_structure(layout), source, len(messages), vector_address(mean, layout.size))
+    increment_version(mean)
+    return True
+
+
+@lru_cache(maxsize=1024)
+def _as_structure(layout: CodeLayout) -> "_CodeLayout":
+    numbers = [number for tensor in layout.tensors for number in tensor]
+    table = (ctypes.c_int64 * len(numbers))(*numbers)
+    return _CodeLayout(table, len(layout.tensors), layout.bits, layout.message_bytes, *LEVELS[layout.bits])
 
 
 def _addresses(messages: Sequence[Tensor], length: int) -> "ctypes.Array[ctypes.c_void_p]":
@@ -160,6 +185,16 @@ class _Exchange(ctypes.Structure):
     ]
 
 
+class _CodeLayout(ctypes.Structure):
+    """``CodeLayout`` in `eden.cpp`."""
+
+    _fields_: ClassVar = [
+        ("tensors", ctypes.POINTER(ctypes.c_int64)),
+        *fields(ctypes.c_int64, "tensor_count bits message_bytes"),
+        *fields(ctypes.c_float, "intervals lowest spacing"),
+    ]
+
+
 @cache
 def _functions() -> ctypes.CDLL | None:
     try:
@@ -172,4 +207,6 @@ def _functions() -> ctypes.CDLL | None:
     functions.manyhands_uniform.argtypes = [ctypes.c_uint32, pointer, number]
     functions.manyhands_nesterov.argtypes = [pointer, pointer, pointer, number, ctypes.c_float, ctypes.c_float]
     functions.manyhands_exchange_progress.argtypes = [ctypes.POINTER(_Exchange)]
+    functions.manyhands_encode_eden.argtypes = [ctypes.POINTER(_CodeLayout), pointer, ctypes.c_uint32, pointer]
+    functions.manyhands_decode_eden.argtypes = [ctypes.POINTER(_CodeLayout), pointer, number, pointer]
     return functions

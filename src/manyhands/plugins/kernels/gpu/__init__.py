@@ -1,0 +1,1 @@
+"""The codes of exchanges on GPUs, as Triton kernels. Only `exchange` can be imported without Triton."""
