@@ -8,6 +8,7 @@ import sys
 from contextlib import nullcontext
 from copy import deepcopy
 from dataclasses import dataclass
+from inspect import signature
 from logging.handlers import BufferingHandler
 from unittest.mock import patch
 
@@ -508,7 +509,47 @@ def too_late():
     return errors
 
 
+def trains_with(habit):
+    """The last weights, and what was said."""
+    torch.manual_seed(own_rank())
+    model = nn.Sequential(nn.Unflatten(1, (2, 2, 2)), nn.Conv2d(2, 4, 2), nn.Flatten(), nn.Linear(4, 1))
+    first_address, addresses = model[1].weight.data_ptr(), set()
+    model.register_forward_pre_hook(lambda *_: addresses.add(model[1].weight.data_ptr()))
+    net, optimizer, said = wrap(model), adam(model), listening()
+    if habit == "channels_last":
+        net.to(memory_format=torch.channels_last)
+    for number in range(10):
+        optimizer.zero_grad()
+        samples = torch.randn(16, 8)
+        with torch.autocast("cpu", enabled="autocast" in habit):
+            if "no_grad" in habit:
+                with torch.no_grad():
+                    net(samples)
+            loss = loss_of(net, samples + 0 * model[3](samples[:, :4]) if habit == "layer outside" else samples)
+        loss.backward()
+        optimizer.step()
+        if habit == "validation" and number == 4:
+            net(samples)
+    assert habit != "plain" or addresses == {first_address}, "a CUDA graph would read other weights"
+    return bits(model), said()
+
+
+def habits():
+    names = ["plain", "channels_last", "autocast", "autocast and no_grad", "layer outside", "validation"]
+    return {habit: trains_with(habit) for habit in names}
+
+
+def syncs_buffers_only_at_first():
+    model = network()
+    model.register_buffer("frequencies", torch.randn(3))
+    is_known = "forward_sync_buffers" in signature(TorchDdp).parameters  # from torch 2.13 on
+    wrap(model, "all-reduce", **{"forward_sync_buffers": False} if is_known else {})
+    return model.frequencies
+
+
 CHECKS = [
+    habits,
+    syncs_buffers_only_at_first,
     gradients_and_weights,
     rolled_back,
     changed_unequally,
@@ -553,12 +594,31 @@ def test_all_ranks_see_the_same_weights_after_each_step_and_learn_as_with_ddp(sc
     assert "changed weights" not in said
     assert ("can pass a bound" in said) == (script is clamps_and_decays)
     assert "snapshots" not in said
+    assert "no backward pass" not in said
+    assert "outside of the wrapper" not in said
 
 
 def test_both_passes_use_the_workers_own_weights(at_ranks):
     for gradient, expected, used, shown in at_ranks(gradients_and_weights):
         assert_close(gradient, expected)
         assert not used.double().equal(shown)
+
+
+def test_a_memory_format_or_the_cache_of_autocast_changes_no_weights(at_ranks):
+    for results in at_ranks(habits):
+        assert_close(results["channels_last"][0], results["plain"][0], atol=0.01, rtol=0)
+        assert_same_bits(results["autocast and no_grad"][0], results["autocast"][0])
+
+
+def test_habits_that_need_one_set_of_weights_get_one_warning(at_ranks):
+    reasons = {"autocast and no_grad": "in every step", "layer outside": "outside of", "validation": "no backward pass"}
+    for habit, (_, said) in at_ranks(habits)[0].items():
+        assert said.count("all-reduce:compression=eden:2") == (habit in reasons), habit
+        assert reasons.get(habit, "") in said
+
+
+def test_forward_sync_buffers_does_not_concern_the_start(at_ranks):
+    assert_same_bits(*at_ranks(syncs_buffers_only_at_first))
 
 
 def test_loaded_weights_last_and_what_was_under_way_is_forgotten(at_ranks):

@@ -59,7 +59,7 @@ class Launch:
     module: str = ""
     """or -m: run this module instead of a script, as python -m does; its own arguments follow"""
     strategy: str = ""
-    """run a DDP script with auto, all-reduce or streaming-sgd; options follow a colon, as in streaming-sgd:period=4"""
+    """run a DDP script with auto, all-reduce, all-reduce:compression=eden:2 or streaming-sgd; options follow a colon"""
     out: str = ""
     """write a run folder with this name; needs --strategy, and is on the machine of rank 0"""
     hosts: str = ""

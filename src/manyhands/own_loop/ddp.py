@@ -8,9 +8,8 @@ from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 
 from manyhands.clusters.processes.account import Timestamp
-from manyhands.clusters.processes.ddp import Buckets, count_numbers, data_parallel
+from manyhands.clusters.processes.ddp import Buckets, data_parallel
 from manyhands.clusters.processes.heartbeat import waiting
-from manyhands.nodes.collectives import NATIVE
 from manyhands.own_loop.flat import VectorWindow
 from manyhands.own_loop.node import ScriptNode
 from manyhands.own_loop.torch_private import at_end_of_pass, current_pass, pass_reaches
@@ -128,11 +127,10 @@ class AveragingBackward:
 
 
 class ScriptsOwnDdp:
-    """Books the time and the bytes of a pass that the script's own DistributedDataParallel averages over all ranks."""
+    """Books the time of a pass that the script's own DistributedDataParallel averages over all ranks."""
 
     def __init__(self, node: ScriptNode) -> None:
         self._node, self._ready = node, node.timer.timestamp()
-        self._itemsize = max(node.shared.parameters, key=Tensor.numel).itemsize
 
     def reset(self) -> None:
         """There is nothing to forget."""
@@ -152,7 +150,6 @@ class ScriptsOwnDdp:
 
         timer.later(book)
         timer.lap("exposed", "gradient")
-        count_numbers(node, node.layout.parameters, self._itemsize, node.workers, NATIVE)
 
 
 class GradientMean:

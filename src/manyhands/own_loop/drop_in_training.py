@@ -2,44 +2,30 @@
 
 Under DDP, each backward pass outside of ``no_sync`` is a collective operation. So all ranks have the same number of
 them, whereas a rank may skip its optimizer's step, or have several optimizers. The run therefore has one step for each
-such pass, and ranks meet only at the end of one, where DDP could hang too. There, the script also gets to see new
-shared weights.
-
-If the step needs no meeting, it ends a little later, so that its message has the optimizer's update.
+such pass, and ranks meet only at the end of one, where DDP could hang too.
 """
 
 import weakref
 from collections.abc import Callable
-from contextlib import suppress
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.optim import LBFGS, Optimizer
-from torch.utils.weak import WeakIdKeyDictionary
+from torch.optim import Optimizer
 
+from manyhands.clusters.processes.ddp import count_numbers
 from manyhands.clusters.processes.notices import inform_on_host
+from manyhands.nodes.collectives import NATIVE
 from manyhands.own_loop.checks import parameters_of
-from manyhands.own_loop.choosing import MOST_TRIAL_STEPS
-from manyhands.own_loop.hooks import Arguments, Closure, LoopHooks, uncompiled, with_closure, with_gradients
-from manyhands.own_loop.link import measure_link
-from manyhands.own_loop.mistakes import WATCHED
-from manyhands.own_loop.optimizer_kind import OptimizerKind
+from manyhands.own_loop.gradient_hook import GradientHook
+from manyhands.own_loop.hooks import LoopHooks, uncompiled
 from manyhands.own_loop.run_logger import RunLogger
-from manyhands.own_loop.second_copies import OptimizerCopyWatcher, why_replicas_must_be_equal
 from manyhands.own_loop.snapshots import SnapshotCheck
-from manyhands.own_loop.startup import take_first_weights
 from manyhands.own_loop.states import StepEvent
-from manyhands.own_loop.torch_private import at_end_of_pass, count_collectives
-from manyhands.own_loop.watcher import StepView, instances
-from manyhands.own_loop.weight_pair import WeightPair
+from manyhands.own_loop.watcher import instances
 from manyhands.own_loop.worker import Worker
 from manyhands.utils.config.units import format_seconds, format_size
-from manyhands.utils.errors import RunError, UserError
-
-STEPS_WITH_MEETINGS = 1 + max(WATCHED, MOST_TRIAL_STEPS)
-"""the first ones, in which the ranks may compare their gradients and times"""
 
 
 def say_unused(reason: str) -> None:
@@ -47,15 +33,9 @@ def say_unused(reason: str) -> None:
 
 
 class DropInTraining(LoopHooks):
-    """Follows the model of one `DistributedDataParallel`, and all optimizers that have some of its parameters.
-
-    While the strategy is all-reduce, PyTorch does the work, and the run only keeps the accounts. Once it *streams*,
-    the model has a `WeightPair`, and there is no way back, because the optimizers of the hosts differ.
-    """
+    """Keeps the accounts of one `DistributedDataParallel`, whose gradients PyTorch averages."""
 
     running: ClassVar[list["DropInTraining"]] = []
-    _streamed: ClassVar = WeakIdKeyDictionary()
-    """has as keys the parameters that have streamed, through whichever wrapper"""
 
     def __init__(
         self, worker: Worker, logger: RunLogger | None, snapshots: SnapshotCheck, share_buffers: Callable[[], None]
@@ -65,22 +45,11 @@ class DropInTraining(LoopHooks):
         self._snapshots, self._share_buffers = snapshots, weakref.WeakMethod(share_buffers)
         self.group = dist.group.WORLD
         self._parameters = set(self._weights.parameters)
-        self._optimizers = weakref.WeakSet[Optimizer]()
-        self._copy_watchers: dict[Optimizer, OptimizerCopyWatcher] = {}
-        """those that are not done"""
-        self._pair: WeightPair | None = None
-        self._has_sought_optimizers = self._has_optimizer = self._has_streamed = self._trains_in_eval_mode = False
-        self._is_in_forward = self._has_updated = self._is_step_open = False
-        self._has_own_gradient = True
-        """false if the script trains past the wrapper, or only in ``no_sync``. Its updates then change what it sees"""
-        self._collectives = 0
-        """those of the script until the optimizer's present update"""
         self._gradient_bytes = sum(parameter.nbytes for parameter in self._parameters)
-        if worker.chooser and any(parameter in self._streamed for parameter in self._parameters):
-            worker.chooser.keep_streaming()
-        self._link = worker.chooser.link if worker.chooser else None
-        if self._streams and not self._link:
-            self._link = measure_link(self._weights.ranks, self._weights.device, self._gradient_bytes)
+        self._itemsize = max(self._weights.parameters, key=Tensor.numel).itemsize
+        self._has_sought_optimizers = self._is_in_forward = False
+        self.hook: GradientHook | None = None
+        """if the gradients travel compressed"""
         worker.give_way = self._give_way
         self.running.append(self)
 
@@ -89,26 +58,29 @@ class DropInTraining(LoopHooks):
         """Whether the wrapper is gone."""
         return self._share_buffers() is None
 
-    @property
-    def _streams(self) -> bool:
-        return bool(self._node.capabilities.has_shared_weights)
-
     # ---- forward passes
 
     @uncompiled
     def follows_forward(self) -> bool:
         """Whether the coming forward pass is a matter for the run, and not for PyTorch alone."""
-        if not torch.is_grad_enabled():
-            return self.worker.is_running or self._has_streamed
-        if self.worker.is_running and not self._has_sought_optimizers:
-            self._seek_optimizers()
-        if self._has_streamed and not self.worker.is_running:
-            with self.worker.calling():  # it raises the error that has ended the run, if there was one
-                raise UserError("a newer wrapper or run has taken over these parameters: train through that one")
-        return self.worker.is_running and self._has_optimizer
+        if torch.is_grad_enabled() and self.worker.is_running and not self._has_sought_optimizers:
+            self._has_sought_optimizers = True
+            self._note_optimizers(self._seek_optimizers())
+        return self.worker.is_running
+
+    def _seek_optimizers(self) -> list[Optimizer]:
+        """Nothing leads from a parameter to its optimizer. The wrappers of libraries have no groups of their own."""
+        optimizers = (optimizer for optimizer in instances(Optimizer) if "param_groups" in vars(optimizer))
+        return [optimizer for optimizer in optimizers if not self._parameters.isdisjoint(parameters_of(optimizer))]
+
+    def _note_optimizers(self, optimizers: list[Optimizer]) -> None:
+        for optimizer in optimizers:
+            self._snapshots.note_optimizer(optimizer)
+        if self._logger and optimizers:
+            self._logger.note_optimizer(optimizers[0])
 
     @uncompiled
-    def enter_forward(self, *, is_synced: bool) -> bool:
+    def enter_forward(self, inputs: object, *, is_synced: bool) -> bool:
         """Return whether PyTorch must stay out of this pass. ``is_synced``: whether it is outside of ``no_sync``."""
         if not torch.is_grad_enabled():
             return True
@@ -117,186 +89,59 @@ class DropInTraining(LoopHooks):
             self._snapshots.note_weights(self._weights)
         if self.worker.is_paused:
             self.worker.unpause(is_forward=True)
-        if self._pair:
-            self._pair.reset()
-            self._end_open_step()
-            self._pair.take_changes()
-            if self._weights.model.training or self._trains_in_eval_mode:
-                self._pair.hold("forward")
-        return self._streams
+        return False
 
     @uncompiled
     def leave_forward(self, outputs: object) -> None:
-        if not self._is_in_forward:
-            return
-        self._is_in_forward = False
-        self.after_forward(outputs)
-        if self._pair and self._pair.is_held_for("forward"):
-            self._pair.let_go("forward")
-            for output in with_gradients(outputs):
-                output.register_hook(lambda _: self._hold_for_backward())  # type: ignore[no-untyped-call]
+        if self._is_in_forward:
+            self._is_in_forward = False
+            self.after_forward(outputs)
 
     # ---- backward passes
-
-    def _hold_for_backward(self) -> None:
-        """Give the model its own weights until the running pass has ended, and with it the run's step."""
-        pair = self._pair
-        if pair and not pair.is_held_for("backward"):
-            pair.hold("backward")
-            at_end_of_pass(lambda: at_end_of_pass(lambda: pair.let_go("backward")))
-
-    def _note_gradient(self, parameter: Tensor) -> None:
-        if not self._has_begun_pass and self._follow_plain_pass():
-            self._hold_for_backward()
-            self._end_open_step()
-        if self._pair and self._pair.is_held_for("backward") and self._is_last:
-            self._has_own_gradient, self._has_updated = True, False
-        elif self._has_updated:
-            self._has_own_gradient = False
-        super()._note_gradient(parameter)
 
     def _end_plain_pass(self) -> None:
         has_gradient, is_synced = self._has_begun_pass, self._is_last
         super()._end_plain_pass()
-        if has_gradient:
-            self._trains_in_eval_mode = not self._weights.model.training
         if has_gradient and is_synced:
             # With Lightning's manual optimization, further backward passes may follow within the forward pass.
             self._is_last = True if self._is_in_forward else None
             with self.worker.calling():
+                if not self._node.done:
+                    self._compare_snapshots()
                 self._after_synced_pass()
 
-    def _after_synced_pass(self) -> None:
-        if not self._node.done:
-            self._node.timer.lap("compute", "gradient")
-            self._snapshots.compare(self.worker)
-            self._node.timer.lap("waiting", "for all")
-        if not self._streams:
-            if share_buffers := self._share_buffers():
-                share_buffers()
-            self._end_step()
-            return
-        self._pair = self._pair or self._begin_streaming()
-        with self._pair.updating_shown() as have_met:
-            # The ranks of a host complete their weights together, and one of them might skip its update.
-            if have_met or self._node.done < STEPS_WITH_MEETINGS or self._weights.is_divided:
-                self._end_step()
-            else:
-                self._is_step_open = True
-                self.worker.job.hand_over_gradient()  # a rank that has changed its weights must not wait for this one
+    def _compare_snapshots(self) -> None:
+        self._node.timer.lap("compute", "gradient")
+        self._snapshots.compare(self.worker)
+        self._node.timer.lap("waiting", "for all")
 
-    def _end_open_step(self) -> None:
-        """End the step after the optimizer's update; if the script has skipped that, before it goes on."""
-        if self._pair and self._is_step_open:
-            self._is_step_open = False
-            with self.worker.calling(), self._pair.holding("exchange"):
-                self._end_step()
+    def _after_synced_pass(self) -> None:
+        self._count_bytes()
+        if share_buffers := self._share_buffers():
+            share_buffers()
+        self._end_step()
+
+    def _count_bytes(self) -> None:
+        """Each rank books its share of what its host has sent."""
+        node = self._node
+        if self.hook:
+            lengths = self.hook.message_lengths
+            others = [rank for rank in node.workers if rank != node.rank]
+            share = sum(lengths) // node.grid.ranks_per_worker
+            node.account.ledger.note_collective(
+                dict.fromkeys(others, share), len(others) * share, len(others) * len(lengths)
+            )
+        elif len(node.workers) > 1:
+            count_numbers(node, node.layout.parameters, self._itemsize, node.workers, NATIVE)
 
     def _end_step(self) -> None:
         self._step.handle(StepEvent.OPTIMIZER_STEP)
         self._step.handle(StepEvent.OPTIMIZER_END)
 
-    def _begin_streaming(self) -> WeightPair:
-        """Make rank 0's present weights the shared ones. As a rule, only its statistics must travel."""
-        with self.worker.overheads.counting("start"):
-            take_first_weights(self.worker.job, self._weights.ranks, self._weights.tensors())
-        self._node.timer.lap("waiting", "for all")
-        self.worker.overheads.book()
-        self._step.rebase([slice(0, len(self._weights.part))])
-        pair, self._has_streamed = WeightPair(self.worker), True
-        for parameter in self._parameters:
-            self._streamed[parameter] = True
-        if self._is_in_forward:
-            pair.hold("forward")
-        return pair
-
-    # ---- the script's optimizers
-
-    def _seek_optimizers(self) -> None:
-        """Nothing leads from a parameter to its optimizer, and the first gradient comes before any step hook."""
-        self._has_sought_optimizers = True
-        for optimizer in instances(Optimizer):  # the wrappers of libraries have no groups of their own
-            if "param_groups" in vars(optimizer) and self._follows(optimizer):
-                self._snapshots.note_optimizer(optimizer)
-        if self.worker.is_running and not self._has_optimizer:
-            inform_on_host(
-                "no optimizer has the model's parameters, so PyTorch averages the gradients until one takes a step"
-            )
-
-    def _follows(self, optimizer: Optimizer) -> bool:
-        """Whether this optimizer is one of the run's. A new one may end the run."""
-        if optimizer in self._optimizers:
-            return True
-        if not self.worker.is_running or self._parameters.isdisjoint(parameters_of(optimizer)):
-            return False
-        problem = why_replicas_must_be_equal(optimizer, self._node.grid)
-        if isinstance(optimizer, LBFGS):
-            problem = "LBFGS, which compares the gradients of several passes"
-        if problem:
-            self.step_aside(f"the script trains with {problem}")
-            return False
-        if self._logger and not self._has_optimizer:
-            self._logger.note_optimizer(optimizer)
-        if self.worker.chooser and not self._has_optimizer:
-            self.worker.chooser.optimizer_kind = OptimizerKind(optimizer, self.worker.hooks)
-        self._optimizers.add(optimizer)
-        self._copy_watchers[optimizer] = OptimizerCopyWatcher(self._node, optimizer, self.worker.warn)
-        self._has_optimizer = True
-        return True
-
-    def before_optimizer(
-        self, optimizer: Optimizer, arguments: tuple[Any, ...], named: dict[str, Any]
-    ) -> Arguments | None:
-        """The step pre-hook, for any optimizer of the process."""
-        if not self._follows(optimizer):
-            return None
-        self._hold_for_update()
-        return with_closure(self._outside_of_update, arguments, named)
-
-    def _hold_for_update(self) -> None:
-        self._collectives = count_collectives()
-        if self._pair and self._has_own_gradient:
-            self._pair.hold("update")
-
-    def _outside_of_update(self, closure: Closure) -> Closure:
-        """Let the closure's passes run like all others. The first one may begin the streaming."""
-
-        def wrapped() -> Any:
-            if self._pair:
-                self._pair.let_go("update")
-            loss = closure()
-            self._hold_for_update()
-            return loss
-
-        return wrapped
-
-    def after_optimizer(self, optimizer: Optimizer) -> None:
-        """The step post-hook, for any optimizer of the process."""
-        if (watcher := self._copy_watchers.pop(optimizer, None)) and not watcher.is_done:
-            watcher.after_step(StepView(self._node.done, has_overflowed=False, has_exchanged=False))
-            self._copy_watchers[optimizer] = watcher
-        if optimizer not in self._optimizers:
-            return
-        pair, may_stream = self._pair, self._streams or (self.worker.chooser and not self.worker.chooser.choice)
-        try:
-            if may_stream and self._node.grid.workers > 1 and count_collectives() > self._collectives:
-                self.step_aside(f"the ranks communicate within the step of {type(optimizer).__name__}")
-            if pair:
-                self._has_updated = True
-                pair.after_update()
-                self._end_open_step()
-        finally:
-            if pair:
-                pair.let_go("update")
-
     # ---- the end
 
     def step_aside(self, reason: str) -> None:
-        """Leave the model to PyTorch. Raises UserError if it is too late for that."""
-        if self._has_streamed:
-            raise UserError(
-                f"{self._node.strategy.name} has begun, and cannot go on, because {reason}: use the strategy all-reduce"
-            )
+        """Leave the model to PyTorch."""
         if self.worker.is_running:
             say_unused(reason)
         self.end()
@@ -307,22 +152,11 @@ class DropInTraining(LoopHooks):
         self.end()
 
     def end(self) -> None:
-        """Complete the run's folder, and leave the model with the shared weights.
-
-        This is no meeting, for the other ranks may have work left, or none. A rank only waits for the messages of the
-        steps that it has taken, as it would have under DDP.
-        """
+        """Complete the run's folder. This is no meeting, for the other ranks may have work left, or none."""
         if self not in self.running:
             return
         self.running.remove(self)
         worker, node = self.worker, self._node
-        if self._pair and worker.is_running:
-            with suppress(RunError):  # nobody would use these messages
-                self._end_open_step()
-                node.await_mean()
-        if self._pair:
-            self._pair.reset()
-            self._pair = None
         if not worker.is_running:
             return
         node.timer.catch_up()
@@ -348,11 +182,13 @@ class DropInTraining(LoopHooks):
         node, ledger = self._node, self._node.account.ledger
         sent = format_size((ledger.bytes_sent - ledger.overhead_bytes) * node.grid.ranks_per_worker)
         waited = format_seconds((ledger.exposed + ledger.waiting) / 1e9)
-        line = f"in {node.done:,} steps, this host has sent {sent} and waited {waited}"
-        if not (self._has_streamed and self._link):
-            return f"{line}, with the all-reduce of PyTorch's DDP"
-        ring = 2 * (node.grid.workers - 1) / node.grid.workers
-        return (
-            f"{line}; DDP would have sent {format_size(node.done * ring * self._gradient_bytes)}, and waited up to "
-            f"{format_seconds(node.done * self._link.exchange_seconds)} for that"
-        )
+        return f"in {node.done:,} steps, this host has sent {sent} and waited {waited}{self._comparison_with_ddp()}"
+
+    def _comparison_with_ddp(self) -> str:
+        if self.hook:
+            return f"; DDP would have sent {self._sent_by_ddp()}"
+        return ", with the all-reduce of PyTorch's DDP"
+
+    def _sent_by_ddp(self) -> str:
+        hosts = self._node.grid.workers
+        return format_size(self._node.done * 2 * (hosts - 1) / hosts * self._gradient_bytes)

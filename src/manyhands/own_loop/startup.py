@@ -43,6 +43,7 @@ from manyhands.strategies.auto import AutoStrategy, short_run_warning
 from manyhands.strategies.capabilities import capabilities_of
 from manyhands.tasks.sampler import Sampler
 from manyhands.trainer.cluster import Processes
+from manyhands.updates.compression import Uncompressed
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system import loaders
@@ -77,6 +78,8 @@ class RunOptions:
     """see `ScriptNode.is_behind_ddp`"""
     first_tensors: Sequence[Tensor] | None = None
     """those that get the values of rank 0 at the start, if they are not those of the ``state_dict``"""
+    allows_nccl: bool = True
+    """false for a DDP script on Gloo, which it may have chosen because NCCL fails on its machines"""
 
     def __post_init__(self) -> None:
         if self.grace is not None:  # a library may start the workers of its loaders before the run begins
@@ -127,7 +130,7 @@ def _start(model: nn.Module, optimizer: Optimizer, options: RunOptions) -> tuple
         mean_factor = grid_checks.read_mean_factor(all_weights, grid)
         usage = _usage(model, optimizer, grid, hints, is_weighted=len(set(all_weights)) > 1)
         doubts = check_usage(strategy, usage, hints)
-        weights = _share(job, grid, model, strategy, options.first_tensors)
+        weights = _share(job, grid, model, strategy, options)
         node = make_node(job, strategy, weights, optimizer, plan, mean_factor, options)
         logger = _open(job, node, optimizer, out, options)
 
@@ -252,14 +255,12 @@ def _agree(job: ScriptJob, settings: Json, model: nn.Module) -> RankGrid:
     return grid
 
 
-def _share(
-    job: ScriptJob, grid: RankGrid, model: nn.Module, strategy: Strategy, first_tensors: Sequence[Tensor] | None
-) -> SharedWeights:
+def _share(job: ScriptJob, grid: RankGrid, model: nn.Module, strategy: Strategy, options: RunOptions) -> SharedWeights:
     """Connect the ranks, and give the model the first weights. If a part cannot be used, all raise UserError."""
-    ranks = WorkerRanks(grid, job, trainable(model)[0].device)
+    ranks = WorkerRanks(grid, job, trainable(model)[0].device, allows_nccl=options.allows_nccl)
     if grid.world > 1:
         saved = {id(one): one for one in model.state_dict(keep_vars=True).values() if isinstance(one, Tensor)}
-        take_first_weights(job, ranks, first_tensors or list(saved.values()))
+        take_first_weights(job, ranks, options.first_tensors or list(saved.values()))
     needs = capabilities_of(strategy)
     weights = SharedWeights(
         model, ranks, whole_layers=needs.needs_whole_layers, needs_master=needs.needs_master_weights
@@ -334,7 +335,7 @@ def make_node(
         plan=plan,
         seed=seed,
         optimizer=FromTask(),
-        compression=strategy.compression,
+        compression=Uncompressed() if options.is_behind_ddp else strategy.compression,  # a hook of DDP compresses
         sampler=Sampler(np.arange(1), 1, seed, rank),  # it only numbers the batches, whose samples the script has
         samples_per_worker=[plan.steps_per_epoch] * grid.world,
         decay_mask=None,

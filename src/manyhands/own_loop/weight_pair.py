@@ -11,7 +11,7 @@ from zlib import crc32
 import torch
 from torch import Tensor, nn
 
-from manyhands.own_loop.flat import FlatVector, VectorWindow, memory_order
+from manyhands.own_loop.flat import FlatVector, VectorWindow
 from manyhands.own_loop.parts import places_in
 from manyhands.own_loop.probes import watch_loading
 from manyhands.own_loop.startup import take_first_weights
@@ -51,10 +51,11 @@ class WeightPair:
         """the values that are not in the model"""
         self._seen = [tensor.clone() for tensor in shown]
         """the shown values, without the changes that are still to be taken"""
-        self._seen_vector = FlatVector(self._seen, list(map(memory_order, shown)))
+        self._seen_vector = FlatVector(self._seen, self._weights.orders)
         self._places = places_in(self._weights.part.place, tuple(tuple(tensor.shape) for tensor in shown))
         self._holds = Counter[Purpose]()
-        self._has_own = False
+        self._has_own = True  # they keep the original memory, because a CUDA graph may have captured its addresses
+        self._switch()
         self._changed: set[int] = set()
         """the numbers of the tensors that the script has changed since the last exchange"""
         self._changed_at: dict[int, int] = {}
@@ -90,10 +91,18 @@ class WeightPair:
         self._holds.clear()
         self._switch()
 
+    def close(self) -> None:
+        """Leave the model with the shown values. Parameters get their original memory back, if it still suits them."""
+        self.reset()
+        for shown, own in zip(self._weights.parameters, self._aside, strict=False):
+            if _form(shown) == _form(own):
+                shown.data = own.copy_(shown.data)
+
     def _switch(self) -> None:
         if self._has_own == bool(self._holds):
             return
         self._has_own = not self._has_own
+        torch.clear_autocast_cache()  # it has 16-bit copies of the other values
         for number, tensor in enumerate(self._weights.tensors()):
             tensor.data, self._aside[number] = self._aside[number], tensor.data
 
@@ -224,6 +233,10 @@ class WeightPair:
         if self._weights.is_divided:
             self._weights.gather(self._seen_vector)
         copy_each(list(self._shown_and_own()[0]), self._seen)
+
+
+def _form(tensor: Tensor) -> tuple[object, ...]:
+    return tensor.device, tensor.dtype, tensor.shape, tensor.stride()
 
 
 def _differing(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> list[int]:

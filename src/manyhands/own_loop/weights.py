@@ -4,6 +4,7 @@ from collections.abc import Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from zlib import crc32
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -39,7 +40,8 @@ class SharedWeights:
             for layer, name, tensor in statistics_of(model)
         ]
         tensors = self.tensors()
-        self._orders = list(map(memory_order, tensors))
+        self.orders = list(map(memory_order, tensors))
+        """in which the vector has the numbers of each tensor, even if the script later changes its memory format"""
         for tensor in tensors:
             if 0 in tensor.stride():  # nothing can be written into an expanded tensor
                 tensor.data = tensor.data.clone()
@@ -84,7 +86,7 @@ class SharedWeights:
         tensors = self.tensors()
         addresses = tuple(map(Tensor.data_ptr, tensors))
         if addresses not in self._flat:
-            self._flat = {addresses: FlatVector(tensors, self._orders)}
+            self._flat = {addresses: FlatVector(tensors, self.orders)}
         return self._flat[addresses]
 
     def checksums(self) -> tuple[int, int]:
@@ -158,7 +160,7 @@ class SharedWeights:
         return self._flat_gradient(list(map(_gradient_of, self.parameters)))[self.own_parameters]
 
     def _flat_gradient(self, gradients: list[Tensor]) -> FlatVector:
-        return FlatVector(list(map(local, gradients)), self._orders[: len(gradients)])
+        return FlatVector(list(map(local, gradients)), self.orders[: len(gradients)])
 
     def has_zero_gradient(self) -> bool:
         """Whether the worker's model has no gradient, or only zeros."""
@@ -207,7 +209,7 @@ def crc_of(tensor: Tensor) -> int:
     """Return the checksum of a tensor, or of this rank's shard."""
     crc = 0
     for piece in torch.split(bytes_of(local(tensor)), GPU_PIECE):
-        crc = crc32(piece.cpu().numpy().data, crc)
+        crc = crc32(np.from_dlpack(piece.cpu()).data, crc)  # after numpy(), the tensor could never be resized
     return crc
 
 

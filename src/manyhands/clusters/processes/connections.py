@@ -17,7 +17,15 @@ class Connections:
     """All processes of a run must make theirs together."""
 
     def __init__(
-        self, workers: Ranks, groups: Iterable[Ranks], device: torch.device, rank: int, store: Store, one_host: bool
+        self,
+        workers: Ranks,
+        groups: Iterable[Ranks],
+        device: torch.device,
+        rank: int,
+        store: Store,
+        one_host: bool,
+        *,
+        allows_nccl: bool = True,
     ) -> None:
         """``groups``: all other nodes that have collective operations together."""
         self._workers = workers
@@ -29,7 +37,8 @@ class Connections:
             for ranks in dict.fromkeys([workers, *groups])
         }
         """of workers that average or add up tensors, and of the coordinators"""
-        self._nccl = nccl_groups(device, [ranks for ranks in self.groups if set(ranks) <= set(workers)], FOREVER)
+        of_workers = [ranks for ranks in self.groups if set(ranks) <= set(workers)]
+        self._nccl = nccl_groups(device, of_workers, FOREVER) if allows_nccl else {}
 
     @property
     def nccl(self) -> dist.ProcessGroup | None:

@@ -1,0 +1,206 @@
+"""With compressed gradients, an unchanged script keeps one model, whatever habits it combines."""
+
+import random
+from contextlib import nullcontext
+from copy import deepcopy
+from unittest.mock import patch
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.optim import optimizer as optimizers
+
+from hosts import on_hosts, own_rank
+from manyhands import RunView
+from manyhands.own_loop import gradient_hook
+from manyhands.own_loop.drop_in_training import DropInTraining
+from own_loop.test_drop_in import IMPORTED, adam, assert_same_bits, bits, listening, needs_torch, network, step, wrap
+
+pytestmark = [pytest.mark.slow, pytest.mark.unix]
+TWO_BITS = "all-reduce:compression=eden:2"
+HABITS = (
+    *("autocast", "pseudo-labels", "layer outside", "channels_last", "no_sync", "two backward passes", "clipping"),
+    *("overflow", "bucket views", "small buckets", "unused layer", "validation", "gathering", "copy", "bf16", "ZeRO"),
+)
+COMBINATIONS = [sorted(random.Random(seed).sample(HABITS, 6)) for seed in range(14)]
+COMBINATIONS += [["small buckets", "static graph"], ["compiled"]]
+USED_ROWS = 6
+
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.stem = nn.Sequential(nn.Conv2d(2, 8, 2), nn.Flatten())
+        self.words = nn.Embedding(50, 8)
+        self.head = nn.Sequential(nn.BatchNorm1d(8), nn.Linear(8, 1))
+
+    def forward(self, images, words, features=None):
+        features = self.stem(images) if features is None else features
+        return self.head(features + self.words(words)).flatten().float()
+
+
+def loss_with(habits, net):
+    images, words = torch.randn(64, 2, 2, 2), torch.randint(USED_ROWS, (64,))
+    targets = images[:, 0, 0].sum(1) + words % 2
+    images = images.to(net.module.words.weight.dtype)
+    with torch.autocast("cpu", enabled="autocast" in habits):
+        if "pseudo-labels" in habits:
+            with torch.no_grad():
+                targets = targets.lerp(net(images, words), 0.1)
+        outputs = net(images, words, net.module.stem(images) if "layer outside" in habits else None)
+    if "gathering" in habits:
+        dist.all_gather([torch.empty(64) for _ in range(dist.get_world_size())], outputs.detach())
+    return (outputs - targets).square().mean()
+
+
+def train_with(habits, strategy):
+    """All weights, gradients and states after each step, the last losses, and the scaler's factor."""
+    torch.manual_seed(own_rank())
+    model = Net()
+    if "unused layer" in habits:
+        model.unused = nn.Linear(3, 3)
+    if "bf16" in habits:
+        model.bfloat16()
+    net = wrap(
+        model,
+        strategy,
+        gradient_as_bucket_view="bucket views" in habits,
+        find_unused_parameters="unused layer" in habits,
+        static_graph="static graph" in habits,
+        bucket_cap_mb=1e-4 if "small buckets" in habits else None,
+    )
+    if "channels_last" in habits:
+        net.to(memory_format=torch.channels_last)
+    if "compiled" in habits:
+        net = torch.compile(net, backend="eager")
+    optimizer = adam(model)
+    if "ZeRO" in habits:
+        optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.Adam, lr=0.02)
+    scaler = torch.GradScaler("cpu", enabled="overflow" in habits)
+    unused_rows, seen, losses = model.words.weight[USED_ROWS:].clone(), [], []
+    for number in range(30):
+        optimizer.zero_grad()
+        if "no_sync" in habits or "two backward passes" in habits:
+            with net.no_sync() if "no_sync" in habits else nullcontext():
+                scaler.scale(loss_with(habits, net)).backward()
+        loss = loss_with(habits, net)
+        overflows = "overflow" in habits and (number, own_rank()) == (3, 1)
+        scaler.scale(loss * (torch.inf if overflows else 1)).backward()
+        if "clipping" in habits:
+            scaler.unscale_(optimizer)
+            nn.utils.clip_grad_norm_(model.parameters(), 1)
+        scaler.step(optimizer)
+        scaler.update()
+        tensors = [parameter.grad for parameter in model.parameters() if parameter.grad is not None]
+        tensors += [tensor for state in optimizer.state.values() for tensor in state.values()]
+        seen += [bits(model), *(tensor.flatten().double().nan_to_num() for tensor in tensors)]
+        losses.append(loss.item())
+        if "validation" in habits and number == 10:
+            loss_with(habits, net)
+        if "copy" in habits and number == 10:
+            deepcopy(net)
+    assert model.words.weight[USED_ROWS:].equal(unused_rows)
+    assert "unused layer" not in habits or model.unused.weight.grad is None
+    return torch.cat(seen), sum(losses[-5:]) / 5, scaler.get_scale()
+
+
+def gradient_of(strategy, *, is_sparse=False):
+    """Of an embedding that needs several messages."""
+    torch.manual_seed(own_rank())
+    net = wrap(nn.Embedding(500, 64, sparse=is_sparse), strategy)
+    with patch.object(gradient_hook, "LONGEST_PART", 6400):
+        (net(torch.arange(500)) * torch.randn(500, 64)).sum().backward()
+    return net.module.weight.grad.to_dense()
+
+
+def registers_a_hook_late():
+    net, calls = wrap(model := network(), TWO_BITS), []
+    step(net, optimizer := adam(model))
+    net.register_comm_hook(None, lambda state, bucket: calls.append(1) or allreduce_hook(state, bucket))
+    step(net, optimizer)
+    return calls
+
+
+def writes_a_folder():
+    net, said = wrap(nn.Linear(128, 100, bias=False), TWO_BITS, out="run"), listening()
+    for _ in range(10):
+        net(torch.randn(4, 128)).sum().backward()
+    DropInTraining.running[-1].end()
+    return said(), own_rank() == 0 and RunView.read("run").history[-1]["step"]
+
+
+FEATURES = ["LBFGS", "join()", "share their memory", "quantization", "communication hook"]
+
+
+def everything(combinations, features):
+    results = {"gradients": [gradient_of(strategy) for strategy in (TWO_BITS, None)]}
+    results["sparse"] = [gradient_of(strategy, is_sparse=True) for strategy in (TWO_BITS, None)]
+    for habits in combinations:
+        results[str(habits)] = [train_with(habits, strategy) for strategy in (TWO_BITS, None)]
+    for feature in features:
+        results[feature] = [needs_torch(feature, strategy) for strategy in (TWO_BITS, None)]
+    assert not optimizers._global_optimizer_pre_hooks
+    return results | {"late hook": registers_a_hook_late(), "folder": writes_a_folder()}
+
+
+@pytest.fixture(scope="module")
+def ranks(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("hosts")
+    return [rank.result for rank in on_hosts(folder, everything, COMBINATIONS, FEATURES, imported=IMPORTED)]
+
+
+def assert_one_model_that_learns_as_with_ddp(habits, ranks):
+    assert_same_bits(*(rank[str(habits)][0][0] for rank in ranks))
+    (_, loss, scale), (_, loss_of_ddp, scale_of_ddp) = ranks[0][str(habits)]
+    assert loss != loss_of_ddp
+    assert loss < 1.3 * loss_of_ddp + 0.02  # it begins above 2
+    assert scale == scale_of_ddp
+
+
+def assert_the_error_of_two_bits(ranks):
+    """The hosts' gradients are independent, so their mean keeps the relative error of one."""
+    ours, exact = ranks[0]["gradients"]
+    assert (ours - exact).square().sum() / exact.square().sum() == pytest.approx(0.133, rel=0.05)
+    assert (ours * exact).sum() / exact.square().sum() == pytest.approx(1, abs=0.01)
+    torch.testing.assert_close(*ranks[0]["sparse"])
+
+
+@pytest.mark.parametrize("habits", COMBINATIONS, ids=", ".join)
+def test_all_ranks_keep_equal_weights_gradients_and_optimizers(habits, ranks):
+    assert_one_model_that_learns_as_with_ddp(habits, ranks)
+
+
+def test_the_gradient_is_ddps_with_the_error_of_theory(ranks):
+    assert_the_error_of_two_bits(ranks)
+
+
+@pytest.mark.parametrize("feature", FEATURES)
+def test_only_a_hook_of_the_script_replaces_the_compression(feature, ranks):
+    (ours, said), (theirs, _) = ranks[0][feature]
+    assert ours.equal(theirs) == ("did nothing" in said) == (feature == "communication hook")
+    if feature != "communication hook":  # PyTorch leaves the last batch statistics local
+        assert_same_bits(ours, ranks[1][feature][0][0])
+
+
+def test_a_late_hook_takes_over(ranks):
+    assert ranks[0]["late hook"] == [1]
+
+
+def test_the_last_line_and_the_folder_have_the_bytes_and_steps(ranks):
+    said, steps = ranks[0]["folder"]
+    assert "has sent 34 kB" in said  # ten times 100 blocks of 34 bytes
+    assert "DDP would have sent 512 kB" in said
+    assert steps == 10
+
+
+def test_hosts_of_two_ranks_compress_only_their_mean(tmp_path):
+    hosts = on_hosts(tmp_path, everything, COMBINATIONS[:2], ["join()"], per_host=2, imported=IMPORTED)
+    ranks = [rank.result for rank in hosts]
+    assert_the_error_of_two_bits(ranks)
+    assert_same_bits(*(rank["join()"][0][0] for rank in ranks))
+    assert "has sent 34 kB" in ranks[0]["folder"][0]
+    for habits in COMBINATIONS[:2]:
+        assert_one_model_that_learns_as_with_ddp(habits, ranks)
