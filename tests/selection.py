@@ -36,13 +36,14 @@ CORE = (
 PACKAGE = "src/manyhands/"
 ALSO_TESTED_IN = {
     "__init__.py": "test_public_surface test_lazy_imports",
+    "__main__.py": "cli/test_main",
     "_compat/": "compat/ stored/ test_public_surface",
     "advice/": "cli/test_advise cli/test_plan cli/test_predict",
     "cli/": "studies/ test_bad_ test_advice_works test_wrong_input",
     "clusters/": "conformance/",
     "clusters/launch/": "cli/test_launch clusters/test_launch docs/test_two_machines",
     "clusters/processes/": "own_loop/",
-    "lab.py": "test_lab conformance/",
+    "lab.py": "conformance/",
     "learner/": "ordinary/",
     "learner/parallel/": "conformance/test_divided conformance/test_layouts test_divided_input",
     "nodes/": "conformance/ references/",
@@ -65,7 +66,10 @@ ALSO_TESTED_IN = {
 Imports alone would miss subprocesses and plug-ins.
 """
 TESTED_IN = {
-    "README.md": "docs/ test_readme",
+    ".github/": "test_readme",
+    "CHANGELOG.md": "docs/test_links",
+    "CONTRIBUTING.md": "docs/test_blocks docs/test_links",
+    "README.md": "docs/test_blocks docs/test_links docs/test_pages_of_studies test_readme",
     "benchmarks/": "test_benchmarks test_gpu_benchmark test_worth",
     "constraints.txt": "test_packaging",
     "docs/": "docs/",
@@ -75,6 +79,9 @@ TESTED_IN = {
     "pyproject.toml": "test_packaging test_build",
     "references/": "references/",
     "studies/": "studies/test_published studies/test_reproduction",
+    "tests/conftest.py": "test_helpers test_main_jobs",
+    "tests/durations.json": "test_suite",
+    "tests/tiers.py": "test_missing_libraries",
 }
 """the same for the rest of the repository"""
 
@@ -152,7 +159,7 @@ def _own_tests(changed: str) -> tuple[str, ...]:
     for folder in path.parents[:-2]:  # tests/ itself mirrors nothing
         if any((ROOT / folder).glob("test_*.py")):
             return (f"{folder}/test_",)
-    return ()
+    return (f"tests/test_{path.stem}.py", *_look_up(TESTED_IN, changed))
 
 
 def _look_up(table: dict[str, str], changed: str, below: str = "") -> tuple[str, ...]:
@@ -161,7 +168,9 @@ def _look_up(table: dict[str, str], changed: str, below: str = "") -> tuple[str,
 
 
 def _module_names(path: str) -> set[str]:
-    """The names under which a test could import a file. Helpers and scripts are found in their own folders."""
+    """The names under which a test could import or list a file. Helpers are found in their own folders."""
+    if path.startswith("docs/") and path.endswith(".md"):
+        return {path.removeprefix("docs/").removesuffix(".md")}
     if not path.endswith(".py"):
         return set()
     words = path.removesuffix(".py").removesuffix("/__init__").split("/")
@@ -172,9 +181,9 @@ def _module_names(path: str) -> set[str]:
 
 @cache
 def _imports(test: str) -> set[str]:
-    """The modules that a file imports, also in the texts of its scripts. ``from a import b`` gives a and a.b."""
+    """The modules that a file imports, also in the texts of its scripts, and the pages that it lists."""
     text = (ROOT / test).read_text(encoding="utf-8")
     modules = set(re.findall(r"^ *(?:import|from) \.?([\w.]+)", text, re.MULTILINE))
     for package, names in re.findall(r"from ([\w.]+) import (.+)", text):
         modules.update(f"{package}.{name}".lstrip(".") for name in names.split(", "))
-    return modules
+    return modules | set(re.findall(r'"([\w-]+/[\w/-]+)"', text))

@@ -48,7 +48,7 @@ def main() -> int:
     if options.list:
         print(*chosen, sep="\n")
         return 0
-    status = 0
+    status = int(bool(affected))  # it is no success if none of them fits
     if chosen:  # without files, pytest would run all
         longest_first = sorted(chosen, key=seconds.get, reverse=True)  # so that the processes end together
         status = run(longest_first, for_pytest, options.store_durations)
@@ -111,7 +111,7 @@ def store_durations(results: Path, file: Path) -> None:
 
 def what_is_left_out(chosen: list[str], affected: list[str], seconds: dict[str, float]) -> str:
     if not chosen and not affected:
-        return "No changed file has tests. To include the commits of your branch, add --since main."
+        return "No tests are known for the changes, if any. To include the commits of your branch, add --since main."
     left_out = [file for file in seconds if file not in chosen]
     minutes = sum(map(seconds.get, left_out)) / PROCESSES / 60
     folders = Counter(Path(*Path(file).parent.parts[:2]).name for file in left_out)
