@@ -1,5 +1,6 @@
 """Puts this folder on the path of imports, for the runner of pages."""
 
+import copy
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -7,6 +8,11 @@ from pathlib import Path
 import pytest
 
 from manyhands.advice.budget import Budget
+from manyhands.advice.predict import calibrate
+from manyhands.plugins.kernels import choice
+from manyhands.strategies import STRATEGIES
+from manyhands.strategies.pipeline_schedules import PIPELINE_SCHEDULES
+from manyhands.tasks.partition import PARTITIONS
 from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.config.values import Value
 
@@ -44,3 +50,27 @@ def budgets_count_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         return len(list(tmp_path.rglob("run.json")))
 
     monkeypatch.setattr("manyhands.cli.advise.Budget", lambda length: Budget(length, count_runs))
+
+
+@pytest.fixture
+def as_a_reader(monkeypatch: pytest.MonkeyPatch, short_runs_stand_for_long_ones: None) -> Iterator[None]:
+    """A terminal of the usual width, no trackers' servers, and nothing left behind in the registers."""
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setenv("WANDB_MODE", "offline")
+    monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
+    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
+    monkeypatch.delenv("MLFLOW_TRACKING_URI", raising=False)
+    registers = (STRATEGIES, PARTITIONS, PIPELINE_SCHEDULES)
+    before = [copy.copy(register) for register in registers]
+    yield
+    for register, content in zip(registers, before, strict=True):
+        register.clear()
+        register.update(content)  # type: ignore[arg-type]
+
+
+@pytest.fixture
+def short_runs_stand_for_long_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A shortened training gets the kernels of the whole one. A calibration has no option that shortens it."""
+    monkeypatch.setattr(choice, "FEWEST_LARGE_STEPS", 0)
+    monkeypatch.setattr(calibrate, "ROUNDS", 1)
+    monkeypatch.setattr(calibrate, "REPEATS", 3)

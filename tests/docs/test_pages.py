@@ -1,99 +1,20 @@
-"""The pages of the documentation tell the truth: their commands run, and print what the pages say that they print."""
+"""The checks of the pages miss no page, and would see a fault."""
 
-import copy
-import importlib.util
-from collections import defaultdict
-from collections.abc import Iterator
-from dataclasses import replace
+import runpy
 from pathlib import Path
 
 import pytest
-from pages import GUIDES, HOW_TOS, ROOT, Block, agree, blocks, run, runnable
+from page_checks import RUN, name
+from pages import ROOT, agree, blocks, run
 
-from manyhands.advice.predict import calibrate
-from manyhands.plugins.kernels import choice
-from manyhands.strategies import STRATEGIES
-from manyhands.strategies.pipeline_schedules import PIPELINE_SCHEDULES
 from manyhands.studies.grid import load_study
-from manyhands.tasks.partition import PARTITIONS
 
-PAGES = sorted((ROOT / "docs").rglob("*.md"))
-WITH_OUTPUT = [page for page in PAGES if any(block.language == "output" for block in blocks(page))]
-RUN = [page for page in sorted({*GUIDES, *WITH_OUTPUT}) if any(not block.file for block in runnable(page))]
-OPTIONAL = {"mlflow": "mlflow", "wandb": "wandb", "LunarLander": "Box2D"}
-"""by a word in a block: the module that it needs, and that the extra ``dev`` does not install"""
+pytestmark = pytest.mark.usefixtures("as_a_reader")
 
 
-def name(page: Path) -> str:
-    return page.relative_to(ROOT).with_suffix("").as_posix().removeprefix("docs/")
-
-
-@pytest.fixture(autouse=True)
-def as_a_reader(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """A terminal of the usual width, no trackers' servers, and nothing left behind in the registers."""
-    monkeypatch.setenv("COLUMNS", "80")
-    monkeypatch.setenv("WANDB_MODE", "offline")
-    monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
-    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
-    monkeypatch.delenv("MLFLOW_TRACKING_URI", raising=False)
-    registers = (STRATEGIES, PARTITIONS, PIPELINE_SCHEDULES)
-    before = [copy.copy(register) for register in registers]
-    yield
-    for register, content in zip(registers, before, strict=True):
-        register.clear()
-        register.update(content)  # type: ignore[arg-type]
-
-
-@pytest.fixture(autouse=True)
-def short_runs_stand_for_long_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A shortened training gets the kernels of the whole one. A calibration has no option that shortens it."""
-    monkeypatch.setattr(choice, "FEWEST_LARGE_STEPS", 0)
-    monkeypatch.setattr(calibrate, "ROUNDS", 1)
-    monkeypatch.setattr(calibrate, "REPEATS", 3)
-
-
-def missing_modules(block: Block) -> set[str]:
-    needed = {module for word, module in OPTIONAL.items() if word in block.content}
-    return {module for module in needed if not importlib.util.find_spec(module)}
-
-
-def cases() -> Iterator[object]:
-    """Each page with its blocks. Fine-tuning has a case for each section, because all together could time out."""
-    for page in RUN:
-        if page.stem != "fine-tune":
-            yield pytest.param(page, runnable(page), id=name(page))
-            continue
-        sections = defaultdict(list)
-        for block in runnable(page):
-            sections[page.read_text().count("\n## ", 0, block.start)].append(block)
-        for number, section in sections.items():
-            yield pytest.param(page, section, id=f"{name(page)}-{number}")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("page", "chosen"), list(cases()))
-def test_what_a_page_tells_to_run_prints_what_it_says(
-    page: Path, chosen: list[Block], tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if page.stem == "multi-node":
-        request.getfixturevalue("emulation")
-        monkeypatch.setenv("RAY_ADDRESS", request.getfixturevalue("ray_cluster").address)
-    possible = [block for block in chosen if not missing_modules(block)]
-    for one in run(page, possible, tmp_path):
-        said = f"{page} says below\n{one.command}\n{one.block.content}\nbut printed was\n{one.text}"
-        assert agree(one.block.content, one.text), said
-    if missing := {module for block in chosen for module in missing_modules(block)}:
-        pytest.skip(f"all blocks have run, except those that need {', '.join(sorted(missing))}")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("page", [page for page in HOW_TOS if page in RUN], ids=name)
-def test_the_first_command_of_a_how_to_succeeds(page: Path, tmp_path: Path) -> None:
-    first = next(block for block in runnable(page) if block.commands)
-    if "--cluster sites" not in first.content:  # a server needs the commands of its sites
-        first = replace(first, content=first.commands[0])
-    files = [block for block in runnable(page) if block.file and block.start < first.start]
-    list(run(page, [*files, first], tmp_path))
+def test_each_page_with_commands_is_in_one_of_the_files_that_run_pages() -> None:
+    files = Path(__file__).parent.glob("test_pages_*.py")
+    assert sorted(page for file in files for page in runpy.run_path(str(file))["PAGES"]) == sorted(map(name, RUN))
 
 
 @pytest.mark.slow

@@ -1,0 +1,12 @@
+"""The pages about fine-tuning and trainers tell the truth."""
+
+import pytest
+from page_checks import cases, check_page
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_a_reader")]
+PAGES = ["how-to/fine-tune", "how-to/trainers"]
+
+
+@pytest.mark.parametrize(("page", "chosen"), list(cases(PAGES)))
+def test_what_a_page_tells_to_run_prints_what_it_says(page, chosen, tmp_path):
+    check_page(page, chosen, tmp_path)
