@@ -516,6 +516,10 @@ def trains_with(habit):
     first_address, addresses = model[1].weight.data_ptr(), set()
     model.register_forward_pre_hook(lambda *_: addresses.add(model[1].weight.data_ptr()))
     net, optimizer, said = wrap(model), adam(model), listening()
+    kept = model.state_dict() if habit == "aliases" else {}
+    if habit == "view changed in place":
+        model.register_forward_hook(lambda layer, inputs, outputs: outputs.view(-1, 1))
+        net.register_forward_hook(lambda layer, inputs, outputs: outputs.div_(1))
     if habit == "channels_last":
         net.to(memory_format=torch.channels_last)
     for number in range(10):
@@ -530,12 +534,15 @@ def trains_with(habit):
         optimizer.step()
         if habit == "validation" and number == 4:
             net(samples)
-    assert habit != "plain" or addresses == {first_address}, "a CUDA graph would read other weights"
+    assert all(tensor.equal(model.state_dict()[name]) for name, tensor in kept.items())
+    assert habit not in ("plain", "aliases") or addresses == {first_address}, "a CUDA graph would read other weights"
+    assert habit != "plain" or model[1].weight.data_ptr() != first_address, "weights are copied without need"
     return bits(model), said()
 
 
 def habits():
     names = ["plain", "channels_last", "autocast", "autocast and no_grad", "layer outside", "validation"]
+    names += ["aliases", "view changed in place"]
     return {habit: trains_with(habit) for habit in names}
 
 
@@ -604,10 +611,11 @@ def test_both_passes_use_the_workers_own_weights(at_ranks):
         assert not used.double().equal(shown)
 
 
-def test_a_memory_format_or_the_cache_of_autocast_changes_no_weights(at_ranks):
+def test_memory_formats_aliases_and_the_cache_of_autocast_change_no_weights(at_ranks):
     for results in at_ranks(habits):
         assert_close(results["channels_last"][0], results["plain"][0], atol=0.01, rtol=0)
         assert_same_bits(results["autocast and no_grad"][0], results["autocast"][0])
+        assert_same_bits(results["plain"][0], results["aliases"][0], results["view changed in place"][0])
 
 
 def test_habits_that_need_one_set_of_weights_get_one_warning(at_ranks):

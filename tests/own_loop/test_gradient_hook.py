@@ -124,6 +124,13 @@ def registers_a_hook_late():
     return calls
 
 
+def masks_gradients():
+    net, said = wrap(model := network(), TWO_BITS), listening()
+    model[0].weight.register_hook(torch.triu)
+    step(net, adam(model))
+    return said()
+
+
 def writes_a_folder():
     net, said = wrap(nn.Linear(128, 100, bias=False), TWO_BITS, out="run"), listening()
     for _ in range(10):
@@ -143,7 +150,7 @@ def everything(combinations, features):
     for feature in features:
         results[feature] = [needs_torch(feature, strategy) for strategy in (TWO_BITS, None)]
     assert not optimizers._global_optimizer_pre_hooks
-    return results | {"late hook": registers_a_hook_late(), "folder": writes_a_folder()}
+    return results | {"late hook": registers_a_hook_late(), "mask": masks_gradients(), "folder": writes_a_folder()}
 
 
 @pytest.fixture(scope="module")
@@ -183,6 +190,10 @@ def test_only_a_hook_of_the_script_replaces_the_compression(feature, ranks):
     assert ours.equal(theirs) == ("did nothing" in said) == (feature == "communication hook")
     if feature != "communication hook":  # PyTorch leaves the last batch statistics local
         assert_same_bits(ours, ranks[1][feature][0][0])
+
+
+def test_a_hook_that_may_mask_gradients_gets_a_warning(ranks):
+    assert "apply the mask after backward()" in ranks[0]["mask"]
 
 
 def test_a_late_hook_takes_over(ranks):

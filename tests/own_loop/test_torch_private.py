@@ -131,3 +131,23 @@ def test_each_compilation_counts():
         double(torch.ones(length))
         counts.append(private.count_compilations() - before)
     assert counts == [1, 1, 2, 2]
+
+
+def test_base_of():
+    tensor = torch.zeros(2)
+    assert private.base_of(tensor) is None
+    assert private.base_of(tensor[1:]) is tensor
+
+
+def test_has_gradient_hooks():
+    tensor = torch.zeros(2, requires_grad=True)
+    tensor.register_post_accumulate_grad_hook(print)
+    assert not private.has_gradient_hooks(tensor)
+    tensor.register_hook(print)
+    assert private.has_gradient_hooks(tensor)
+
+
+def test_compiles_ddp_itself():
+    assert not private.compiles_ddp_itself()
+    with torch._dynamo.config.patch(optimize_ddp="python_reducer"):
+        assert private.compiles_ddp_itself()

@@ -12,10 +12,11 @@ import torch
 from torch import nn
 from torch.distributed.algorithms.join import JoinHook
 
-from manyhands.clusters.processes.notices import inform_on_host
+from manyhands.clusters.processes.notices import inform_on_host, notify
 from manyhands.nodes.layout import NORMS
 from manyhands.own_loop import checks
 from manyhands.own_loop.gradient_hook import GradientHook, bucket_megabytes
+from manyhands.own_loop.torch_private import has_gradient_hooks
 from manyhands.strategies import AllReduce, Strategy
 from manyhands.strategies.auto import AUTO, AutoStrategy
 from manyhands.strategies.capabilities import capabilities_of
@@ -27,6 +28,10 @@ if TYPE_CHECKING:
     from manyhands.own_loop.drop_in_training import DropInTraining
 
 TorchDataParallel = torch.nn.parallel.DistributedDataParallel
+MASKS_GET_NOISE = (
+    "a parameter has a gradient hook. If it masks single weights, eden adds noise to their zeros: apply the mask after "
+    "backward(), or use all-reduce without compression"
+)
 
 
 def read_ddp_strategy(given: Strategy | str) -> Strategy:
@@ -136,6 +141,8 @@ class DistributedDataParallel(TorchDataParallel):
         if self._hook and not self._is_hook_registered:
             self._is_hook_registered = True
             super().register_comm_hook(self._hook, GradientHook.average)
+            if any(map(has_gradient_hooks, self.parameters())):
+                notify(MASKS_GET_NOISE)
 
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
         """Let the script's hook average the gradients, in the place of the strategy."""

@@ -45,10 +45,10 @@ class PassWatcher:
         if not self._parameters.isdisjoint(leaves):
             self._warn(BEFORE_THE_WRAPPER)
 
-    def after_training_pass(self, outputs: object) -> None:
+    def after_training_pass(self, outputs: list[Tensor]) -> None:
         self._passes += 1
         number = self._passes
-        for output in with_gradients(outputs):
+        for output in outputs:
             self._awaiting_backward.add(number)
             output.register_hook(lambda _: self._awaiting_backward.discard(number))  # type: ignore[no-untyped-call]
 

@@ -26,7 +26,7 @@ from manyhands.own_loop.hooks import Arguments, uncompiled
 from manyhands.own_loop.job import ScriptJob, watch_exit
 from manyhands.own_loop.snapshots import SnapshotCheck
 from manyhands.own_loop.startup import RunOptions, start_run
-from manyhands.own_loop.torch_private import is_ignored_by_ddp
+from manyhands.own_loop.torch_private import compiles_ddp_itself, is_ignored_by_ddp
 from manyhands.strategies import Strategy
 from manyhands.strategies.capabilities import capabilities_of
 from manyhands.updates.eden import Eden
@@ -72,7 +72,9 @@ def _obstacle(model: nn.Module, arguments: Mapping[str, Any], strategy: Strategy
         checks.check_model(model, NoOptimizer(), HINTS)
     except UserError as error:
         return str(error).partition(": ")[0].replace("distribute", "a strategy")
-    if isinstance(strategy.compression, Eden):  # its hook waits for all buckets
+    if isinstance(strategy.compression, Eden):  # its hook needs all buckets
+        if compiles_ddp_itself():
+            return "the script uses the python_reducer of torch.compile"
         return "the script skips unused buckets" if arguments.get("skip_all_reduce_unused_params") else ""
     if _buffers_of_observers(model):
         return "the observers of its quantization change the shapes of their buffers"

@@ -28,7 +28,7 @@ from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.second_copies import OptimizerCopyWatcher, why_replicas_must_be_equal
 from manyhands.own_loop.snapshots import SnapshotCheck
 from manyhands.own_loop.startup import take_first_weights
-from manyhands.own_loop.torch_private import at_end_of_pass, count_collectives
+from manyhands.own_loop.torch_private import at_end_of_pass, base_of, count_collectives
 from manyhands.own_loop.watcher import StepView
 from manyhands.own_loop.weight_pair import WeightPair
 from manyhands.own_loop.worker import Worker
@@ -104,8 +104,10 @@ class StreamingTraining(DropInTraining):
         super().after_forward(outputs)
         if self._pair and self._pair.is_held_for("forward"):
             self._pair.let_go("forward")
-            self._passes.after_training_pass(outputs)
-            for output in with_gradients(outputs):
+            # If the script changes a view in place, the backward pass reaches only its base.
+            reached = list(with_gradients([(output, base_of(output)) for output in with_gradients(outputs)]))
+            self._passes.after_training_pass(reached)
+            for output in reached:
                 output.register_hook(lambda _: self._hold_for_backward())  # type: ignore[no-untyped-call]
 
     # ---- backward passes

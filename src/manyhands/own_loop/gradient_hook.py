@@ -14,9 +14,9 @@ from typing import NamedTuple
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch._C._distributed_c10d import GradBucket
 from torch.futures import Future
 
+from manyhands.clusters.processes.heartbeat import FOREVER
 from manyhands.own_loop.grid import RankGrid
 from manyhands.own_loop.parts import Shapes
 from manyhands.updates import eden_codes
@@ -61,8 +61,8 @@ class GradientHook:
         self._own_host: dist.ProcessGroup | None = None
         if grid.ranks_per_worker > 1:
             backend = None if group is dist.group.WORLD else dist.get_backend(group)
-            self._own_host = [dist.new_group(list(row), backend=backend) for row in grid.rows][grid.worker]
-            self._first_ranks = dist.new_group(list(grid.columns[0]), backend=backend)
+            self._own_host = [dist.new_group(list(row), FOREVER, backend) for row in grid.rows][grid.worker]
+            self._first_ranks = dist.new_group(list(grid.columns[0]), FOREVER, backend)
         parameters = trainable(model)
         self._parameter_count = len(parameters)
         self._room = sum(map(Tensor.numel, parameters))
@@ -74,10 +74,10 @@ class GradientHook:
         self._lengths: list[int] = []
         self.message_lengths: list[int] = []
         """the bytes of this host's messages in the last whole pass"""
-        self.replacement: Callable[[GradBucket], Future[Tensor]] | None = None
+        self.replacement: Callable[[dist.GradBucket], Future[Tensor]] | None = None
         """a hook that the script has registered later. PyTorch takes only one"""
 
-    def average(self, bucket: GradBucket) -> Future[Tensor]:
+    def average(self, bucket: dist.GradBucket) -> Future[Tensor]:
         """The hook. The futures of a backward pass complete with its last bucket."""
         if self.replacement:
             return self.replacement(bucket)

@@ -57,6 +57,16 @@ def shares_storage(tensor: Tensor) -> bool:
     return users > alone + (tensor._base is not None)
 
 
+def base_of(tensor: Tensor) -> Tensor | None:
+    """The tensor of which it is a view."""
+    return tensor._base
+
+
+def has_gradient_hooks(tensor: Tensor) -> bool:
+    """Whether somebody has called its ``register_hook``."""
+    return bool(tensor._backward_hooks)
+
+
 def local(tensor: Any) -> Tensor:
     """This rank's shard of a DTensor, which shares its memory. Other tensors are returned as they are."""
     plain: Tensor = getattr(tensor, "_local_tensor", tensor)  # to_local() takes much longer
@@ -111,6 +121,12 @@ def is_constructed(module: nn.Module) -> bool:
 def is_persistent(layer: nn.Module, buffer: str) -> bool:
     """Whether the ``state_dict`` has the layer's buffer of this name."""
     return buffer not in layer._non_persistent_buffers_set
+
+
+def compiles_ddp_itself() -> bool:
+    """Whether the script has asked for DDP's reducer in Python, whose communication hooks get no buckets."""
+    settings = sys.modules.get("torch._dynamo.config")
+    return "python_reducer" in str(getattr(settings, "optimize_ddp", ""))
 
 
 def is_ignored_by_ddp(model: nn.Module) -> bool:

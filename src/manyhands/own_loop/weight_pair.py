@@ -4,18 +4,17 @@ import json
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from copy import deepcopy
 from typing import Literal
 from zlib import crc32
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from manyhands.own_loop.flat import FlatVector, VectorWindow
 from manyhands.own_loop.parts import places_in
 from manyhands.own_loop.probes import watch_loading
 from manyhands.own_loop.startup import take_first_weights
-from manyhands.own_loop.torch_private import copy_each, differences
+from manyhands.own_loop.torch_private import copy_each, differences, shares_storage
 from manyhands.own_loop.weights import crc_of
 from manyhands.own_loop.worker import Worker
 from manyhands.utils.system.tensors import same_bits
@@ -38,16 +37,19 @@ UNEQUAL_CHANGE = (
 class WeightPair:
     """The model's tensors have the worker's *own* values while some purpose holds them, and else the *shown* ones.
 
-    Changing between the two copies nothing. The shown values are the strategy's shared weights, as of the last
+    Changing between the two copies only the tensors whose memory the script knows under another name, as in a
+    ``state_dict`` that it keeps. The shown values are the strategy's shared weights, as of the last
     exchange. If the script changes them, as when it loads or clamps, the own ones get that change too. So do the
     shared ones, if all ranks have made it. A third copy finds such changes, since torch misses those through ``.data``.
     """
 
     def __init__(self, worker: Worker) -> None:
         self._worker, self._weights = worker, worker.weights
+        self._weights.release()  # its views would count as aliases
+        self._has_alias = list(map(shares_storage, self._weights.tensors()))
+        """also true of the weights of an RNN that cuDNN keeps in one block"""
         shown = [tensor.data for tensor in self._weights.tensors()]
-        needs_one_block = any(isinstance(layer, nn.RNNBase) for layer in self._weights.model.modules())  # for cuDNN
-        self._aside = deepcopy(shown) if needs_one_block else [tensor.clone() for tensor in shown]
+        self._aside = [tensor.clone() for tensor in shown]
         """the values that are not in the model"""
         self._seen = [tensor.clone() for tensor in shown]
         """the shown values, without the changes that are still to be taken"""
@@ -94,8 +96,9 @@ class WeightPair:
     def close(self) -> None:
         """Leave the model with the shown values. Parameters get their original memory back, if it still suits them."""
         self.reset()
-        for shown, own in zip(self._weights.parameters, self._aside, strict=False):
-            if _form(shown) == _form(own):
+        self._weights.release()
+        for shown, own, has_stayed in zip(self._weights.parameters, self._aside, self._has_alias, strict=False):
+            if not (has_stayed or shares_storage(shown)) and _form(shown) == _form(own):
                 shown.data = own.copy_(shown.data)
 
     def _switch(self) -> None:
@@ -104,7 +107,13 @@ class WeightPair:
         self._has_own = not self._has_own
         torch.clear_autocast_cache()  # it has 16-bit copies of the other values
         for number, tensor in enumerate(self._weights.tensors()):
-            tensor.data, self._aside[number] = self._aside[number], tensor.data
+            wanted = self._aside[number]
+            if self._has_alias[number]:
+                self._aside[number] = tensor.data.clone()
+                tensor.data.copy_(wanted)
+            else:
+                self._aside[number] = tensor.data
+                tensor.data = wanted
 
     def _shown_and_own(self) -> tuple[Sequence[Tensor], Sequence[Tensor]]:
         in_model = [tensor.data for tensor in self._weights.tensors()]

@@ -69,8 +69,8 @@ class Strategy(Component):
     """the algorithm of reinforcement learning that the strategy needs, such as v-trace; default: that of the task"""
 
     compression: OrText[Compression] = Uncompressed()
-    """how updates are compressed, with error feedback. With many workers, some compressions save no bytes in an
-    all-reduce"""
+    """how updates are compressed, usually with error feedback. With many workers, some compressions save no bytes
+    in an all-reduce"""
 
     # ---- What a strategy can do, and what it needs. Set these in your class, or compute them `from_options`.
 

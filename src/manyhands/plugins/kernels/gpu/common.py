@@ -1,7 +1,8 @@
 """What the kernels share.
 
 One warp works on one block, so it never waits for another. With several blocks in a program, Triton lets each thread
-compute whole blocks, and needs minutes to compile that.
+compute whole blocks, and needs minutes to compile that. No kernel is specialised for sizes or aligned addresses, so
+the code that has passed the trial is the code that runs.
 """
 
 import triton

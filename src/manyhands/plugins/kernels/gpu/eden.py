@@ -48,7 +48,7 @@ def _arguments_for(layout: CodeLayout, device: torch.device) -> dict[str, Any]:
     return {"table": table, "tensors": len(table), "BITS": layout.bits, "LOWEST": lowest, "SPACING": spacing}
 
 
-@triton.jit(do_not_specialize=["marks_start", "seed", "tensors"])
+@triton.jit(do_not_specialize=["vector", "message", "marks_start", "seed", "tensors"])
 def encode_kernel(
     vector: tl.tensor,
     message: tl.tensor,
@@ -93,7 +93,7 @@ def encode_kernel(
     store_scale(code + BITS * PLANE_BYTES, scale)
 
 
-@triton.jit(do_not_specialize=["workers", "message_bytes", "tensors"])
+@triton.jit(do_not_specialize=["mean", "message", "workers", "message_bytes", "tensors"])
 def decode_kernel(
     mean: tl.tensor,
     message: tl.tensor,

@@ -33,7 +33,7 @@ def exchange_progress(own: Tensor, shared: Tensor, arrived: ArrivedCodes | None,
         encode_kernel[grid](*weights, leaving.out, unmerged, len(leaving.unmerged), *leaving.factors, **OPTIONS)
 
 
-@triton.jit(do_not_specialize=["size", "code_bytes", "workers"])
+@triton.jit(do_not_specialize=["own", "shared", "size", "code_bytes", "sent", "workers"])
 def merge_kernel(
     own: tl.tensor,
     shared: tl.tensor,
@@ -56,7 +56,7 @@ def merge_kernel(
     tl.store(own + places, tl.load(own + places, is_inside) - (negated_mean + _decoded(sent, 1.0)), is_inside)
 
 
-@triton.jit(do_not_specialize=["size", "code_bytes", "unmerged_count"])
+@triton.jit(do_not_specialize=["own", "shared", "size", "code_bytes", "out", "unmerged", "unmerged_count"])
 def encode_kernel(
     own: tl.tensor,
     shared: tl.tensor,
