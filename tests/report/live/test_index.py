@@ -73,6 +73,14 @@ def test_a_pipe_is_not_read(root: Path) -> None:
     assert (index.runs["his"]["status"], index.runs["his"]["problem"]) == ("damaged", "history.jsonl is not a file")
 
 
+def test_a_file_that_goes_while_its_folder_is_read_is_no_damage(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    iterdir = Path.iterdir
+    monkeypatch.setattr(Path, "iterdir", lambda folder: [*iterdir(folder), folder / "gone.tmp"])
+    index = Index(root)
+    index.refresh()
+    assert index.runs["done"]["status"] == "finished"
+
+
 def test_large_topologies_are_not_made(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = root / "done" / "run.json"
     record = json.loads(file.read_text())

@@ -193,7 +193,7 @@ class Index:
         for path in folder.iterdir():
             if path.is_symlink() and not path.resolve().is_relative_to(root):
                 raise OutsideError(f"{path.name} is a link to a place outside {self.root}: it is not read")
-            if not path.is_file() and not path.is_dir():
+            if not (path.is_file() or path.is_dir()) and os.path.lexists(path):  # a temporary file may have gone
                 raise UserError(f"{path.name} is not a file")
 
     def _run(self, id_: str, path: Path, study: str | None, stamp: Stamp) -> Json:
