@@ -151,7 +151,8 @@ def test_scaling_makes_everything_take_so_many_times_as_long(tmp_path: Path) -> 
 
 
 def test_the_shipped_profile_knows_how_long_every_compression_takes() -> None:
-    assert NOMINAL.compression.keys() == COMPRESSIONS.keys() - {"none"}
+    assert NOMINAL.compression.keys() == COMPRESSIONS.keys() - {"none", "eden"}
+    assert NOMINAL.compression_ns("eden", Use("add", 10**6)) == NOMINAL.compression_ns("e3m0", Use("add", 10**6))
     for name in NOMINAL.compression:
         short, long = (NOMINAL.compression_ns(name, Use("mean", size)) for size in (60_000, 11_000_000))
         assert 10_000 < short < long / 20

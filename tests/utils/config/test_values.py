@@ -28,6 +28,7 @@ from manyhands.trainer.specification import Specification
 from manyhands.updates.aggregation import AGGREGATIONS, TrimmedMean
 from manyhands.updates.compression import COMPRESSIONS
 from manyhands.updates.dp_sgd import RecordPrivacy
+from manyhands.updates.eden import Eden
 from manyhands.updates.privacy import PRIVACIES
 from manyhands.updates.quantisation import QSGD
 from manyhands.utils.bounds import bounds_of
@@ -85,6 +86,7 @@ SPECIAL: dict[type, st.SearchStrategy[Any]] = {
         st.booleans(),
     ),
     Portions: st.lists(st.integers(1, 100), min_size=1, max_size=5).map(lambda counts: Portions(portions(counts))),
+    Eden: st.builds(Eden, st.sampled_from([1, 2, 4])),
     QSGD: st.builds(QSGD, st.integers(1, 2**15 - 1), st.integers(1, 10**9)),
     ScaledUpdate: attacks(ScaledUpdate, factor=AMOUNTS),
     SignFlip: attacks(SignFlip, scale=AMOUNTS),
