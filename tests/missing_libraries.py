@@ -16,7 +16,7 @@ import pytest
 
 import manyhands
 
-NOT_IN_DEV = {"Box2D", "mlflow", "omegaconf", "timm", "torchvision", "triton", "wandb"}
+NOT_IN_DEV = {"Box2D", "mlflow", "omegaconf", "polars", "timm", "torchvision", "triton", "wandb"}
 """modules that may be missing although the extra ``dev`` is installed"""
 if sys.platform == "win32":
     NOT_IN_DEV |= {"fcntl", "nvflare"}

@@ -10,7 +10,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import cache
-from math import ceil
+from math import ceil, sqrt
 from pathlib import Path, PurePosixPath
 
 ROOT = Path(__file__).parents[1]
@@ -26,13 +26,14 @@ SHARE_OF_OTHERS = 0.1
 
 CORE = (
     "tests/golden/test_histories.py",
-    "tests/stored/test_releases.py",
-    "tests/conformance/test_clusters_agree.py",
+    "tests/test_main_jobs.py",
+    "tests/stored/test_scripts.py",
     "tests/conformance/test_killed.py",
     "tests/own_loop/test_drop_in.py",
     "tests/integrations/test_entrances.py",
     "tests/report/test_pdf.py",
 )
+"""It follows the fast tests, which compare more strategies with real processes, and resume runs of old releases."""
 PACKAGE = "src/manyhands/"
 ALSO_TESTED_IN = {
     "__init__.py": "test_public_surface test_lazy_imports",
@@ -60,6 +61,7 @@ ALSO_TESTED_IN = {
     "trainer/": "conformance/ ordinary/ test_lab",
     "updates/": "conformance/ references/",
     "utils/": "test_bad_input",
+    "utils/system/": "clusters/processes/",
 }
 """by the start of a path in the package: the starts of paths in ``tests/``, apart from the folder that mirrors it.
 
@@ -127,23 +129,29 @@ def fitting(
 
 
 def affected_by(commits: Sequence[Sequence[str]], seconds: dict[str, float]) -> list[str]:
-    """The files that test these changes, the most useful first. ``commits``: the paths of each, the newest first."""
+    """The files that test these changes, the most useful first. ``commits``: the paths of each, the newest first.
+
+    Each commit divides its weight among its tests, so a broad one does not crowd out the others. The exponents are
+    those that most often chose the tests of this project's past fixes.
+    """
     relevance = Counter()
-    for age, paths in enumerate(commits):
-        for file in seconds:
-            closest = max((closeness(path, file) for path in paths), default=0)
-            relevance[file] = max(relevance[file], closest / (1 + age))
-    return sorted(+relevance, key=lambda file: (-relevance[file], seconds[file]))
+    for age, paths in enumerate(commits, 1):
+        weights = +Counter({file: max((closeness(path, file) for path in paths), default=0) ** 4 for file in seconds})
+        total = weights.total()
+        for file, weight in weights.items():
+            relevance[file] = max(relevance[file], weight / total / age)
+    return sorted(relevance, key=lambda file: relevance[file] / sqrt(seconds[file]), reverse=True)
 
 
 def closeness(changed: str, test: str) -> int:
     """How directly a file of tests checks a changed file; 0 if nothing says that it does."""
     if changed == test:
-        return 16
-    stem = PurePosixPath(changed).stem.replace("-", "_")
+        return 14
+    path = PurePosixPath(changed.replace("-", "_"))
     is_in_own_folder = test.startswith(_own_tests(changed))
     is_in_table = test.startswith(_look_up(ALSO_TESTED_IN, changed, below=PACKAGE))
-    is_namesake = (is_in_own_folder or is_in_table) and stem in PurePosixPath(test).stem
+    topic = PurePosixPath(test).stem
+    is_namesake = (is_in_own_folder or is_in_table) and (path.stem in topic or topic == f"test_{path.parent.name}")
     is_imported = not _imports(test).isdisjoint(_module_names(changed))
     return 4 * is_in_own_folder + 3 * is_in_table + 4 * is_namesake + 2 * is_imported
 

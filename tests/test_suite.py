@@ -37,7 +37,8 @@ def test_the_parts_together_hold_every_case_once():
     assert sorted(case for part in parts for case in cases("tests/suite.py", part)) == sorted(everything)
 
 
-def test_no_part_is_too_long():
+def test_no_part_is_too_long_for_a_full_run_and_no_file_for_the_gate():
+    assert [file for file in SECONDS if file not in for_the_gate([file], SECONDS, suite.MINUTES, "a")] == []
     assert max(map(minutes_of, selection.parts(SECONDS))) < 32
 
 
@@ -46,7 +47,7 @@ def test_no_part_is_too_long():
     [
         ("src/manyhands/clusters/launch/agent.py", "cli/test_launch.py"),
         ("src/manyhands/strategies/gossip.py", "strategies/test_gossip.py"),
-        ("src/manyhands/strategies/gossip.py", "references/test_references.py"),
+        ("references/problem.py", "references/test_references.py"),
         ("src/manyhands/plugins/kernels/signs.cpp", "plugins/kernels/test_exchange_kernels.py"),
         ("src/manyhands/report/templates/parts.html.j2", "report/test_page.py"),
         ("tests/own_loop/elastic.py", "own_loop/test_elastic.py"),
