@@ -6,6 +6,8 @@ import sys
 from itertools import accumulate
 from pathlib import Path
 
+import pytest
+
 from manyhands import RunView
 
 README = Path(__file__).parents[1] / "README.md"
@@ -24,6 +26,7 @@ def test_the_first_plain_block_has_the_two_commands_that_continuous_integration_
     ]
 
 
+@pytest.mark.slow
 def test_the_first_command_compares_three_strategies_with_one_worker(tmp_path: Path) -> None:
     """With one of its three seeds, to save time. ``.ci/run`` runs the command as it stands."""
     command = [sys.executable, "-m", "manyhands", "compare", "--seed", "0"]
