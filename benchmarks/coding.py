@@ -84,7 +84,6 @@ def main() -> None:
     for name, (_, *times) in milliseconds.items():
         copies = median(times) / median(milliseconds["a copy"][1:])
         print(f"| {name} | {median(times):.0f} ms ({min(times):.0f} to {max(times):.0f}) | {copies:.1f} |")
-    dist.destroy_process_group()
 
 
 if __name__ == "__main__":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -17,9 +18,10 @@ from manyhands.nodes.layout import NORMS
 from manyhands.own_loop import checks
 from manyhands.own_loop.gradient_hook import GradientHook, bucket_megabytes
 from manyhands.own_loop.torch_private import has_gradient_hooks
-from manyhands.strategies import AllReduce, Strategy
+from manyhands.strategies import Strategy
 from manyhands.strategies.auto import AUTO, AutoStrategy
 from manyhands.strategies.capabilities import capabilities_of
+from manyhands.updates.compression import Uncompressed
 from manyhands.updates.eden import Eden
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.tensors import acts_as
@@ -39,7 +41,7 @@ def read_ddp_strategy(given: Strategy | str) -> Strategy:
     strategy = checks.read_strategy(given)
     if str(strategy) in (AUTO, "all-reduce") or capabilities_of(strategy).has_shared_weights:
         return strategy
-    if type(strategy.compression) is Eden and strategy == AllReduce(compression=strategy.compression):
+    if type(strategy.compression) is Eden and str(replace(strategy, compression=Uncompressed())) == "all-reduce":
         return strategy
     raise UserError(
         f"an unchanged DDP script cannot train with {strategy}: use auto, streaming-sgd or all-reduce, whose only "
