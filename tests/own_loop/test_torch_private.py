@@ -133,6 +133,10 @@ def test_each_compilation_counts():
     assert counts == [1, 1, 2, 2]
 
 
+def test_the_type_of_buckets_is_the_one_that_ddp_asks_of_a_hook():
+    assert private.GradBucket is dist.GradBucket
+
+
 def test_base_of():
     tensor = torch.zeros(2)
     assert private.base_of(tensor) is None

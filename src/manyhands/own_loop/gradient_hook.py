@@ -19,6 +19,7 @@ from torch.futures import Future
 from manyhands.clusters.processes.heartbeat import FOREVER
 from manyhands.own_loop.grid import RankGrid
 from manyhands.own_loop.parts import Shapes
+from manyhands.own_loop.torch_private import GradBucket
 from manyhands.updates import eden_codes
 from manyhands.updates.eden_codes import CodeLayout
 from manyhands.utils import seeds
@@ -74,10 +75,10 @@ class GradientHook:
         self._lengths: list[int] = []
         self.message_lengths: list[int] = []
         """the bytes of this host's messages in the last whole pass"""
-        self.replacement: Callable[[dist.GradBucket], Future[Tensor]] | None = None
+        self.replacement: Callable[[GradBucket], Future[Tensor]] | None = None
         """a hook that the script has registered later. PyTorch takes only one"""
 
-    def average(self, bucket: dist.GradBucket) -> Future[Tensor]:
+    def average(self, bucket: GradBucket) -> Future[Tensor]:
         """The hook. The futures of a backward pass complete with its last bucket."""
         if self.replacement:
             return self.replacement(bucket)

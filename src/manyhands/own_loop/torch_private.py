@@ -10,6 +10,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch._C._distributed_c10d import GradBucket as GradBucket
 from torch._C._distributed_c10d import Store as Store
 from torch.amp.grad_scaler import GradScaler
 from torch.autograd import Variable
