@@ -46,7 +46,7 @@ def main() -> int:
         chosen = parts[options.which]
 
     if options.list:
-        print(*chosen, sep="\n")
+        sys.stdout.write("".join(f"{file}\n" for file in chosen))
         return 0
     status = int(bool(affected))  # it is no success if none of them fits
     if chosen:  # without files, pytest would run all
