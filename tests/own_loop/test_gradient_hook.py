@@ -13,11 +13,11 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim import optimizer as optimizers
 
+from ddp_scripts import IMPORTED, adam, assert_same_bits, bits, listening, needs_torch, network, step, wrap
 from hosts import on_hosts, own_rank
 from manyhands import RunView
 from manyhands.own_loop import gradient_hook
 from manyhands.own_loop.drop_in_training import DropInTraining
-from own_loop.test_drop_in import IMPORTED, adam, assert_same_bits, bits, listening, needs_torch, network, step, wrap
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
 TWO_BITS = "all-reduce:compression=eden:2"
