@@ -106,7 +106,8 @@ INLINE uint16_t scale_of_zeros(const float *numbers) {
   return bits(is_positive) ? 0 : NEGATIVE_ZERO;
 }
 
-template <int BITS> INLINE void encode_block(const CodeLayout &layout, const float *numbers, i64 block, uint8_t *message) {
+template <int BITS>
+INLINE void encode_block(const CodeLayout &layout, const float *numbers, i64 block, uint8_t *message) {
   V x[VECTORS], squares[VECTORS], products[VECTORS], magnitudes[VECTORS];
   Words hashes[PARTS], planes[BITS * PARTS];
   UNROLL for (Words &plane : planes) plane = Words{};
@@ -185,14 +186,16 @@ void mark_rows(const TensorPlace &tensor, const float *numbers, uint8_t *marks) 
 INLINE void clear_unused_rows(const TensorPlace &tensor, const uint8_t *marks, i64 start, i64 row, V *x) {
   for (; row * tensor.width < smaller(start + BLOCK, tensor.size); row++) {
     if (marks[row / 8] >> row % 8 & 1) continue;
-    const uint32_t first = larger(row * tensor.width - start, 0), end = smaller((row + 1) * tensor.width - start, BLOCK);
+    const uint32_t first = larger(row * tensor.width - start, 0);
+    const uint32_t end = smaller((row + 1) * tensor.width - start, BLOCK);
     EACH_VECTOR x[v] = lane_numbers() + (v * LANES - first) < end - first ? x[v] * 0 : x[v];
   }
 }
 
 // ---- tensors
 
-template <int BITS> void encode(const CodeLayout layout, const TensorPlace tensor, const float *vector, uint8_t *message) {
+template <int BITS>
+void encode(const CodeLayout layout, const TensorPlace tensor, const float *vector, uint8_t *message) {
   float padded[BLOCK];
   for (i64 start = 0; start < tensor.size; start += BLOCK) {
     const float *numbers = vector + tensor.start + start;
