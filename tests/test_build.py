@@ -93,7 +93,7 @@ def test_nothing_is_left_if_the_compiler_fails_or_is_missing(build: Any, tmp_pat
     (tmp_path / "kernels-avx2-old.so").touch()
     with pytest.raises(subprocess.CalledProcessError):
         build.compile_kernels([sys.executable, "-c", "raise SystemExit(1)"], "x86_64")
-    with pytest.raises(FileNotFoundError):
+    with pytest.raises((FileNotFoundError, PermissionError)):  # the second if a folder in PATH is closed to us
         build.compile_kernels(["no-compiler"], "x86_64")
     assert not list(tmp_path.glob("*.so"))
 
@@ -199,7 +199,7 @@ def test_the_first_run_after_a_failed_build_says_how_to_get_the_kernels(
     monkeypatch.setattr(build, "own_compiler", lambda: failed)
     monkeypatch.setattr(build, "zig_compiler", lambda target: ["no-zig"])
     monkeypatch.setattr(packages, "sys", SimpleNamespace(platform=system))
-    with pytest.raises(FileNotFoundError):
+    with pytest.raises((FileNotFoundError, PermissionError)):  # the second if a folder in PATH is closed to us
         build.for_this_machine()
     for _ in range(2):
         missing.tell_of_failed_build.__wrapped__()
