@@ -14,7 +14,7 @@ from manyhands.strategies import STRATEGIES
 from manyhands.strategies.pipeline_schedules import PIPELINE_SCHEDULES
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.utils.config.own_code import is_of_package
-from manyhands.utils.config.values import Value
+from manyhands.utils.config.values import Family, Value
 
 sys.path.insert(0, str(Path(__file__).parent))
 
@@ -24,7 +24,8 @@ def own_members() -> set[type[Value]]:
     kinds = [Value]
     for kind in kinds:
         kinds.extend(kind.__subclasses__())
-    return {member for kind in kinds for member in vars(kind).get("family", {}).values() if not is_of_package(member)}
+    families = [kind.family for kind in kinds if isinstance(vars(kind).get("family"), Family)]  # or an option's name
+    return {member for family in families for member in family.values() if not is_of_package(member)}
 
 
 @pytest.fixture(autouse=True)
