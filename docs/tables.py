@@ -24,8 +24,8 @@ from manyhands.cli.main import GROUPS
 from manyhands.lab import dry_run
 from manyhands.nodes.ledger import Ledger
 from manyhands.optim.optimizers import OPTIMIZERS
-from manyhands.own_loop.states import StepState
-from manyhands.own_loop.step import transitions
+from manyhands.own_loop.steps.states import StepState
+from manyhands.own_loop.steps.step import transitions
 from manyhands.own_loop.suitability import Usage, check_usage, obstacle
 from manyhands.plugins.zoo.models import build
 from manyhands.report.charts.time import PURPOSES

@@ -15,7 +15,7 @@ from torch.testing import assert_close
 import manyhands
 from hosts import own_rank
 
-IMPORTED = ("manyhands.own_loop.drop_in_start",)
+IMPORTED = ("manyhands.own_loop.drop_in.start",)
 STREAMING = "streaming-sgd"
 
 

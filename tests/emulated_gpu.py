@@ -39,7 +39,7 @@ import manyhands
 from manyhands.clusters.processes import wire
 from manyhands.clusters.simulated.executor import Executor
 from manyhands.own_loop import checks
-from manyhands.own_loop.node import ScriptNode
+from manyhands.own_loop.steps.node import ScriptNode
 
 Kind = Literal["cuda", "mps"]
 PACKAGE = Path(manyhands.__file__).parent

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from manyhands.lab import resume as resume
     from manyhands.lab import train as train
     from manyhands.nodes.node import Node as Node
-    from manyhands.own_loop.drop_in import DistributedDataParallel as DistributedDataParallel
+    from manyhands.own_loop.drop_in.wrapper import DistributedDataParallel as DistributedDataParallel
     from manyhands.own_loop.run import DistributedRun as DistributedRun
     from manyhands.own_loop.run import distribute as distribute
     from manyhands.plugins.inference.model import load_model as load_model
@@ -59,7 +59,7 @@ _HOMES = {
     "Callback": "manyhands.trainer.callback",
     "Capabilities": "manyhands.strategies.capabilities",
     "Cluster": "manyhands.trainer.cluster",
-    "DistributedDataParallel": "manyhands.own_loop.drop_in",
+    "DistributedDataParallel": "manyhands.own_loop.drop_in.wrapper",
     "DistributedRun": "manyhands.own_loop.run",
     "Environment": "manyhands.plugins.rl.environments",
     "Metric": "manyhands.tasks.task",

@@ -38,7 +38,7 @@ SHORT_CHUNKS = {
     "advice.between_hosts": ("GPU_CHUNK",),
     "updates.chunks": ("CHUNK", "GPU_CHUNK"),
     "updates.exchange": ("LONGEST_PART", "PART_PER_WORKER"),
-    "own_loop.flat": ("PIECE", "GPU_PIECE"),
+    "own_loop.steps.flat": ("PIECE", "GPU_PIECE"),
 }
 
 

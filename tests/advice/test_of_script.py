@@ -13,7 +13,7 @@ from torch import nn
 import manyhands
 from manyhands import UserError, advise, distribute
 from manyhands.advice.script_devices import _gpu_in
-from manyhands.own_loop.step_times import deviations_of_means
+from manyhands.own_loop.watchers.step_times import deviations_of_means
 from manyhands.runs.pace import read_pace
 from manyhands.strategies import parse_strategy
 

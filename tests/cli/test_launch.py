@@ -482,7 +482,7 @@ def test_printed_commands_pass_the_arguments_unharmed(given, runner, interfaces,
 @pytest.mark.slow
 def test_each_rank_gets_the_file_of_your_own_strategy(interfaces, printed, monkeypatch):
     interfaces.update(eth0=["10.0.0.1"])
-    monkeypatch.setattr("manyhands.own_loop.replacement.read_ddp_strategy", lambda text: "mine:period=2")
+    monkeypatch.setattr("manyhands.own_loop.drop_in.replacement.read_ddp_strategy", lambda text: "mine:period=2")
     assert "runner --strategy mine.py:Mine:period=2 train.py" in printed("--strategy mine.py:Mine:period=2")
 
 

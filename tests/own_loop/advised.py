@@ -12,7 +12,7 @@ from torch import nn
 from manyhands import Strategy, distribute
 from manyhands.clusters.processes.peers import Ending
 from manyhands.own_loop.job import ScriptJob
-from manyhands.own_loop.shards import is_sharded
+from manyhands.own_loop.steps.shards import is_sharded
 
 from .scripts import RANK, batch
 

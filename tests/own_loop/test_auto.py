@@ -15,7 +15,7 @@ from hosts import on_hosts, own_rank
 from manyhands import RunView, distribute
 from manyhands.own_loop import choosing, link, worker
 from manyhands.own_loop.link import WorkersLink, measure_link
-from manyhands.own_loop.step import LoopStep
+from manyhands.own_loop.steps.step import LoopStep
 from manyhands.strategies import parse_strategy
 from manyhands.strategies.auto import choose
 

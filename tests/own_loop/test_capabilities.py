@@ -62,7 +62,7 @@ def trained(strategy, *, dtype=torch.float32, rank=0, **options):
 
 def test_the_loop_names_no_concrete_strategy():
     concrete = {kind.__name__ for kind in STRATEGIES.values()} | {"is_of_package"}
-    for file in Path(own_loop.__file__).parent.glob("*.py"):
+    for file in Path(own_loop.__file__).parent.rglob("*.py"):
         imported = {node.name for node in ast.walk(ast.parse(file.read_text())) if isinstance(node, ast.alias)}
         assert not imported & concrete, file
 

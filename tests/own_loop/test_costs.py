@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from allocations import counting_allocations
 from hosts import on_hosts, own_rank
 from manyhands import RunView, distribute
-from manyhands.own_loop import flat, node
+from manyhands.own_loop.steps import flat, node
 from manyhands.updates import chunks, exchange
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("nothing_stays")]

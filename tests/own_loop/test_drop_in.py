@@ -37,8 +37,8 @@ from ddp_scripts import (
 from hosts import on_hosts, own_rank
 from manyhands import RunView, UserError
 from manyhands.own_loop import choosing
+from manyhands.own_loop.drop_in.replacement import read_ddp_strategy, replace_ddp
 from manyhands.own_loop.link import WorkersLink
-from manyhands.own_loop.replacement import read_ddp_strategy, replace_ddp
 from manyhands.report.contents import Contents
 from manyhands.strategies.auto import StrategyChoice
 
@@ -731,7 +731,7 @@ def test_a_rank_that_takes_more_steps_gets_an_error_and_does_not_hang(tmp_path):
 
 def test_libraries_and_the_compiler_import_the_replacement_but_distribute_does_not():
     program = """
-from manyhands.own_loop.replacement import replace_ddp
+from manyhands.own_loop.drop_in.replacement import replace_ddp
 replace_ddp("auto")
 import manyhands, torch._dynamo.convert_frame as compiler
 from manyhands.clusters.processes import ddp

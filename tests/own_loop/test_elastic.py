@@ -11,7 +11,7 @@ from torch.testing import assert_close
 
 import forked
 from manyhands import RunView
-from manyhands.own_loop.membership import RankFile, assign
+from manyhands.own_loop.checkpoints.membership import RankFile, assign
 from shared_folders import once, shared_folder
 from waiting import all_succeed
 

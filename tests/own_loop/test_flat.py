@@ -5,8 +5,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from manyhands.own_loop import flat
-from manyhands.own_loop.flat import FlatVector, VectorWindow, memory_order
+from manyhands.own_loop.steps import flat
+from manyhands.own_loop.steps.flat import FlatVector, VectorWindow, memory_order
 
 TYPES = [torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.int64]
 FORMS = {

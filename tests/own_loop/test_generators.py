@@ -12,7 +12,7 @@ from torch import nn
 
 from hosts import on_hosts, own_rank
 from manyhands import UserError, distribute
-from manyhands.own_loop import generators
+from manyhands.own_loop.checkpoints import generators
 
 pytestmark = pytest.mark.usefixtures("nothing_stays")
 

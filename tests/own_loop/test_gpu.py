@@ -60,8 +60,8 @@ def test_offloaded_state_only_passes_through_the_gpu_in_chunks(strategy, tmp_pat
         "updates.chunks.GPU_CHUNK",
         "updates.exchange.LONGEST_PART",
         "updates.exchange.PART_PER_WORKER",
-        "own_loop.flat.GPU_PIECE",
-        "own_loop.node.PIECE",
+        "own_loop.steps.flat.GPU_PIECE",
+        "own_loop.steps.node.PIECE",
     ):
         monkeypatch.setattr(f"manyhands.{path}", 512)
 

@@ -16,8 +16,8 @@ from torch.optim import optimizer as optimizers
 from ddp_scripts import IMPORTED, adam, assert_same_bits, bits, listening, needs_torch, network, step, wrap
 from hosts import on_hosts, own_rank
 from manyhands import RunView
-from manyhands.own_loop import gradient_hook
-from manyhands.own_loop.drop_in_training import DropInTraining
+from manyhands.own_loop.drop_in import gradient_hook
+from manyhands.own_loop.drop_in.training import DropInTraining
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
 TWO_BITS = "all-reduce:compression=eden:2"

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from manyhands.own_loop.optimizer_kind import OptimizerKind
+from manyhands.own_loop.watchers.optimizer_kind import OptimizerKind
 
 
 @pytest.mark.parametrize(

@@ -14,8 +14,9 @@ from torch.testing import assert_close
 
 from hosts import OWN_LOOP, LivingHosts, on_hosts, own_rank
 from manyhands import Strategy, distribute
-from manyhands.own_loop import choosing, watcher
+from manyhands.own_loop import choosing
 from manyhands.own_loop.link import WorkersLink
+from manyhands.own_loop.watchers import watcher
 from manyhands.strategies.auto import StrategyChoice
 from manyhands.utils.errors import RunError, UserError
 

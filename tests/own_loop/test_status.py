@@ -92,7 +92,7 @@ def test_a_wrong_interval_is_refused(monkeypatch):
 def test_steps_that_compile_again_are_not_recorded(tmp_path, monkeypatch):
     clock = SimpleNamespace(seconds=0, compilations=0)
     monkeypatch.setattr(time, "perf_counter_ns", lambda: clock.seconds * 10**9)
-    monkeypatch.setattr("manyhands.own_loop.step_times.count_compilations", lambda: clock.compilations)
+    monkeypatch.setattr("manyhands.own_loop.watchers.step_times.count_compilations", lambda: clock.compilations)
     model = torch.nn.Linear(4, 1)
     optimizer = torch.optim.SGD(model.parameters())
     with distribute(model, optimizer, "single", out=tmp_path) as run:

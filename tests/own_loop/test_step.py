@@ -11,15 +11,15 @@ from torch import nn
 
 from manyhands import RunError, Strategy, UserError
 from manyhands.own_loop import checks, startup
-from manyhands.own_loop import step as step_module
 from manyhands.own_loop.grid import RankGrid
-from manyhands.own_loop.hooks import DistributedModel, LoopHooks
-from manyhands.own_loop.overflows import Overflows
-from manyhands.own_loop.probes import LoadWatcher
-from manyhands.own_loop.states import StepEvent, StepState
-from manyhands.own_loop.step import LoopStep, transitions
-from manyhands.own_loop.watcher import RunWarnings, StepView, StepWatcher
-from manyhands.own_loop.weights import SharedWeights
+from manyhands.own_loop.steps import step as step_module
+from manyhands.own_loop.steps.hooks import DistributedModel, LoopHooks
+from manyhands.own_loop.steps.overflows import Overflows
+from manyhands.own_loop.steps.states import StepEvent, StepState
+from manyhands.own_loop.steps.step import LoopStep, transitions
+from manyhands.own_loop.steps.weights import SharedWeights
+from manyhands.own_loop.watchers.probes import LoadWatcher
+from manyhands.own_loop.watchers.watcher import RunWarnings, StepView, StepWatcher
 from manyhands.strategies.capabilities import MEAN_OF_GRADIENTS, MEAN_OF_WEIGHTS
 
 RATE = 0.25

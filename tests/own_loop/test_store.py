@@ -7,8 +7,8 @@ from itertools import count
 
 import pytest
 
+from manyhands.own_loop.checkpoints.store import CheckpointStore, RankSnapshot
 from manyhands.own_loop.job import ScriptJob
-from manyhands.own_loop.store import CheckpointStore, RankSnapshot
 
 pytestmark = pytest.mark.usefixtures("nothing_stays")
 

@@ -17,8 +17,8 @@ from hosts import OWN_LOOP, LivingHosts, on_hosts, own_rank
 from manyhands import distribute
 from manyhands.clusters.processes import background_swap
 from manyhands.clusters.processes.wire import Wire
-from manyhands.own_loop.compensated import CompensatedVector
-from manyhands.own_loop.flat import FlatVector
+from manyhands.own_loop.steps.compensated import CompensatedVector
+from manyhands.own_loop.steps.flat import FlatVector
 
 
 def launched(test):

@@ -15,7 +15,7 @@ from manyhands.own_loop import torch_private as private
 
 def test_no_other_module_uses_one_and_each_has_a_test():
     source = Path(private.__file__)
-    files = {*source.parent.glob("*.py"), *source.parent.with_name("integrations").glob("*.py")} - {source}
+    files = {*source.parent.rglob("*.py"), *source.parent.with_name("integrations").glob("*.py")} - {source}
     ours = {name for file in files for name in re.findall(r"(?:def |self\.)(_\w+)", file.read_text())}
     of_other_libraries = {"_exit", "_replace"}
     for file in files:

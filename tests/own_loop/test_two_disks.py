@@ -17,7 +17,7 @@ from torch import nn
 
 from hosts import on_hosts, own_rank
 from manyhands import RunView, UserError, distribute
-from manyhands.own_loop.origins import LONGEST_ABSENCE, Origin, SavedRun, choose_run
+from manyhands.own_loop.checkpoints.origins import LONGEST_ABSENCE, Origin, SavedRun, choose_run
 
 pytestmark = pytest.mark.usefixtures("nothing_stays")
 
@@ -190,7 +190,7 @@ def test_a_failed_save_leaves_the_previous_checkpoint(how, undisturbed, tmp_path
 
 def fails_in_a_load():
     """Only rank 0 has a checkpoint. Returns the error for each failure, and the step of a load without one."""
-    patch("manyhands.own_loop.disks.CHUNK", 1000).start()
+    patch("manyhands.own_loop.checkpoints.disks.CHUNK", 1000).start()
     model, messages = nn.Linear(4, 1), []
     optimizer = torch.optim.SGD(model.parameters())
     with distribute(model, optimizer) as run:

@@ -30,7 +30,7 @@ from manyhands.advice.timing import Range, most_promising
 from manyhands.clusters.simulated.gpus import UNCHECKED
 from manyhands.nodes.layout import Layout
 from manyhands.own_loop.checks import read_strategy
-from manyhands.own_loop.parts import cut_vector, layout_of_part
+from manyhands.own_loop.steps.parts import cut_vector, layout_of_part
 from manyhands.own_loop.suitability import Usage, check_usage
 from manyhands.report import numbers
 from manyhands.runs.pace import SLOW

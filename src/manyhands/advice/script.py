@@ -9,7 +9,7 @@ import torch
 from manyhands.advice.step import MeasuredStep
 from manyhands.clusters.simulated.gpus import UNCHECKED
 from manyhands.learner.inspection.profiling import profile_of
-from manyhands.own_loop.library_files import RUN_FOLDER
+from manyhands.own_loop.checkpoints.library_files import RUN_FOLDER
 from manyhands.runs.folder import read_record
 from manyhands.runs.format import RunRecord, StepRecord
 from manyhands.runs.pace import RunPace, pace_in

@@ -185,7 +185,7 @@ def _may_be_module(name: str) -> bool:
 
 def _read_strategy(text: str) -> str:
     """The usual text of a strategy, by which hosts can compare theirs. Raises UserError if it cannot replace DDP."""
-    from manyhands.own_loop.replacement import read_ddp_strategy
+    from manyhands.own_loop.drop_in.replacement import read_ddp_strategy
 
     strategy = read_ddp_strategy(text)
     return text if _is_in_file(text) else str(strategy)

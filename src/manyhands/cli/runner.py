@@ -53,7 +53,7 @@ def _read(argv: Sequence[str]) -> ScriptCommand:
 
 def _replace_ddp(command: ScriptCommand) -> None:
     """This imports torch, and with it `multiprocessing`, which must already find the script's ``__main__``."""
-    from manyhands.own_loop.replacement import replace_ddp
+    from manyhands.own_loop.drop_in.replacement import replace_ddp
 
     replace_ddp(command.strategy, command.out)
 

@@ -19,13 +19,13 @@ from manyhands.integrations.library_run import (
     refuse,
 )
 from manyhands.integrations.versions import check_versions
+from manyhands.own_loop.checkpoints.origins import describe_optimizer
+from manyhands.own_loop.checkpoints.store import LOAD
 from manyhands.own_loop.checks import parameters_of, read_intervals
 from manyhands.own_loop.hints import Hints
 from manyhands.own_loop.job import MismatchedCalls
-from manyhands.own_loop.origins import describe_optimizer
 from manyhands.own_loop.run import DistributedRun
 from manyhands.own_loop.startup import RunOptions
-from manyhands.own_loop.store import LOAD
 from manyhands.strategies import Strategy
 from manyhands.utils.errors import UserError
 

@@ -10,10 +10,10 @@ from typing import Any
 from torch import nn
 
 from manyhands.own_loop.admission import require_alike
+from manyhands.own_loop.checkpoints.store import LOAD, CheckpointStore
 from manyhands.own_loop.checks import check_options
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.startup import RunOptions
-from manyhands.own_loop.store import LOAD, CheckpointStore
 
 
 def open_store(options: RunOptions, last_file: str | None) -> CheckpointStore:

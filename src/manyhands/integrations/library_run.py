@@ -15,16 +15,16 @@ from torch.optim import Optimizer
 
 from manyhands.own_loop import checks, grid_checks
 from manyhands.own_loop.admission import require_alike
-from manyhands.own_loop.checkpointer import Checkpointer
+from manyhands.own_loop.checkpoints.checkpointer import Checkpointer
+from manyhands.own_loop.checkpoints.library_files import RUN_FOLDER
+from manyhands.own_loop.checkpoints.store import CheckpointStore, RankSnapshot
 from manyhands.own_loop.grid import RankGrid
 from manyhands.own_loop.hints import in_script
 from manyhands.own_loop.job import ScriptJob, watch_exit
-from manyhands.own_loop.library_files import RUN_FOLDER
 from manyhands.own_loop.run import DistributedRun, hooks_of
 from manyhands.own_loop.startup import RunOptions, start_run
-from manyhands.own_loop.store import CheckpointStore, RankSnapshot
+from manyhands.own_loop.steps.weights import crc_of
 from manyhands.own_loop.suitability import Usage, check_usage
-from manyhands.own_loop.weights import crc_of
 from manyhands.strategies import Strategy
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import launcher

@@ -27,9 +27,9 @@ from manyhands.integrations.private_names import (
     STEPS_BETWEEN_SAVES,
 )
 from manyhands.integrations.versions import check_versions
+from manyhands.own_loop.checkpoints.origins import describe_optimizer
 from manyhands.own_loop.grace import EXIT_STATUS
 from manyhands.own_loop.hints import Hints
-from manyhands.own_loop.origins import describe_optimizer
 from manyhands.own_loop.startup import RunOptions
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import signals

@@ -13,10 +13,10 @@ from torch.optim import Optimizer
 from manyhands.clusters.processes.notices import inform
 from manyhands.integrations.checkpoints import introduce, open_store
 from manyhands.integrations.library_run import LibraryRun
-from manyhands.own_loop.disks import Disks, portable
-from manyhands.own_loop.origins import describe_optimizer
+from manyhands.own_loop.checkpoints.disks import Disks, portable
+from manyhands.own_loop.checkpoints.origins import describe_optimizer
+from manyhands.own_loop.checkpoints.store import LOAD, SAVE
 from manyhands.own_loop.startup import RunOptions
-from manyhands.own_loop.store import LOAD, SAVE
 from manyhands.own_loop.torch_private import tree_leaves, tree_map_only
 from manyhands.utils.system.files import link_if_possible
 

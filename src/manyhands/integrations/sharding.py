@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from manyhands.learner.inspection.blocks import lists_of
 from manyhands.own_loop.grid import RankGrid
-from manyhands.own_loop.shards import fsdp_layers, reshard
+from manyhands.own_loop.steps.shards import fsdp_layers, reshard
 from manyhands.utils.errors import UserError
 
 

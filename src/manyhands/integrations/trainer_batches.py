@@ -14,7 +14,7 @@ from manyhands.clusters.processes.notices import notify
 from manyhands.integrations.batch_shares import BatchShares, ShareSampler
 from manyhands.integrations.library_run import overriding
 from manyhands.integrations.trl_metrics import is_of_trl
-from manyhands.own_loop.disks import Disks
+from manyhands.own_loop.checkpoints.disks import Disks
 from manyhands.own_loop.grid import RankGrid
 from manyhands.own_loop.grid_checks import read_mean_factor
 from manyhands.own_loop.startup import RunOptions

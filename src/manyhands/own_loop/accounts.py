@@ -9,7 +9,7 @@ from typing import Literal
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.own_loop.grid import RankGrid
 from manyhands.own_loop.job import ScriptJob
-from manyhands.own_loop.node import ScriptNode
+from manyhands.own_loop.steps.node import ScriptNode
 
 Purpose = Literal["start", "means", "checkpoints", "end"]
 TRAFFIC = ("bytes_sent", "bytes_received", "messages_sent", "segments_sent", "segments_received")

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 
 from manyhands.optim.schedule import Constant, TrainingPlan
 from manyhands.own_loop.hints import LIBRARIES, Hints
-from manyhands.own_loop.shards import fsdp_layers, is_sharded, reshard
+from manyhands.own_loop.steps.shards import fsdp_layers, is_sharded, reshard
 from manyhands.own_loop.suitability import Length, Usage, check_usage
 from manyhands.own_loop.torch_private import has_step_hooks, last_factor, local, original_name
 from manyhands.strategies import Strategy, parse_strategy

@@ -18,12 +18,12 @@ from manyhands.own_loop.checks import ENDLESS, not_optimized
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.link import WorkersLink, measure_link
 from manyhands.own_loop.mean import WorkersMean
-from manyhands.own_loop.optimizer_kind import OptimizerKind
 from manyhands.own_loop.run_logger import RunLogger
-from manyhands.own_loop.second_copies import why_replicas_must_be_equal
-from manyhands.own_loop.step import LoopStep
-from manyhands.own_loop.step_times import memory_at_peak
+from manyhands.own_loop.steps.step import LoopStep
 from manyhands.own_loop.torch_private import count_compilations, local, tree_leaves
+from manyhands.own_loop.watchers.optimizer_kind import OptimizerKind
+from manyhands.own_loop.watchers.second_copies import why_replicas_must_be_equal
+from manyhands.own_loop.watchers.step_times import memory_at_peak
 from manyhands.strategies import parse_strategy
 from manyhands.strategies.auto import CHOICES, StrategyChoice, TrainingConditions, choose
 from manyhands.strategies.capabilities import capabilities_of

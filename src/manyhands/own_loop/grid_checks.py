@@ -8,7 +8,7 @@ from torch import nn
 
 from manyhands.own_loop.grid import RankGrid
 from manyhands.own_loop.job import ScriptJob
-from manyhands.own_loop.shards import mesh_of
+from manyhands.own_loop.steps.shards import mesh_of
 from manyhands.utils.errors import UserError
 
 MESH = "init_device_mesh(device_type, (workers, ranks_per_worker), mesh_dim_names=('workers', 'shards'))['shards']"

@@ -8,11 +8,11 @@ import torch
 from torch import Tensor
 
 from manyhands.learner.mesh import Ranks
-from manyhands.own_loop.flat import relative
 from manyhands.own_loop.job import ScriptJob
-from manyhands.own_loop.node import ScriptNode
-from manyhands.own_loop.watcher import RunWarnings
-from manyhands.own_loop.weights import checksum_of_all, crc_of
+from manyhands.own_loop.steps.flat import relative
+from manyhands.own_loop.steps.node import ScriptNode
+from manyhands.own_loop.steps.weights import checksum_of_all, crc_of
+from manyhands.own_loop.watchers.watcher import RunWarnings
 from manyhands.utils.system.tensors import exact_norm, to_float64
 
 DRIFT = 1e-4

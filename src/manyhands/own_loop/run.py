@@ -10,12 +10,13 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from manyhands.own_loop import checkpoint, checks
-from manyhands.own_loop.checkpointer import Checkpointer
-from manyhands.own_loop.hooks import DistributedModel, LoopHooks
+from manyhands.own_loop import checks
+from manyhands.own_loop.checkpoints import checkpoint
+from manyhands.own_loop.checkpoints.checkpointer import Checkpointer
 from manyhands.own_loop.job import watch_exit
 from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.startup import RunOptions, start_run
+from manyhands.own_loop.steps.hooks import DistributedModel, LoopHooks
 from manyhands.own_loop.worker import Worker, finite_only
 from manyhands.strategies import Strategy
 from manyhands.utils.config.keywords import explaining_keywords

@@ -14,7 +14,7 @@ from manyhands.clusters.processes.notices import notify
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.own_loop.checks import ENDLESS, initial_rate_of
-from manyhands.own_loop.node import ScriptNode
+from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.torch_private import original_module
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import HISTORY, RunFolder, disk_errors, free_path

@@ -26,16 +26,16 @@ from manyhands.own_loop.choosing import ALL_REDUCE
 from manyhands.own_loop.grid import RankGrid
 from manyhands.own_loop.hints import OWN_LOOP, Hints, in_script
 from manyhands.own_loop.job import ScriptJob
-from manyhands.own_loop.node import ScriptNode
-from manyhands.own_loop.optimizer_kind import is_adaptive
 from manyhands.own_loop.run_logger import RunLogger, describe
-from manyhands.own_loop.second_copies import why_replicas_must_be_equal
-from manyhands.own_loop.shards import is_sharded
-from manyhands.own_loop.status import StatusLine, read_interval
-from manyhands.own_loop.step_times import StepTimer
+from manyhands.own_loop.steps.node import ScriptNode
+from manyhands.own_loop.steps.shards import is_sharded
+from manyhands.own_loop.steps.weights import SharedWeights, crc_of
 from manyhands.own_loop.suitability import Length, Usage, check_usage
 from manyhands.own_loop.torch_private import local
-from manyhands.own_loop.weights import SharedWeights, crc_of
+from manyhands.own_loop.watchers.optimizer_kind import is_adaptive
+from manyhands.own_loop.watchers.second_copies import why_replicas_must_be_equal
+from manyhands.own_loop.watchers.status import StatusLine, read_interval
+from manyhands.own_loop.watchers.step_times import StepTimer
 from manyhands.own_loop.worker import Worker, workers_of
 from manyhands.own_loop.worker_ranks import WorkerRanks
 from manyhands.strategies import Strategy

@@ -17,26 +17,26 @@ from manyhands.clusters.processes.peers import Ending
 from manyhands.clusters.processes.wire import expecting
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.trace import NodeTrace
-from manyhands.own_loop import rewind
 from manyhands.own_loop.accounts import Overheads, Purpose, by_worker
 from manyhands.own_loop.checks import ENDLESS
 from manyhands.own_loop.choosing import StrategyChooser
 from manyhands.own_loop.clock import RunClock
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.mean import WorkersMean
-from manyhands.own_loop.mean_advice import MeanAdvice
-from manyhands.own_loop.mistakes import ReplicaWatcher, ScriptWatcher
-from manyhands.own_loop.node import ScriptNode
-from manyhands.own_loop.optimizer_kind import OptimizerKind
-from manyhands.own_loop.overflows import Overflows
-from manyhands.own_loop.own_weights import OwnWeightsWatcher
-from manyhands.own_loop.probes import LoadWatcher
 from manyhands.own_loop.run_logger import RunLogger
-from manyhands.own_loop.second_copies import OptimizerCopyWatcher, swaps_weights, warn_of_model_copies
-from manyhands.own_loop.states import StepEvent
-from manyhands.own_loop.step import LoopStep
-from manyhands.own_loop.step_times import StepTimer
-from manyhands.own_loop.watcher import RunWarnings, StepWatcher
+from manyhands.own_loop.steps import rewind
+from manyhands.own_loop.steps.node import ScriptNode
+from manyhands.own_loop.steps.overflows import Overflows
+from manyhands.own_loop.steps.states import StepEvent
+from manyhands.own_loop.steps.step import LoopStep
+from manyhands.own_loop.watchers.mean_advice import MeanAdvice
+from manyhands.own_loop.watchers.mistakes import ReplicaWatcher, ScriptWatcher
+from manyhands.own_loop.watchers.optimizer_kind import OptimizerKind
+from manyhands.own_loop.watchers.own_weights import OwnWeightsWatcher
+from manyhands.own_loop.watchers.probes import LoadWatcher
+from manyhands.own_loop.watchers.second_copies import OptimizerCopyWatcher, swaps_weights, warn_of_model_copies
+from manyhands.own_loop.watchers.step_times import StepTimer
+from manyhands.own_loop.watchers.watcher import RunWarnings, StepWatcher
 from manyhands.trainer.callback import Row
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError, UserError

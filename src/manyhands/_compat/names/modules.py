@@ -206,6 +206,7 @@ renamed("studies.networks", add_networks="studies.retime.add_networks")
 
 # ---- The fourth release; `paths` has its modules
 
+relocated("own_loop.drop_in", DistributedDataParallel="own_loop.drop_in.wrapper.DistributedDataParallel")  # in pickles
 relocated("lab", join="plugins.sites.joining.join", take_part="plugins.sites.joining.take_part")
 
 

@@ -1,0 +1,1 @@
+"""The checkpoints of a script, on hosts that need not share a disk."""

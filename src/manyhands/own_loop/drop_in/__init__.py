@@ -1,0 +1,1 @@
+"""`manyhands.DistributedDataParallel`, for a script that is not changed at all."""

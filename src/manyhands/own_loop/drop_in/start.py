@@ -1,0 +1,193 @@
+"""Starts the run behind a `DistributedDataParallel`, or says why there is none."""
+
+import atexit
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import cache
+from math import gcd
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+from manyhands.clusters.processes.notices import inform_on_host
+from manyhands.learner.state import mark
+from manyhands.own_loop import checks
+from manyhands.own_loop.choosing import ALL_REDUCE
+from manyhands.own_loop.drop_in.gradient_hook import GradientHook
+from manyhands.own_loop.drop_in.snapshots import SnapshotCheck
+from manyhands.own_loop.drop_in.streaming import StreamingTraining
+from manyhands.own_loop.drop_in.training import DropInTraining, say_unused
+from manyhands.own_loop.hints import OWN_LOOP
+from manyhands.own_loop.job import ScriptJob, watch_exit
+from manyhands.own_loop.startup import RunOptions, start_run
+from manyhands.own_loop.steps.hooks import Arguments, uncompiled
+from manyhands.own_loop.torch_private import compiles_ddp_itself, is_ignored_by_ddp
+from manyhands.strategies import Strategy
+from manyhands.strategies.capabilities import capabilities_of
+from manyhands.updates.eden import Eden
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.tensors import trainable
+
+TIMEOUT = 120.0
+HINTS = replace(
+    OWN_LOOP,
+    give_shares="let the script call manyhands.distribute, which takes them",
+    use_mean="",
+    calls={"distribute()": "DistributedDataParallel()", "run.finish()": ""},
+)
+SPECIAL_ARGUMENTS = ("delay_all_reduce_named_params", "mixed_precision")
+
+
+class NoOptimizer(Optimizer):
+    """Stands for the script's optimizers, which step by themselves after the run has counted the step."""
+
+    def __init__(self) -> None:
+        super().__init__([{"params": []}], {})
+
+
+def can_take_over(model: nn.Module, arguments: Mapping[str, Any], strategy: Strategy) -> bool:
+    """Whether a run can train this model with these arguments of PyTorch's class. If not, say why."""
+    if not dist.is_initialized():  # PyTorch has the error for that
+        return False
+    if obstacle := _obstacle(model, arguments, strategy):
+        say_unused(obstacle)
+    return not obstacle
+
+
+def _obstacle(model: nn.Module, arguments: Mapping[str, Any], strategy: Strategy) -> str:
+    group, mesh = arguments.get("process_group"), arguments.get("device_mesh")
+    if any(ranks and ranks.size() < dist.get_world_size() for ranks in (group, mesh)):
+        return "the model is replicated on only some of the ranks"
+    for name in SPECIAL_ARGUMENTS:
+        if arguments.get(name) is not None:
+            return f"the script gives `{name}`"
+    if is_ignored_by_ddp(model):
+        return "the script leaves some tensors of the model out of DDP"
+    try:
+        checks.check_model(model, NoOptimizer(), HINTS)
+    except UserError as error:
+        return str(error).partition(": ")[0].replace("distribute", "a strategy")
+    if isinstance(strategy.compression, Eden):  # its hook needs all buckets
+        if compiles_ddp_itself():
+            return "the script uses the python_reducer of torch.compile"
+        return "the script skips unused buckets" if arguments.get("skip_all_reduce_unused_params") else ""
+    if _buffers_of_observers(model):
+        return "the observers of its quantization change the shapes of their buffers"
+    addresses = [parameter.data_ptr() for parameter in trainable(model) if parameter.numel()]
+    return "two of its parameters share their memory" if len(set(addresses)) < len(addresses) else ""
+
+
+def _buffers_of_observers(model: nn.Module) -> list[str]:
+    observers = [(path, layer) for path, layer in model.named_modules() if hasattr(layer, "calculate_qparams")]
+    return [name for path, layer in observers for name, _ in layer.named_buffers(path)]
+
+
+def start_training(
+    wrapper: DistributedDataParallel,
+    arguments: Mapping[str, Any],
+    strategy: Strategy,
+    out: Path | str | None,
+    share_buffers: Callable[[], None],
+) -> DropInTraining:
+    """Meet the other ranks, and give all the weights of rank 0. ``share_buffers``: a method of the ``wrapper``."""
+    model = wrapper.module
+    checks.check_options(out, None, TIMEOUT, None)
+    _watch_end()
+    _end_replaced_trainings(model)
+    job, snapshots = ScriptJob.join(TIMEOUT), SnapshotCheck(model)
+    ranks_per_host = gcd(*job.gather(HINTS.call("distribute()"), job.place.local_world))
+    compression = strategy.compression
+    is_for_slow_links = isinstance(compression, Eden) or capabilities_of(strategy).has_shared_weights
+    if ranks_per_host == job.place.world and is_for_slow_links:
+        name = compression.name if isinstance(compression, Eden) else strategy.name
+        inform_on_host(f"{name} has nothing to send, because all ranks are on one host: DDP trains the model")
+        strategy = checks.read_strategy(ALL_REDUCE)
+    first_tensors: list[Tensor] = list(model.parameters())
+    if wrapper.broadcast_buffers or arguments.get("forward_sync_buffers") is not None:
+        first_tensors += model.buffers()
+    mark(model, dict.fromkeys(_buffers_of_observers(model), False))
+    if not wrapper.broadcast_buffers:
+        mark(model, dict.fromkeys(dict(model.named_buffers(remove_duplicate=False)), False))
+    options = RunOptions(
+        strategy=strategy,
+        out=_free_folder(out),
+        ranks_per_worker=ranks_per_host,
+        weight=1.0,
+        timeout=TIMEOUT,
+        hints=HINTS,
+        is_behind_ddp=True,
+        first_tensors=first_tensors,
+        allows_nccl=dist.get_backend(wrapper.process_group) != "gloo",
+    )
+    worker, logger = start_run(model, NoOptimizer(), options)
+    if not isinstance(compression, Eden):
+        _watch_optimizers()
+        return StreamingTraining(worker, logger, snapshots, share_buffers)
+    training = DropInTraining(worker, logger, snapshots, share_buffers)
+    if worker.node.grid.workers > 1:
+        training.hook = GradientHook(model, compression.bits, worker.node.grid, wrapper.process_group)
+    return training
+
+
+def _free_folder(out: Path | str | None) -> Path | None:
+    """Return ``out``, with a number if the script trains other models too."""
+    if out is None:
+        return None
+    first = folder = Path(out).absolute()
+    taken, number = {training.worker.out for training in DropInTraining.running}, 1
+    while folder in taken:
+        number += 1
+        folder = first.with_name(f"{first.name}-{number}")
+    return folder
+
+
+def _end_replaced_trainings(model: nn.Module) -> None:
+    """End those of this model, and those that the script has dropped. All end with their process group."""
+    parameters = set(model.parameters())
+    has_new_group = any(training.group is not dist.group.WORLD for training in DropInTraining.running)
+    for training in DropInTraining.running.copy():
+        if has_new_group or training.is_dropped or not parameters.isdisjoint(training.worker.weights.parameters):
+            training.end()
+    if has_new_group and ScriptJob.current:
+        ScriptJob.current.close_if_idle()
+
+
+@cache
+def _watch_end() -> None:
+    """A DDP script does not say when it ends."""
+    watch_exit()  # first, so that it comes last
+    atexit.register(_end_trainings)
+
+
+@cache
+def _watch_optimizers() -> None:
+    """A DDP script does not name its optimizers. The hooks stay, because none can go during a step."""
+    register_optimizer_step_pre_hook(uncompiled(_before_optimizer))
+    register_optimizer_step_post_hook(uncompiled(_after_optimizer))
+
+
+def _streaming_trainings() -> list[StreamingTraining]:
+    return [training for training in DropInTraining.running if isinstance(training, StreamingTraining)]
+
+
+def _before_optimizer(optimizer: Optimizer, arguments: tuple[Any, ...], named: dict[str, Any]) -> Arguments:
+    for training in _streaming_trainings():
+        arguments, named = training.before_optimizer(optimizer, arguments, named) or (arguments, named)
+    return arguments, named
+
+
+def _after_optimizer(optimizer: Optimizer, *_: object) -> None:
+    for training in _streaming_trainings():
+        training.after_optimizer(optimizer)
+
+
+def _end_trainings() -> None:
+    for training in DropInTraining.running.copy():
+        if training.worker.is_running and not training.worker.done:
+            inform_on_host("did nothing for a DDP model, because no optimizer has trained it through that wrapper")
+        training.end()

@@ -1,0 +1,194 @@
+"""Turns the passes of an unchanged DDP script into the steps of a run.
+
+Under DDP, each backward pass outside of ``no_sync`` is a collective operation. So all ranks have the same number of
+them, whereas a rank may skip its optimizer's step, or have several optimizers. The run therefore has one step for each
+such pass, and ranks meet only at the end of one, where DDP could hang too.
+"""
+
+import weakref
+from collections.abc import Callable
+from typing import ClassVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.optim import Optimizer
+
+from manyhands.clusters.processes.ddp import count_numbers
+from manyhands.clusters.processes.notices import inform_on_host
+from manyhands.nodes.collectives import NATIVE
+from manyhands.own_loop.checks import parameters_of
+from manyhands.own_loop.drop_in.gradient_hook import GradientHook
+from manyhands.own_loop.drop_in.snapshots import SnapshotCheck
+from manyhands.own_loop.run_logger import RunLogger
+from manyhands.own_loop.steps.hooks import LoopHooks, uncompiled
+from manyhands.own_loop.steps.states import StepEvent
+from manyhands.own_loop.watchers.watcher import instances
+from manyhands.own_loop.worker import Worker
+from manyhands.utils.config.units import format_seconds, format_size
+
+
+def say_unused(reason: str) -> None:
+    inform_on_host(f"did nothing for this model, because {reason}: PyTorch's DistributedDataParallel trains it")
+
+
+class DropInTraining(LoopHooks):
+    """Keeps the accounts of one `DistributedDataParallel`, whose gradients PyTorch averages."""
+
+    running: ClassVar[list["DropInTraining"]] = []
+
+    def __init__(
+        self, worker: Worker, logger: RunLogger | None, snapshots: SnapshotCheck, share_buffers: Callable[[], None]
+    ) -> None:
+        super().__init__(worker)
+        self._node, self._weights, self._logger = worker.node, worker.weights, logger
+        self._snapshots, self._share_buffers = snapshots, weakref.WeakMethod(share_buffers)
+        self.group = dist.group.WORLD
+        self._parameters = set(self._weights.parameters)
+        self._gradient_bytes = sum(parameter.nbytes for parameter in self._parameters)
+        self._itemsize = max(self._weights.parameters, key=Tensor.numel).itemsize
+        self._has_sought_optimizers = self._is_in_forward = False
+        self.hook: GradientHook | None = None
+        """if the gradients travel compressed"""
+        worker.give_way = self._give_way
+        self.running.append(self)
+
+    @property
+    def is_dropped(self) -> bool:
+        """Whether the wrapper is gone."""
+        return self._share_buffers() is None
+
+    # ---- forward passes
+
+    @uncompiled
+    def follows_forward(self) -> bool:
+        """Whether the coming forward pass is a matter for the run, and not for PyTorch alone."""
+        if torch.is_grad_enabled() and self.worker.is_running and not self._has_sought_optimizers:
+            self._has_sought_optimizers = True
+            self._note_optimizers(self._seek_optimizers())
+        return self.worker.is_running
+
+    def _seek_optimizers(self) -> list[Optimizer]:
+        """Nothing leads from a parameter to its optimizer. The wrappers of libraries have no groups of their own."""
+        optimizers = (optimizer for optimizer in instances(Optimizer) if "param_groups" in vars(optimizer))
+        return [optimizer for optimizer in optimizers if not self._parameters.isdisjoint(parameters_of(optimizer))]
+
+    def _note_optimizers(self, optimizers: list[Optimizer]) -> None:
+        for optimizer in optimizers:
+            self._snapshots.note_optimizer(optimizer)
+        if self._logger and optimizers:
+            self._logger.note_optimizer(optimizers[0])
+
+    @uncompiled
+    def enter_forward(self, inputs: object, *, is_synced: bool) -> bool:
+        """Return whether PyTorch must stay out of this pass. ``is_synced``: whether it is outside of ``no_sync``."""
+        if not torch.is_grad_enabled():
+            return True
+        self._is_last, self._is_in_forward = is_synced, True
+        if not self._node.done:
+            self._snapshots.note_weights(self._weights)
+        if self.worker.is_paused:
+            self.worker.unpause(is_forward=True)
+        return False
+
+    @uncompiled
+    def leave_forward(self, outputs: object) -> None:
+        if self._is_in_forward:
+            self._is_in_forward = False
+            self.after_forward(outputs)
+
+    # ---- backward passes
+
+    def _end_plain_pass(self) -> None:
+        has_gradient, is_synced = self._has_begun_pass, self._is_last
+        super()._end_plain_pass()
+        if has_gradient and is_synced:
+            # With Lightning's manual optimization, further backward passes may follow within the forward pass.
+            self._is_last = True if self._is_in_forward else None
+            with self.worker.calling():
+                if not self._node.done:
+                    self._compare_snapshots()
+                self._after_synced_pass()
+
+    def _compare_snapshots(self) -> None:
+        self._node.timer.lap("compute", "gradient")
+        self._snapshots.compare(self.worker)
+        self._node.timer.lap("waiting", "for all")
+
+    def _after_synced_pass(self) -> None:
+        self._count_bytes()
+        if share_buffers := self._share_buffers():
+            share_buffers()
+        self._end_step()
+
+    def _count_bytes(self) -> None:
+        """Each rank books its share of what its host has sent."""
+        node = self._node
+        if self.hook:
+            lengths = self.hook.message_lengths
+            others = [rank for rank in node.workers if rank != node.rank]
+            share = sum(lengths) // node.grid.ranks_per_worker
+            node.account.ledger.note_collective(
+                dict.fromkeys(others, share), len(others) * share, len(others) * len(lengths)
+            )
+        elif len(node.workers) > 1:
+            count_numbers(node, node.layout.parameters, self._itemsize, node.workers, NATIVE)
+
+    def _end_step(self) -> None:
+        self._step.handle(StepEvent.OPTIMIZER_STEP)
+        self._step.handle(StepEvent.OPTIMIZER_END)
+
+    # ---- the end
+
+    def step_aside(self, reason: str) -> None:
+        """Leave the model to PyTorch."""
+        if self.worker.is_running:
+            say_unused(reason)
+        self.end()
+
+    def _give_way(self) -> None:
+        if not self._node.done:
+            inform_on_host("did nothing for a DDP model, because the script gives manyhands a strategy of its own")
+        self.end()
+
+    def end(self) -> None:
+        """Complete the run's folder. This is no meeting, for the other ranks may have work left, or none."""
+        if self not in self.running:
+            return
+        self.running.remove(self)
+        worker, node = self.worker, self._node
+        if not worker.is_running:
+            return
+        node.timer.catch_up()
+        if self._logger:
+            self._record(self._logger)
+        links = worker.release()
+        worker.clock.close()
+        worker.job.trainings.remove(worker)
+        if dist.group.WORLD is self.group:
+            links.drop()
+        if node.done and node.grid.workers > 1:
+            inform_on_host(self._summary())
+
+    def _record(self, logger: RunLogger) -> None:
+        node = self._node
+        if node.done:
+            seconds = node.account.ledger.wall / 1e9 - node.account.ledger.evaluation / 1e9
+            logger.record(node.done, seconds, [node.account], {}, estimates={"bytes": self.worker.estimate_bytes()})
+            logger.record_accounts(seconds, [node.account], traced=True)
+        logger.close("finished", None, self.worker.warn.shown)
+
+    def _summary(self) -> str:
+        node, ledger = self._node, self._node.account.ledger
+        sent = format_size((ledger.bytes_sent - ledger.overhead_bytes) * node.grid.ranks_per_worker)
+        waited = format_seconds((ledger.exposed + ledger.waiting) / 1e9)
+        return f"in {node.done:,} steps, this host has sent {sent} and waited {waited}{self._comparison_with_ddp()}"
+
+    def _comparison_with_ddp(self) -> str:
+        if self.hook:
+            return f"; DDP would have sent {self._sent_by_ddp()}"
+        return ", with the all-reduce of PyTorch's DDP"
+
+    def _sent_by_ddp(self) -> str:
+        hosts = self._node.grid.workers
+        return format_size(self._node.done * 2 * (hosts - 1) / hosts * self._gradient_bytes)

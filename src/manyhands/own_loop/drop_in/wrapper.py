@@ -1,0 +1,192 @@
+"""A class with the interface and the contract of PyTorch's DistributedDataParallel, and with a strategy."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import torch
+from torch import nn
+from torch.distributed.algorithms.join import JoinHook
+
+from manyhands.clusters.processes.notices import inform_on_host, notify
+from manyhands.nodes.layout import NORMS
+from manyhands.own_loop import checks
+from manyhands.own_loop.drop_in.gradient_hook import GradientHook, bucket_megabytes
+from manyhands.own_loop.torch_private import has_gradient_hooks
+from manyhands.strategies import Strategy
+from manyhands.strategies.auto import AUTO, AutoStrategy
+from manyhands.strategies.capabilities import capabilities_of
+from manyhands.updates.compression import Uncompressed
+from manyhands.updates.eden import Eden
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.tensors import acts_as
+
+if TYPE_CHECKING:
+    from manyhands.own_loop.drop_in.training import DropInTraining
+
+TorchDataParallel = torch.nn.parallel.DistributedDataParallel
+MASKS_GET_NOISE = (
+    "a parameter has a gradient hook. If it masks single weights, eden adds noise to their zeros: apply the mask after "
+    "backward(), or use all-reduce without compression"
+)
+
+
+def read_ddp_strategy(given: Strategy | str) -> Strategy:
+    """Return a strategy that is given as an object or a text. Raises UserError unless it keeps DDP's contract."""
+    strategy = checks.read_strategy(given)
+    if str(strategy) in (AUTO, "all-reduce") or capabilities_of(strategy).has_shared_weights:
+        return strategy
+    if type(strategy.compression) is Eden and str(replace(strategy, compression=Uncompressed())) == "all-reduce":
+        return strategy
+    raise UserError(
+        f"an unchanged DDP script cannot train with {strategy}: use auto, streaming-sgd or all-reduce, whose only "
+        "option here is compression=eden:BITS, or let the script call manyhands.distribute"
+    )
+
+
+class DistributedDataParallel(TorchDataParallel):
+    """A replacement for PyTorch's DistributedDataParallel that also works on slow links.
+
+    It has the same methods, and takes the same arguments, plus ``strategy="auto"`` and ``out=None``.
+
+    Outside of a training step, all ranks have the same weights and buffers, so any rank may evaluate or save at any
+    time. Rank 0 writes a run folder to ``out``. The ``strategy`` is one of these:
+
+    - ``"all-reduce"``: PyTorch averages the gradients as usual.
+    - ``"all-reduce:compression=eden:2"``: a communication hook sends them between hosts with two bits per number.
+    - ``"streaming-sgd"``: each host keeps its own gradients, and its progress travels while it computes.
+    - ``"auto"`` chooses between the first and the third.
+
+    A communication hook of your script takes the place of the strategy, and you get a message. So does ``join()``,
+    except with eden. Raises UserError if streaming-sgd has begun by then, for another strategy, or if the ranks have
+    different models.
+    """
+
+    launch_options: ClassVar[tuple[Strategy, str | None] | None] = None
+    """the ``--strategy`` and ``--out`` of ``manyhands launch``, which apply where the script has not chosen"""
+    has_been_made: ClassVar[bool] = False
+    _training: DropInTraining | None = None
+    _hook: GradientHook | None = None
+    _is_hook_registered = False
+
+    def __init__(
+        self,
+        module: nn.Module,
+        *args: Any,
+        strategy: Strategy | str = "auto",
+        out: Path | str | None = None,
+        **kwargs: Any,
+    ) -> None:
+        # It imports torch's compiler, which must get to know this class first; see `replace_ddp`.
+        from manyhands.own_loop.drop_in.start import can_take_over, start_training
+
+        DistributedDataParallel.has_been_made = True
+        chosen = read_ddp_strategy(strategy)
+        if self.launch_options:
+            launched_strategy, launched_out = self.launch_options
+            chosen, out = launched_strategy if isinstance(chosen, AutoStrategy) else chosen, out or launched_out
+        given = inspect.signature(TorchDataParallel).bind(module, *args, **kwargs).arguments
+        if not can_take_over(module, given, chosen):
+            super().__init__(**given)
+            return
+        states_buckets = given.get("bucket_cap_mb") is not None or given.get("bucket_cap_mb_list")
+        if chooses_buckets := isinstance(chosen.compression, Eden) and not states_buckets:
+            given["bucket_cap_mb"] = bucket_megabytes(module)
+        super().__init__(**given | {"init_sync": False})  # the run sends only the tensors that differ
+        if chooses_buckets:  # torch.compile cuts its graphs by this, and refuses less. The reducer has its own copy
+            self.bucket_bytes_cap = max(self.bucket_bytes_cap, 2**20)
+        self._training = start_training(self, given, chosen, out, self._share_buffers)
+        self._hook = self._training.hook
+        are_norms = [acts_as(layer, NORMS) for layer in module.modules() if list(layer.buffers(recurse=False))]
+        self._has_statistics, self._has_other_buffers = any(are_norms), not all(are_norms)
+        self.require_forward_param_sync = self._has_other_buffers
+
+    def forward(self, *inputs: Any, **kwargs: Any) -> Any:
+        """Call the model. A pass with gradients is a part of a training step."""
+        if self._hook and not self._is_hook_registered and torch.is_grad_enabled():
+            torch.compiler.disable(self._register_hook)()  # type: ignore[no-untyped-call]
+        training = self._training
+        if not (training and training.follows_forward()):
+            return super().forward(*inputs, **kwargs)  # type: ignore[no-untyped-call]
+        is_local = training.enter_forward((inputs, kwargs), is_synced=self.require_backward_grad_sync)
+        outputs = None
+        try:
+            outputs = self._forward_locally(inputs, kwargs) if is_local else super().forward(*inputs, **kwargs)  # type: ignore[no-untyped-call]
+        finally:
+            training.leave_forward(outputs)
+        return outputs
+
+    def _forward_locally(self, inputs: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Call the model so that PyTorch sends neither buffers nor gradients."""
+        if self.device_ids:
+            all_inputs, all_kwargs = self.to_kwargs(inputs, kwargs, self.device_ids[0])  # type: ignore[no-untyped-call]
+            inputs, kwargs = (all_inputs[0], all_kwargs[0]) if all_inputs else ((), {})
+        with self.no_sync():  # Lightning's manual optimization starts the reducer from within the model
+            return self.module(*inputs, **kwargs)
+
+    def _share_buffers(self) -> None:
+        """Send rank 0's batch statistics right after the backward pass, so that all ranks evaluate the same model.
+
+        PyTorch waits for the next training pass. It still does so for other buffers, which rank 0 may set until then.
+        """
+        if self._has_statistics and self.will_sync_module_buffers():  # type: ignore[no-untyped-call]
+            self._sync_buffers()  # type: ignore[no-untyped-call]
+            self.require_forward_param_sync = self._has_other_buffers
+
+    def _register_hook(self) -> None:
+        """As late as possible, because PyTorch can never remove a hook."""
+        if self._hook and not self._is_hook_registered:
+            self._is_hook_registered = True
+            super().register_comm_hook(self._hook, GradientHook.average)
+            if any(map(has_gradient_hooks, self.parameters())):
+                notify(MASKS_GET_NOISE)
+
+    def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
+        """Let the script's hook average the gradients, in the place of the strategy."""
+        if self._hook and self._is_hook_registered:
+            self._hook.replacement = partial(hook, state)
+            self._hook = None
+            self._end_accounts("the script's own communication hook averages the gradients from now on")
+        else:
+            self._step_aside("the script has a communication hook of its own")
+            super().register_comm_hook(state, hook)
+
+    def _register_builtin_comm_hook(self, comm_hook_type: object) -> None:
+        self._step_aside("the script has a communication hook of its own")
+        super()._register_builtin_comm_hook(comm_hook_type)  # type: ignore[no-untyped-call]
+
+    def join_hook(self, **kwargs: Any) -> JoinHook:
+        """Let PyTorch handle uneven inputs. Only compressed gradients go on, if their mean is over all ranks."""
+        if self._hook and kwargs.get("divide_by_initial_world_size", True):
+            self._register_hook()
+            self._end_accounts("with join(), the gradients travel compressed, but steps and bytes are not counted")
+        else:
+            self._step_aside("the script uses join() for uneven inputs")
+        hook: JoinHook = super().join_hook(**kwargs)  # type: ignore[no-untyped-call]
+        return hook
+
+    def _step_aside(self, reason: str) -> None:
+        if self._hook and self._is_hook_registered:
+            raise UserError(f"eden has begun, and cannot go on, because {reason}: use all-reduce without compression")
+        self._hook = None
+        if self._training:
+            self._training.step_aside(reason)
+            self._training, self.require_forward_param_sync = None, True
+
+    def _end_accounts(self, line: str) -> None:
+        if self._training:
+            inform_on_host(line)
+            self._training.end()
+            self._training, self.require_forward_param_sync = None, True
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy, such as one for a moving average, is no part of the run."""
+        state = {**super().__getstate__(), "_training": None, "_hook": None}  # type: ignore[no-untyped-call]
+        if self._is_hook_registered:
+            state["_comm_hooks"] = []  # our hook has process groups, which cannot be copied
+        return state

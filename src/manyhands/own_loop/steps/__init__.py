@@ -1,0 +1,1 @@
+"""A script's step: its events and states, the strategy's node, and the model as a vector."""

@@ -1,0 +1,201 @@
+"""A script's backward pass under DistributedDataParallel."""
+
+from collections.abc import Set
+from contextlib import ExitStack
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import get_gradient_edge
+
+from manyhands.clusters.processes.account import Timestamp
+from manyhands.clusters.processes.ddp import Buckets, data_parallel
+from manyhands.clusters.processes.heartbeat import waiting
+from manyhands.own_loop.steps.flat import VectorWindow
+from manyhands.own_loop.steps.node import ScriptNode
+from manyhands.own_loop.steps.weights import SharedWeights
+from manyhands.own_loop.torch_private import at_end_of_pass, current_pass, pass_reaches
+from manyhands.utils.errors import UserError
+
+
+class StandIn(nn.Module):
+    """Has the parameters of a model. Its output depends on those whose gradients DDP should wait for."""
+
+    def __init__(self, weights: SharedWeights) -> None:
+        super().__init__()
+        self.model = weights.model
+        self.nothing = nn.Parameter(weights.parameters[0].new_empty(0))
+        """it tells DDP of a pass that has ended. Other passes omit it, or torch would warn that all are used"""
+        self._sums = [(get_gradient_edge(parameter).node, parameter.sum()) for parameter in weights.parameters]
+
+    def unreached(self) -> set[int]:
+        """The numbers of the parameters that the current backward pass does not reach by itself."""
+        return {number for number, (node, _) in enumerate(self._sums) if not pass_reaches(node)}
+
+    def forward(self, unreached: Set[int] | None) -> Tensor:
+        """Return an output for DDP. ``unreached`` is None outside of a pass; DDP then takes the present gradients."""
+        if unreached is None:
+            return self.nothing.sum()
+        return torch.stack([total for number, (_, total) in enumerate(self._sums) if number not in unreached])
+
+    def use_nothing(self) -> None:
+        """Give `nothing` a gradient before a pass. For a parameter without one, DDP would wait for the GPU."""
+        torch.autograd.backward(self.nothing, self.nothing.detach())
+
+
+class AveragingBackward:
+    """Lets DDP average the gradients of a backward pass, however the script has computed the loss.
+
+    DDP wraps a stand-in, and hears of a pass only when its first gradient is there. So it averages only the passes that
+    it is told to. It always looks for unused parameters. Then it never rearranges its buckets, and a resumed script has
+    the same sums.
+
+    Reentrant activation checkpoints and cached losses run passes within a pass, which nobody can see in advance. So DDP
+    overlaps with a pass only if earlier ones had none, and have not used the parameters that this one does not reach.
+    Otherwise it averages after the pass. Both ways send the same buckets once, so each rank can choose for itself.
+
+    It averages over the ranks of a worker if that has several, which counts as computing. Otherwise, it averages over
+    the workers.
+    """
+
+    def __init__(self, node: ScriptNode) -> None:
+        weights, is_within_worker = node.shared, node.grid.ranks_per_worker > 1
+        self._group = node.links.group_for(node.grid.row if is_within_worker else node.workers, node.zeros)
+        self._buckets = None if is_within_worker else Buckets(node, node.timer, self._group)
+        frozen_for_now = [one.requires_grad_() for one in weights.parameters if not one.requires_grad]
+        with torch.enable_grad():
+            self._stand_in = StandIn(weights)
+            self._parallel = data_parallel(self._stand_in, self._group, unused=True, as_views=True)
+        if self._buckets:
+            self._buckets.attach(self._parallel)
+        for parameter in frozen_for_now:
+            parameter.requires_grad_(False)
+        self._waiting = ExitStack()
+        self._unused: set[int] = set()
+        """the numbers of the parameters that an earlier pass has not reached"""
+        self._has_seen_a_pass = self._has_inner_passes = False
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget the current pass."""
+        self._pass: int | None = None
+        """autograd's number of the pass that has given the first gradient"""
+        self._overlaps = False
+        self._waiting.close()
+
+    def note_gradient(self) -> None:
+        """Note that a parameter has got its gradient. At the first one, DDP begins to average if that is safe."""
+        if self._pass is None:
+            self._pass = current_pass()
+            self._overlap_if_safe()
+        elif self._pass != current_pass():
+            self._has_inner_passes = True
+            if self._overlaps:
+                raise UserError(
+                    "DDP has begun to average the gradients, but a backward pass within this one adds to them: give "
+                    "activation checkpoints use_reentrant=False, or use them from the first step on"
+                )
+
+    def _overlap_if_safe(self) -> None:
+        unreached = self._stand_in.unreached()
+        if self._has_seen_a_pass and not self._has_inner_passes and unreached <= self._unused:
+            self._overlaps = True
+            self._stand_in.use_nothing()
+            self._begin(unreached)
+            at_end_of_pass(self._wait_for_buckets)  # before the callback in which DDP does
+        self._unused |= unreached
+        self._has_seen_a_pass = True
+
+    def finish(self) -> None:
+        """Complete the mean after the pass. If that has reached no parameter, this rank adds zeros."""
+        if not self._overlaps:
+            output = self._begin(None)
+            self._wait_for_buckets()
+            output.backward()  # type: ignore[no-untyped-call]
+        self.reset()
+        if self._buckets:
+            self._buckets.book()
+
+    def _begin(self, unreached: Set[int] | None) -> Tensor:
+        if self._buckets:
+            self._buckets.begin()
+        with torch.enable_grad():
+            output: Tensor = self._parallel(unreached)
+        return output
+
+    def _wait_for_buckets(self) -> None:
+        self._waiting.enter_context(waiting(group=self._group))
+
+
+class ScriptsOwnDdp:
+    """Books the time of a pass that the script's own DistributedDataParallel averages over all ranks."""
+
+    def __init__(self, node: ScriptNode) -> None:
+        self._node, self._ready = node, node.timer.timestamp()
+
+    def reset(self) -> None:
+        """There is nothing to forget."""
+
+    def note_gradient(self) -> None:
+        self._ready = self._node.timer.timestamp()
+
+    def finish(self) -> None:
+        """Count the time since the last gradient as exposed communication."""
+        node, timer, ready = self._node, self._node.timer, self._ready
+        if len(node.workers) == 1:
+            return
+
+        def book(now: Timestamp) -> None:
+            start, timer.booked = timer.booked, ready.before(now)
+            node.account.book("compute", start, timer.booked, "gradient")
+
+        timer.later(book)
+        timer.lap("exposed", "gradient")
+
+
+class GradientMean:
+    """Averages the gradients of a pass over the ranks of the worker, and if the strategy asks, over the workers."""
+
+    def __init__(self, node: ScriptNode) -> None:
+        self._weights, self._node = node.shared, node
+        self._ddp: AveragingBackward | ScriptsOwnDdp | None = None
+        self.is_averaging = False
+        """whether the running pass needs `note_gradient` and `finish`"""
+        self._is_over_workers = False
+
+    def begin(self, *, is_last: bool, over_workers: bool) -> None:
+        """Begin a backward pass. Only the last one of a step is averaged, but DDP must know what the others use."""
+        if self._node.is_behind_ddp and over_workers:
+            self._ddp, self.is_averaging = self._ddp or ScriptsOwnDdp(self._node), is_last
+            return
+        weights, over_workers = self._weights, over_workers and len(self._node.workers) > 1
+        if not isinstance(self._ddp, AveragingBackward) and (weights.is_divided or (over_workers and weights.is_whole)):
+            self._ddp = AveragingBackward(self._node)
+        self.is_averaging, self._is_over_workers = is_last and (over_workers or weights.is_divided), over_workers
+
+    def note_gradient(self) -> None:
+        """Note that a parameter has got its gradient."""
+        if self._ddp:
+            self._ddp.note_gradient()
+
+    def finish(self) -> None:
+        """Wait for the mean, after the pass. If a worker has several ranks, each averages its part over the workers."""
+        try:
+            if self._ddp:
+                self._ddp.finish()
+        finally:
+            self.reset()
+        if self._is_over_workers and not self._weights.is_whole:
+            self._node.timer.lap("compute", "gradient")
+            with self._weights.changing_gradient() as gradient:
+                self._node.average_now(VectorWindow(gradient, self._weights.own_parameters))
+
+    def reset(self) -> None:
+        """Forget the current pass."""
+        self.is_averaging = False
+        if self._ddp:
+            self._ddp.reset()
+
+    def close(self) -> None:
+        """Free DDP's buckets."""
+        self.reset()
+        self._ddp = None

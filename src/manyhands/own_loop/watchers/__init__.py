@@ -1,0 +1,1 @@
+"""What looks at a script's steps without taking part in them: warnings, times and the status line."""

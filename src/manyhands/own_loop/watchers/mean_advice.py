@@ -1,0 +1,57 @@
+"""Advice for a script whose evaluations and saves cause much of its traffic."""
+
+from math import gcd
+
+from manyhands.own_loop.steps.node import ScriptNode
+from manyhands.own_loop.watchers.watcher import RunWarnings
+from manyhands.strategies.auto import nearest_period
+from manyhands.strategies.local_sgd import Periodic
+
+EXPENSIVE = 0.5
+"""the bytes of the means, as a share of those of the exchanges, from which they deserve a warning"""
+WORTHWHILE = 0.8
+"""the share of the present traffic that another period may send at most"""
+
+
+class MeanAdvice:
+    """Warns once it is clear that the script often needs the workers' mean between two exchanges.
+
+    ``intervals``: the steps between evaluations and between saves, as far as they are known.
+    """
+
+    def __init__(self, node: ScriptNode, warn: RunWarnings, intervals: tuple[int, ...]) -> None:
+        self._node, self._warn, self._intervals = node, warn, intervals
+        self._steps: set[int] = set()
+        """those after which the script has needed the mean"""
+        self._has_warned = False
+
+    def after_mean(self, *, is_auto: bool) -> None:
+        """Note that the script has needed the mean. ``is_auto``: whether ``auto`` has chosen the period."""
+        node, strategy, ledger = self._node, self._node.strategy, self._node.account.ledger
+        if not (isinstance(strategy, Periodic) and strategy.symmetric) or self._has_warned:
+            return
+        if node.done == node.last_step:  # it always ends a period
+            return
+        self._steps.add(node.done)
+        period = strategy.length(node)
+        between = [step for step in self._steps if step % period]
+        is_routine = len(between) > 1 or (between and gcd(*self._intervals) % period)
+        for_means, _ = ledger.overheads["means"]
+        for_exchanges = ledger.bytes_sent - ledger.overhead_bytes
+        if not is_routine or for_means <= EXPENSIVE * for_exchanges:
+            return
+        remedy = f"evaluate and save after multiples of {period:,} steps"
+        if is_auto:
+            remedy = f"{node.hints.give_intervals}, or {remedy}"
+        else:
+            exchanges = node.done // period
+            exchange_bytes = for_exchanges / exchanges if exchanges else for_means / len(between)
+            # The means that are free with the present period must stay free.
+            fitting = nearest_period(period, [*self._steps, *self._intervals])
+            if fitting > 1 and exchange_bytes * (node.done // fitting) <= WORTHWHILE * (for_means + for_exchanges):
+                remedy = f"use period={fitting}, or {remedy}"
+        self._has_warned = True
+        self._warn.for_all(
+            "each evaluation or save between two exchanges sends all trainable weights in float32, so far "
+            f"{100 * for_means / (for_means + for_exchanges):.0f} % of the traffic: {remedy}"
+        )

@@ -1,0 +1,160 @@
+"""Watchers for mistakes in a script that would spoil its run without a sign. They look only at the first steps."""
+
+from contextlib import ExitStack
+from math import inf
+
+import torch
+from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from manyhands.own_loop.hints import LIBRARIES
+from manyhands.own_loop.job import ScriptJob
+from manyhands.own_loop.steps.ddp import StandIn
+from manyhands.own_loop.steps.node import ScriptNode
+from manyhands.own_loop.steps.overflows import Overflows
+from manyhands.own_loop.steps.weights import values_of
+from manyhands.own_loop.torch_private import count_collectives
+from manyhands.own_loop.watchers.watcher import RunWarnings, StepView, StepWatcher, instances
+from manyhands.utils.errors import UserError
+
+WATCHED = 20
+"""the most steps in which the ranks compare their gradients, or count the script's own collective operations"""
+
+
+class ReplicaWatcher(StepWatcher):
+    """Warns unless the ranks begin with the same weights and at the same step, but with different samples.
+
+    The first gradient that is finite and not zero decides. ``hooks``: closes when the run finishes.
+    ``may_skip``: whether a scaler skips steps, so that the optimizers of the ranks may count differently.
+    """
+
+    def __init__(
+        self,
+        job: ScriptJob,
+        node: ScriptNode,
+        optimizer: Optimizer,
+        warn: RunWarnings,
+        hooks: ExitStack,
+        *,
+        may_skip: bool,
+    ) -> None:
+        self._job, self._node, self._optimizer, self._warn = job, node, optimizer, warn
+        self._may_skip = may_skip
+        self.is_done = job.place.world == 1
+        self._first_weights: int | None = None
+        """their checksum"""
+        self._earlier_steps = 0
+        """that the optimizer had taken before the run"""
+        self._norms: dict[int, Tensor] = {}
+        """of each parameter's gradient before any exchange"""
+        self._hooks = hooks.enter_context(ExitStack())
+        for parameter in () if self.is_done else node.shared.parameters:
+            self._hooks.enter_context(parameter.register_post_accumulate_grad_hook(self._note_gradient))  # type: ignore[no-untyped-call]
+
+    def _note_gradient(self, parameter: Tensor) -> None:
+        if parameter.grad is not None:
+            self._norms[id(parameter)] = values_of(parameter.grad).norm()
+
+    def after_change(self, *, is_exchange: bool) -> None:
+        if not (self.is_done or is_exchange or self._node.done):
+            self._first_weights, _ = self._node.shared.checksums()
+            self._earlier_steps = _steps_taken(self._optimizer)
+
+    def after_step(self, step: StepView) -> None:
+        node, grid = self._node, self._node.grid
+        start = (self._first_weights, self._earlier_steps) if step.number == 1 else (None, 0)
+        own = sum(map(float, self._norms.values())), *start
+        node.timer.lap("compute", "between steps")
+        told = self._job.gather("its first step", own, may_take_long=True)
+        node.timer.lap("waiting", "for all")
+        norms, first_weights, earlier_steps = zip(*told, strict=True)
+        first, last = min(earlier_steps), max(earlier_steps)
+        if first != last and not self._may_skip:
+            self._warn.for_all(
+                f"the ranks have resumed from different snapshots: the optimizer of rank {earlier_steps.index(first)} "
+                f"has taken {first:,} steps, and that of rank {earlier_steps.index(last)} {last:,}. Give all hosts the "
+                f"same file, or {node.hints.resume}"
+            )
+        elif grid.differ_between_workers(first_weights):
+            self._warn.for_all(
+                "the ranks begin with different weights, which most strategies never correct: "
+                "initialise or load the model before you call distribute"
+            )
+        decides = all(0 < norm < inf for norm in norms)
+        compared = norms[:: grid.ranks_per_worker] if grid.workers > 1 else norms
+        if decides and len(set(compared)) == 1:
+            self._warn.for_all(
+                "all ranks have the same gradient, so they probably train on the same samples: "
+                "use a DistributedSampler, or give each rank its own seed"
+            )
+        self.is_done, self._norms = decides or step.number > WATCHED, {}
+        if self.is_done:
+            self._hooks.close()
+
+
+class ScriptWatcher(StepWatcher):
+    """Looks for a DDP around the model, a scaler that the run lacks, and the script's own collective operations.
+
+    Nothing leads from a model to its wrappers, so the garbage collector finds them. That takes some
+    hundredths of a second, and a run does it only a few times. ``hooks``: closes when the run finishes.
+    """
+
+    def __init__(
+        self, job: ScriptJob, node: ScriptNode, overflows: Overflows, warn: RunWarnings, hooks: ExitStack
+    ) -> None:
+        self._job, self._node, self._overflows, self._warn, self._hooks = job, node, overflows, warn, hooks
+        self._steps = 0
+        """that have ended in this process"""
+        self._collectives = self._counted_from = 0
+        """those on the script's process group until the end of that step"""
+        self._refuse_ddp()
+
+    def after_step(self, step: StepView) -> None:
+        self._steps += 1
+        if self._steps == 1:
+            with self._job.off_the_clock():
+                self._refuse_ddp()  # the script may have made one after the run
+                self._overflows.warn_of_untold_scaler()
+        may_be_trial_with_ddp = self._node.is_behind_ddp and self._node.strategy.joint_steps and self._steps <= WATCHED
+        if self._steps == 1 or may_be_trial_with_ddp:  # whose own operations are on that group too
+            self._collectives, self._counted_from = count_collectives(), self._steps
+        elif self._steps == self._counted_from + WATCHED:
+            self.is_done = True
+            self._adapt_to_collectives(count_collectives() - self._collectives)
+
+    def _refuse_ddp(self) -> None:
+        """Let training through a DDP around the model raise UserError. One that is never called may stay."""
+        if len(self._node.workers) == 1 or self._node.is_behind_ddp:
+            return
+        parameters = set(self._node.shared.parameters)
+        for wrapper in instances(DistributedDataParallel):
+            module = getattr(wrapper, "module", None)  # its construction may have failed
+            if module is not None and not isinstance(module, StandIn) and parameters & set(module.parameters()):
+                self._hooks.enter_context(wrapper.register_forward_pre_hook(_refuse_training))
+
+    def _adapt_to_collectives(self, count: int) -> None:
+        """On a slow link, they would queue behind our messages. So these wait for the backward pass, which has few."""
+        strategy = self._node.strategy
+        if count >= WATCHED and len(self._node.workers) > 1 and not strategy.joint_steps:
+            self._node.swaps.holds_back = True
+            self._warn.for_all(
+                f"the script has made {count:,} collective operations of its own in {WATCHED} steps; each costs a "
+                f"round trip and the wait for the slowest rank, which {strategy.name} would save: "
+                "gather metrics less often"
+            )
+
+
+def _steps_taken(optimizer: Optimizer) -> int:
+    """Return the steps that an optimizer has counted, as Adam does; 0 if it counts none."""
+    counts = [state.get("step") for state in optimizer.state.values() if isinstance(state, dict)]
+    numbers = [count for count in counts if isinstance(count, int) or (isinstance(count, Tensor) and not count.dim())]
+    return max(map(int, numbers), default=0)
+
+
+def _refuse_training(*_: object) -> None:
+    if torch.is_grad_enabled():
+        raise UserError(
+            "the script still trains through DistributedDataParallel, which averages the gradients whatever the "
+            f"strategy: call run.model(…) instead; {LIBRARIES}"
+        )

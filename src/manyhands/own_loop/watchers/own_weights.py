@@ -1,0 +1,103 @@
+"""Notices that a script evaluates or saves one worker's weights, as scripts for DDP do at any step."""
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+
+import torch
+from torch import nn
+
+from manyhands.own_loop.steps.node import ScriptNode
+from manyhands.own_loop.watchers.probes import EvaluationHook, StateHook
+from manyhands.own_loop.watchers.watcher import RunWarnings, StepView, StepWatcher
+from manyhands.strategies.local_sgd import Periodic
+
+
+class OwnWeightsWatcher(StepWatcher):
+    """Warns once, after the next step or at the end. Until then, the script may still call ``run.state_dict()``.
+
+    The model gets its hooks only when the workers' weights begin to differ, so earlier copies of it have none.
+    ``seems_loaded``: whether the script has loaded weights since its last step. ``hooks``: closes with the run.
+    """
+
+    def __init__(self, node: ScriptNode, seems_loaded: Callable[[], bool], warn: RunWarnings, hooks: ExitStack) -> None:
+        self._node, self._seems_loaded, self._warn = node, seems_loaded, warn
+        self._is_watching = len(node.workers) > 1 and bool(node.hints.use_mean)
+        self._has_hooks = False
+        self._watches_evaluations = True
+        self._evaluation_hooks, self._state_hooks = hooks.enter_context(ExitStack()), hooks.enter_context(ExitStack())
+        self._has_evaluated = self._has_saved = False
+        self._checkpointed_at: int | None = None
+        """the step of the last call of `note_checkpoint`"""
+
+    def after_step(self, step: StepView) -> None:
+        self.is_done = True  # until a hook or the strategy reports something
+        self.warn_if_noticed()
+        if self._is_watching and not (self._has_hooks or self._node.capabilities.keeps_replicas_equal):
+            self._add_hooks()
+
+    def after_change(self, *, is_exchange: bool) -> None:
+        self.is_done = self._has_hooks and self.is_done  # auto may have chosen another strategy
+
+    def _add_hooks(self) -> None:
+        self._has_hooks = True
+        model, trained = self._node.shared.model, set(self._node.shared.parameters)
+        called = model.children() if isinstance(model, nn.ModuleList | nn.ModuleDict) else [model]
+        for module in called if self._watches_evaluations else ():
+            if not isinstance(module, torch.jit.ScriptModule):
+                hook = EvaluationHook(self.note_evaluation, is_trained_in_eval_mode=not module.training)
+                self._evaluation_hooks.enter_context(module.register_forward_pre_hook(hook))
+        # A script may unwrap the model before it saves. The state of any wrapper includes that of this layer.
+        layer = next(layer for layer in model.modules() if trained & set(layer.parameters(recurse=False)))
+        if not isinstance(layer, torch.jit.ScriptModule):
+            self._state_hooks.enter_context(layer.register_state_dict_pre_hook(StateHook(self._note_save)))  # type: ignore[no-untyped-call]
+
+    def note_evaluation(self) -> None:
+        """Note that the script evaluates the model's present weights."""
+        if not self._has_evaluated and self._has_own_weights():
+            self._has_evaluated, self.is_done = True, False
+
+    def _note_save(self) -> None:
+        if self._node.done != self._checkpointed_at and self._has_own_weights():
+            self._has_saved, self.is_done = True, False
+
+    def _has_own_weights(self) -> bool:
+        node, strategy = self._node, self._node.strategy
+        if not (self._is_watching and node.done) or node.capabilities.keeps_replicas_equal:
+            return False
+        ends_periods_alike = isinstance(strategy, Periodic) and strategy.symmetric
+        if node.done == node.last_step and (ends_periods_alike or node.capabilities.has_shared_weights):
+            return False
+        if ends_periods_alike and node.done in (strategy.exchanges(node.plan) or ()):
+            return False
+        return not self._seems_loaded()
+
+    @contextmanager
+    def ignoring(self) -> Iterator[None]:
+        """In this block, the model has the workers' mean, or the run itself reads it."""
+        was_watching, self._is_watching = self._is_watching, False
+        try:
+            yield
+        finally:
+            self._is_watching = was_watching
+
+    def note_checkpoint(self) -> None:
+        """Note that the script saves or has loaded the states of all workers, perhaps with that of its model."""
+        self._has_saved, self._checkpointed_at = False, self._node.done
+
+    def note_averaging(self) -> None:
+        """Note that the script knows where to evaluate. It may export there too, and TorchScript refuses our hook."""
+        self._watches_evaluations = False
+        self._evaluation_hooks.close()
+
+    def warn_if_noticed(self) -> None:
+        """Warn of what the script has done since its last step, and then stop watching."""
+        if not (self._is_watching and (self._has_evaluated or self._has_saved)):
+            return
+        self._is_watching = False
+        self._evaluation_hooks.close()
+        self._state_hooks.close()
+        action, hints = "evaluates" if self._has_evaluated else "saves", self._node.hints
+        self._warn.for_all(
+            f"the script {action} one worker's weights, not the workers' mean: {hints.use_mean}; to continue a "
+            f"training later, {hints.resume}"
+        )

@@ -1,0 +1,211 @@
+"""Times the steps of a script, for its status line and for ``manyhands advise --run``."""
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
+from statistics import fmean, median
+from typing import NamedTuple
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from manyhands.clusters.processes.account import Timestamp
+from manyhands.own_loop.steps.node import ScriptNode
+from manyhands.own_loop.torch_private import count_collectives, count_compilations
+from manyhands.own_loop.watchers.status import StatusLine
+from manyhands.own_loop.watchers.watcher import StepView, StepWatcher
+from manyhands.runs.format import StepRecord
+
+WARM_UP = 3
+"""steps that never count: they allocate memory and choose kernels"""
+FEWEST_STEPS = 6
+"""after which there is a record"""
+MOST_STEPS = 1024 * FEWEST_STEPS
+"""that count: the latest ones"""
+REFRESH, FIRST_REFRESH = 10.0, 4 * FEWEST_STEPS
+"""the seconds between two records of a run with several workers, and the step from which they apply"""
+SLOWEST = 0.02
+"""the share of the steps that is left out, because the script also evaluates or saves in some"""
+STRETCHES = 5
+"""of consecutive steps, whose means give the range"""
+
+
+def deviations_of_means(seconds: Sequence[float]) -> list[float]:
+    """The standard deviations of the mean of 1, 2, 4, … consecutive steps, up to a quarter of all.
+
+    A machine's slow moments last for many steps, so these fall more slowly than those of independent steps.
+    """
+    ends = np.cumsum([0.0, *seconds])
+    lengths = [2**doublings for doublings in range(max(1, len(seconds) // 4).bit_length())]
+    return [float(np.std(ends[length:] - ends[:-length])) / length for length in lengths]
+
+
+class _StepCosts(NamedTuple):
+    """The costs of one step, or their sums since the start of the run."""
+
+    computing: float
+    """seconds without exchanges"""
+    elapsed: float
+    """seconds on the run's clock"""
+    collectives: float
+    """of the script's own. Their waits count as computing"""
+    round_trips: float
+    compilations: float
+
+
+class StepTimer(StepWatcher):
+    """Notes for how long each step computes, and in a few steps, when each parameter gets its gradient.
+
+    ``write`` gets a new record whenever the number of steps has doubled, so a script that is killed leaves one too.
+    With a ``status``, there is also one every few seconds. Only the steps that make a record wait for a GPU.
+    ``count_round_trips``: see `RunOptions`.
+    """
+
+    def __init__(
+        self,
+        node: ScriptNode,
+        write: Callable[[StepRecord], None] | None,
+        status: StatusLine | None,
+        count_round_trips: Callable[[], int] | None,
+    ) -> None:
+        self._node, self._parameters, self._write, self._status = node, node.shared.parameters, write, status
+        self._count_round_trips = count_round_trips
+        self._counts_collectives = len(node.workers) > 1 or not node.shared.is_sharded
+        """in a single worker, FSDP uses the script's group too, but its operations would never cross a link"""
+        self._steps, self._watched_step = 0, FEWEST_STEPS
+        self._booked = 0, _StepCosts(0, 0, 0, 0, 0)
+        """the node's steps and their costs at the end of the last step"""
+        self._costs = deque[_StepCosts](maxlen=MOST_STEPS)
+        self._refresh_at = 0.0
+        """when the status needs the next record"""
+        self._is_closed, self._thread = False, threading.current_thread()
+        self._memory = 0, 0, 0
+        """the free, the used and the kept bytes of a GPU"""
+        self._gradients: dict[int, Timestamp] = {}
+        """when each parameter has last got a gradient in the watched step, by its id"""
+        self._leads: list[list[float]] = []
+        """for each watched step, by parameter: the seconds from its gradient to the last one"""
+        self._updates: list[float] = []
+        """for each watched step, the seconds from the last gradient to its end"""
+        self._gradient_hooks = ExitStack()
+
+    def close(self) -> None:
+        """Remove the hooks, and write the last record. Further calls do nothing."""
+        if self._is_closed:
+            return
+        self._is_closed = self.is_done = True
+        self._gradient_hooks.close()
+        if not dist.is_initialized() or dist.get_world_size() == 1:  # otherwise the GPU may wait for a lost rank
+            with suppress(RuntimeError):  # it has failed
+                self._node.timer.catch_up()
+        self._write_record()
+        if self._status and threading.current_thread() is self._thread:  # a script that hangs may hold tqdm's lock
+            self._status.show(self._node.done, is_last=True)
+
+    def after_step(self, step: StepView) -> None:
+        if step.has_overflowed:
+            return
+        node, is_last = self._node, step.number == self._node.last_step
+        self._steps += 1
+        self.is_done = self._steps == MOST_STEPS and not self._status
+        collectives = count_collectives() if self._counts_collectives else 0
+        round_trips = self._count_round_trips() if self._count_round_trips else collectives
+        sums = _StepCosts(0, node.watch.now() / 1e9, collectives, round_trips, count_compilations())
+        node.timer.later(lambda _: self._book(step.number, sums))
+        if self._steps == self._watched_step:
+            self._watched_step *= 2
+            self._gradient_hooks.close()
+            if gradients := self._gradients:
+                end = None if step.has_exchanged else node.timer.timestamp()
+                node.timer.later(partial(self._book_gradients, gradients, end))
+            self._gradients = {}
+            self._refresh()
+        elif self._status and self._steps >= FIRST_REFRESH and (is_last or time.monotonic() >= self._refresh_at):
+            self._refresh()
+        if self._write and self._steps + 1 == self._watched_step:
+            for parameter in self._parameters:
+                if parameter.requires_grad:
+                    hook = parameter.register_post_accumulate_grad_hook(self._note_gradient)  # type: ignore[no-untyped-call]
+                    self._gradient_hooks.enter_context(hook)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _note_gradient(self, parameter: Tensor) -> None:
+        self._gradients[id(parameter)] = self._node.timer.timestamp()
+
+    def _refresh(self) -> None:
+        self._node.timer.catch_up()
+        if self._status:
+            self._refresh_at = time.monotonic() + min(REFRESH, self._status.interval)
+            steps = self._after_warm_up()
+            elapsed, hides_waits = fmean(step.elapsed for step in steps), all(step.collectives for step in steps)
+            self._status.tell(self._usual_seconds(), elapsed, hides_waits=hides_waits)
+            self._status.show(self._node.done)
+        if self._write and self._parameters[0].is_cuda:
+            kept = sum(tensor.nbytes for tensor in self._node.state.values() if tensor.is_cuda)
+            self._memory = *memory_at_peak(self._parameters[0].device), kept
+        self._write_record()
+
+    def _book(self, done: int, sums: _StepCosts) -> None:
+        """Note the costs of a step. A scaler may have skipped some since the last call, or a checkpoint undone some."""
+        sums = sums._replace(computing=self._node.account.ledger.compute / 1e9)
+        (done_before, sums_before), self._booked = self._booked, (done, sums)
+        steps = max(1, done - done_before)
+        self._costs.append(_StepCosts(*(max(0, new - old) / steps for new, old in zip(sums, sums_before, strict=True))))
+
+    def _book_gradients(self, gradients: dict[int, Timestamp], end: Timestamp | None, now: Timestamp) -> None:
+        moments = {key: timestamp.before(now) for key, timestamp in gradients.items()}
+        last = max(moments.values())
+        self._leads.append([(last - moments.get(id(parameter), last)) / 1e9 for parameter in self._parameters])
+        if end:
+            self._updates.append(max(0, end.before(now) - last) / 1e9)
+
+    def _after_warm_up(self) -> list[_StepCosts]:
+        """Return the later steps, except those in which torch.compile has met a new shape."""
+        steps = list(self._costs)[max(WARM_UP, len(self._costs) // 10) :]
+        return [step for step in steps if not step.compilations] or steps
+
+    def _usual_seconds(self) -> list[float]:
+        """For how long the steps have computed, except for the slowest and those in which the script has waited."""
+        steps = self._after_warm_up()
+        seconds = [step.computing for step in steps if not step.collectives] or [step.computing for step in steps]
+        kept = max(1, len(seconds) - max(1, round(SLOWEST * len(seconds))))
+        longest = sorted(seconds)[kept - 1]
+        return [step for step in seconds if step <= longest]
+
+    def _write_record(self) -> None:
+        if not (self._write and self._leads):
+            return
+        seconds = self._usual_seconds()
+        means = [float(stretch.mean()) for stretch in np.array_split(seconds, min(STRETCHES, len(seconds)))]
+        record: StepRecord = {
+            "steps": len(seconds),
+            "seconds": fmean(seconds),
+            "low": min(means),
+            "high": max(means),
+            "deviations": deviations_of_means(seconds),
+            "shapes": [list(parameter.shape) for parameter in self._parameters],
+            "itemsize": max(self._parameters, key=Tensor.numel).element_size(),
+            "leads": np.median(self._leads, axis=0).round(7).tolist(),
+            "round_trips": fmean(step.round_trips for step in self._after_warm_up()),
+        }
+        if len(self._node.workers) == 1 and self._updates:  # otherwise it may include an exchange
+            record["update"] = median(self._updates)
+        if self._status and (pace := self._status.record()):
+            record["pace"] = pace
+        if (device := self._parameters[0].device).type == "cuda":
+            record["gpu"] = torch.cuda.get_device_properties(device).name
+            record["free_memory"], record["used_memory"], record["kept_memory"] = self._memory
+        self._write(record)
+
+
+def memory_at_peak(device: torch.device) -> tuple[int, int]:
+    """The free and the used bytes of a GPU at its fullest, with CUDA's context, NCCL and the allocator's reserve."""
+    free, total = torch.cuda.mem_get_info(device)
+    released = torch.cuda.max_memory_reserved(device) - torch.cuda.memory_reserved(device)
+    free = max(0, free - released)
+    return free, total - free
