@@ -3,12 +3,15 @@
 usage: python benchmarks/worth.py losses FOLDER        one host's losses by length and rate; the machine may be busy
        python benchmarks/worth.py efficiency FOLDER    the losses of all hosts, without a link; the machine may be busy
        python benchmarks/worth.py times FOLDER         the trainings on emulated hosts; needs root and an idle machine
+       python benchmarks/worth.py sleeping FOLDER      the same with devices that only sleep, which are no GPUs
        python benchmarks/worth.py table FOLDER         what has been measured so far, and the chart FOLDER/worth.png
 
 FOLDER keeps each finished run, and a repeated command does only what is missing. A link is named after the number of
-steps that a float32 exchange takes on it, but an emulated link has at least 1 Mbit/s. The way "diloco" is the choice of
-"auto" without streaming-sgd. The jobs with pretrained models need a folder --data with banking77/{train,test}.csv and
-gsm8k/{train,test}.jsonl. torchft takes part if it is installed.
+steps that a float32 exchange takes on it, but an emulated link has at least 1 Mbit/s.
+
+The way "unchanged" is the DDP script with "auto", and "eden:2" the same with two bits. "auto" is that of `distribute`,
+and "diloco" its choice if it may take nothing else. The jobs with pretrained models need a folder --data with
+banking77/{train,test}.csv and gsm8k/{train,test}.jsonl. torchft takes part if it is installed.
 """
 
 import argparse
@@ -41,6 +44,11 @@ class Case(NamedTuple):
     link: float
     way: str
     jobs: tuple[str, ...] = ("gpt", "cnn", "minilm", "lora")
+    sleeps: bool = False
+
+    @property
+    def title(self) -> str:
+        return f"{self.way}, sleeping" if self.sleeps else self.way
 
 
 FREE = 0.05
@@ -50,13 +58,16 @@ CASES = (
     Case(4, FREE, "ddp"),
     *(Case(hosts, link, way) for hosts in (2, 4) for link in (10, 50) for way in ("auto", "diloco")),
     *(Case(2, link, way, ("accumulating",)) for link, way in ((FREE, "ddp"), (10, "auto"), (10, "diloco"))),
-    *(Case(2, 10, way, ("gpt", "cnn")) for way in ("powersgd", "accelerate", "torchft", "ddp")),
+    *(Case(2, 10, way, ("gpt", "cnn")) for way in ("unchanged", "powersgd", "accelerate", "torchft", "ddp")),
+    Case(2, FREE, "eden:2", tuple(JOBS)),
+    Case(4, FREE, "eden:2", ("gpt", "cnn", "minilm", "lora", "accumulating")),
+    *(Case(2, FREE, way, ("gpt", "cnn")) for way in ("eden:1", "eden:4")),
+    *(Case(hosts, link, "unchanged", ("gpt", "cnn"), sleeps=True) for hosts, link in ((2, 4), (2, 10), (4, 4))),
 )
 ALLOWED = {"auto": CHOICES, "diloco": frozenset({"diloco"})}
 """the ways for which the rule of "auto" chooses, and among what"""
 LABELS = {
-    "auto": 'manyhands, "auto"',
-    "diloco": "manyhands, DiLoCo",
+    "unchanged": 'manyhands, "auto"',
     "powersgd": "DDP with PowerSGD",
     "accelerate": "Accelerate's LocalSGD",
     "torchft": "torchft's DiLoCo",
@@ -66,6 +77,8 @@ LENGTHS = (1, 0.5, 0.25)
 """of one host's trainings, as shares of the job's steps"""
 PACE_SHARE = 1 / 12
 """of the job's steps, for which one host is timed before and after each run"""
+SLEEP, SLEEPING_PACE_STEPS = 0.1, 8
+"""the seconds of a sleeping device for its share of the batch, and the steps for which it is timed"""
 FASTEST = format_rate(RATES[1])
 
 
@@ -126,11 +139,13 @@ class Benchmark:
     def measured(self, case: Case, is_timed: bool) -> dict[int, dict]:
         """The finished runs, by seed. A timed run also stands for one that is not."""
         runs = self.runs.where(job=self.name, hosts=case.hosts, link=case.link, way=case.way)
+        runs = [run for run in runs if run.get("sleeps", False) == case.sleeps]
         return {run["seed"]: run for run in runs if "seconds_alone" in run or not is_timed}
 
-    def pace(self, pool: ProcessPool, shares: int) -> float:
+    def pace(self, pool: ProcessPool, case: Case, shares: int) -> float:
         """One host's step with a share of the batch. Virtual cores slow each other, so all hosts train at once."""
-        training = Training("alone", round(PACE_SHARE * self.job.steps), self.job.first_rate, seed=0, shares=shares)
+        steps = SLEEPING_PACE_STEPS if case.sleeps else round(PACE_SHARE * self.job.steps)
+        training = self._training("alone", case, seed=0)._replace(steps=steps, shares=shares)
         hosts = pool.call(train_on_host, type(self.job), self.job.folder, training, False)
         return fmean(host["step_seconds"] for host in hosts)
 
@@ -146,11 +161,11 @@ class Benchmark:
             short = self._training("auto" if case.way in ALLOWED else case.way, case, seed)
             short = short._replace(steps=2 if job.is_expensive else 8)
             pool.call(train_on_host, type(job), job.folder, short, False, options=cluster(hosts))
-        share, before = self.pace(pool, shares=hosts), self.pace(pool, shares=1)
+        share, before = self.pace(pool, case, shares=hosts), self.pace(pool, case, shares=1)
         network = format_rate(min(max(self.bandwidth(case, share) / PAYLOAD, RATES[0]), RATES[1]))
         training = self._training("auto" if case.way == "auto" else self.stated_way(case, share), case, seed)
         results = pool.call(train_on_host, type(job), job.folder, training, True, options=cluster(hosts, network))
-        after = self.pace(pool, shares=1)
+        after = self.pace(pool, case, shares=1)
         times = {
             "network": network,
             "seconds": max(result["seconds"] for result in results),
@@ -161,10 +176,13 @@ class Benchmark:
         self._add(case, seed, results[0] | times)
 
     def _training(self, way: str, case: Case, seed: int) -> Training:
-        return Training(way, self.job.steps, self.best_rate(self.job.steps), seed, shares=case.hosts)
+        device_seconds = SLEEP * case.hosts if case.sleeps else 0.0
+        return Training(way, self.job.steps, self.best_rate(self.job.steps), seed, case.hosts, device_seconds)
 
     def _add(self, case: Case, seed: int, run: dict) -> None:
-        self.runs.add(job=self.name, hosts=case.hosts, link=case.link, way=case.way, seed=seed, **run)
+        self.runs.add(
+            job=self.name, hosts=case.hosts, link=case.link, way=case.way, sleeps=case.sleeps, seed=seed, **run
+        )
         print(self.describe(self.runs.rows[-1]), flush=True)
 
     def efficiency(self, run: dict) -> float:
@@ -245,7 +263,8 @@ def is_upper_bound(benchmarks: list[Benchmark], case: Case, is_timed: bool) -> b
 
 def draw_chart(benchmarks: list[Benchmark], cases: list[Case], file: Path) -> None:
     """The ways with two hosts, with the link and the jobs on which all of them run."""
-    compared = [case for case in cases if case[:2] == (2, 10) and "gpt" in case.jobs]
+    compared = [case for case in cases if case[:2] == (2, 10) and case.way in LABELS and "gpt" in case.jobs]
+    compared = [case for case in compared if not case.sleeps]
     shared = [one for one in benchmarks if all(one.name in case.jobs for case in compared)]
     worths = {LABELS[case.way]: mean_figure(shared, case, is_timed=True) for case in compared}
     upper_bounds = {LABELS[case.way] for case in compared if is_upper_bound(shared, case, is_timed=True)}
@@ -261,7 +280,7 @@ def print_table(benchmarks: list[Benchmark], cases: list[Case], is_timed: bool) 
         if mean := mean_figure(own, case, is_timed):
             cells = [benchmark.cell(case, is_timed) if benchmark in own else "" for benchmark in benchmarks]
             bound = "< " if is_upper_bound(own, case, is_timed) else ""
-            rows.append([str(case.hosts), f"{case.link:g}", case.way, *cells, f"{bound}{mean:.2f}"])
+            rows.append([str(case.hosts), f"{case.link:g}", case.title, *cells, f"{bound}{mean:.2f}"])
     print("\nWorth\n" if is_timed else "\nEfficiency\n")
     print_rows(rows)
 
@@ -269,11 +288,11 @@ def print_table(benchmarks: list[Benchmark], cases: list[Case], is_timed: bool) 
 def print_factors(benchmarks: list[Benchmark], cases: list[Case]) -> None:
     """What limits "auto": see `Benchmark.factors`."""
     names = [benchmark.name for benchmark in benchmarks]
-    rows = [["hosts", "steps per float32 exchange", *names], ["---"] * (len(names) + 2)]
-    for case in dict.fromkeys(Case(*case[:3]) for case in cases if case.way == "auto"):
+    rows = [["hosts", "steps per float32 exchange", "way", *names], ["---"] * (len(names) + 3)]
+    for case in dict.fromkeys(case._replace(jobs=()) for case in cases if case.way in ("auto", "unchanged")):
         runs = [map(one.factors, one.measured(case, is_timed=True).values()) for one in benchmarks]
         cells = [" × ".join(f"{geometric_mean(seeds):.2f}" for seeds in zip(*job, strict=True)) for job in runs]
-        rows.append([str(case.hosts), f"{case.link:g}", *cells])
+        rows.append([str(case.hosts), f"{case.link:g}", case.title, *cells])
     print("\nThe worth of auto is: efficiency × speed of a step with a share of the batch × share of computing\n")
     print_rows(rows)
 
@@ -284,7 +303,7 @@ def print_rows(rows: list[list[str]]) -> None:
 
 def read_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("part", choices=["losses", "efficiency", "times", "table"])
+    parser.add_argument("part", choices=["losses", "efficiency", "times", "sleeping", "table"])
     parser.add_argument("folder", type=Path)
     parser.add_argument("--data", type=Path, default=Path("data"))
     axes = {
@@ -310,10 +329,11 @@ def main() -> None:
             for seed in options.seeds:
                 print(f"{benchmark.name}, seed {seed}, one host's loss by steps: {benchmark.losses_by_steps(seed)}")
             own = [case for case in possible if benchmark.name in case.jobs]
-            if options.part == "times":
-                measure_missing(benchmark, own, options.seeds, is_timed=True)
+            if options.part in ("times", "sleeping"):
+                timed = [case for case in own if case.sleeps == (options.part == "sleeping")]
+                measure_missing(benchmark, timed, options.seeds, is_timed=True)
             elif options.part == "efficiency":  # DDP learns the same on any link
-                compared = [case for case in own if case.way in (("ddp",) if case.link == FREE else ALLOWED)]
+                compared = [case for case in own if (case.link == FREE) != (case.way in ALLOWED)]
                 measure_missing(benchmark, compared, options.seeds, is_timed=False)
     for is_timed in (False, True):
         print_table(benchmarks, cases, is_timed)

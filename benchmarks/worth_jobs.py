@@ -17,7 +17,8 @@ from torch import Tensor, nn
 
 import manyhands
 from manyhands.trainer.specification import read_strategy
-from worth_ways import WAYS, launcher_variables, way_of
+from worth_device import SleepingDevice
+from worth_ways import UNCHANGED, WAYS, end_launched, launched, launcher_variables, way_of
 
 WARM_UP = 0.05
 Samples = tuple[Tensor, Tensor]
@@ -31,6 +32,8 @@ class Training(NamedTuple):
     seed: int
     shares: int = 1
     """into how many parts each batch is divided"""
+    device_seconds: float = 0.0
+    """for which a `SleepingDevice` works on the whole batch; 0 for none"""
 
 
 class Trained(NamedTuple):
@@ -88,6 +91,8 @@ class Job:
         )
         batches = [rows.chunk(training.shares)[rank % training.shares] for rows in self._batches(training)]
         torch.manual_seed(100 * training.seed + rank)
+        if training.device_seconds:
+            SleepingDevice(model, training.device_seconds / training.shares)
         with way_of(training.way)(model, optimizer, steps) as wrapped:
             for rows in batches:
                 optimizer.zero_grad()
@@ -129,6 +134,11 @@ class Gpt(Job):
 
     def loss(self, model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
         return F.cross_entropy(model(inputs.long()).flatten(0, 1), targets.long().flatten())
+
+
+class LongGpt(Gpt):
+    steps = 5000
+    is_expensive = True
 
 
 class Cnn(Job):
@@ -196,7 +206,7 @@ class MiniLm(Job):
         model, is_alone = self.model(), training.way == "alone"
         rows = [{"input_ids": x, "attention_mask": x > 0, "labels": y} for x, y in zip(*self.samples[0], strict=True)]
         passes, is_ours = max(1, self.passes // training.shares), training.way not in WAYS
-        with TemporaryDirectory() as out, launcher_variables(is_alone):
+        with TemporaryDirectory() as out, launcher_variables(is_alone), launched(training.way):
             arguments = transformers.TrainingArguments(
                 out,
                 max_steps=training.steps,
@@ -219,6 +229,8 @@ class MiniLm(Job):
             start = time.perf_counter()
             trainer.train()
             seconds = time.perf_counter() - start
+            if training.way in UNCHANGED:
+                return Trained(model, seconds, end_launched())
             if not is_ours or rank > 0:
                 return Trained(model, seconds, strategy="")
             recorded = manyhands.RunView.read(Path(out, "manyhands-run")).specification["strategy"]
@@ -264,4 +276,11 @@ class Lora(Job):
         return F.cross_entropy(model(input_ids=inputs).logits.flatten(0, 1), targets.flatten())
 
 
-JOBS: dict[str, type[Job]] = {"gpt": Gpt, "cnn": Cnn, "minilm": MiniLm, "lora": Lora, "accumulating": Accumulating}
+JOBS: dict[str, type[Job]] = {
+    "gpt": Gpt,
+    "cnn": Cnn,
+    "minilm": MiniLm,
+    "lora": Lora,
+    "accumulating": Accumulating,
+    "long": LongGpt,
+}

@@ -16,6 +16,11 @@ from torch.optim import Optimizer
 
 import manyhands
 from exchange import with_torchft
+from manyhands.own_loop.drop_in.training import DropInTraining
+from manyhands.strategies import parse_strategy
+
+UNCHANGED = {"unchanged": "auto", **{f"eden:{bits}": f"all-reduce:compression=eden:{bits}" for bits in (1, 2, 4)}}
+"""the ways that run the DDP script as `manyhands launch` does, and its --strategy"""
 
 
 @dataclass
@@ -41,7 +46,35 @@ def launcher_variables(is_alone: bool = False) -> AbstractContextManager[object]
     if is_alone:
         return patch.dict(os.environ)
     rank, world = str(dist.get_rank()), str(dist.get_world_size())
-    return patch.dict(os.environ, RANK=rank, LOCAL_RANK=rank, WORLD_SIZE=world, MASTER_ADDR="127.0.0.1")
+    own_host = {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
+    return patch.dict(os.environ, own_host, RANK=rank, WORLD_SIZE=world, MASTER_ADDR="127.0.0.1")
+
+
+@contextmanager
+def launched(way: str) -> Iterator[None]:
+    """Replace PyTorch's class in this block, if the way is one of `UNCHANGED`."""
+    if way not in UNCHANGED:
+        yield
+        return
+    ours, options = manyhands.DistributedDataParallel, (parse_strategy(UNCHANGED[way]), None)
+    with patch("torch.nn.parallel.DistributedDataParallel", ours), patch.object(ours, "launch_options", options):
+        yield
+
+
+def end_launched() -> str:
+    """End the run as the exit of the script would, and return its last strategy."""
+    (training,) = DropInTraining.running
+    training.end()
+    training.worker.job.close_if_idle()
+    return str(training.worker.node.strategy)
+
+
+@contextmanager
+def unchanged(way: str, model: Module, optimizer: Optimizer, steps: int) -> Iterator[Wrapped]:
+    with launcher_variables(), timed(model) as wrapped:
+        wrapped.model = manyhands.DistributedDataParallel(model, strategy=UNCHANGED[way])
+        yield wrapped
+        wrapped.strategy = end_launched()
 
 
 def alone(model: Module, optimizer: Optimizer, steps: int) -> AbstractContextManager[Wrapped]:
@@ -94,6 +127,7 @@ def torchft(model: Module, optimizer: Optimizer, steps: int) -> Iterator[Wrapped
 
 
 WAYS = {way.__name__: way for way in (alone, ddp, powersgd, accelerate, torchft)}
+WAYS |= {way: partial(unchanged, way) for way in UNCHANGED}
 
 
 def way_of(name: str) -> Callable[[Module, Optimizer, int], AbstractContextManager[Wrapped]]:

@@ -3,6 +3,7 @@
 import logging
 from contextlib import nullcontext
 from copy import deepcopy
+from itertools import count
 from logging.handlers import BufferingHandler
 
 import torch
@@ -14,6 +15,7 @@ from torch.testing import assert_close
 
 import manyhands
 from hosts import own_rank
+from manyhands.own_loop.link_follower import LinkFollower
 
 IMPORTED = ("manyhands.own_loop.drop_in.start",)
 STREAMING = "streaming-sgd"
@@ -62,6 +64,11 @@ def step(net, optimizer):
 def listening():
     logging.getLogger("manyhands").addHandler(handler := BufferingHandler(1000))
     return lambda: "\n".join(record.getMessage() for record in handler.buffer)
+
+
+def follower_with_slow_steps(*arguments, clock, **options):
+    """By its clock, each step takes five seconds, so it measures the link at its first meeting."""
+    return LinkFollower(*arguments, clock=count(step=5).__next__, **options)
 
 
 def needs_torch(feature, strategy):

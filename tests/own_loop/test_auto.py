@@ -3,7 +3,9 @@
 import json
 import re
 from dataclasses import replace
+from itertools import chain, repeat
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -11,9 +13,10 @@ import torch.nn.functional as F
 from torch import nn
 from torch.testing import assert_close
 
+from ddp_scripts import follower_with_slow_steps
 from hosts import on_hosts, own_rank
 from manyhands import RunView, distribute
-from manyhands.own_loop import choosing, link, worker
+from manyhands.own_loop import choosing, link
 from manyhands.own_loop.link import WorkersLink, measure_link
 from manyhands.own_loop.steps.step import LoopStep
 from manyhands.strategies import parse_strategy
@@ -32,8 +35,8 @@ def train(
     strategy="auto", *, link=SLOW, step_seconds=0.05, stop=30, save=None, folder="saved", kind="AdamW", overflow=None
 ):
     """The strategy at the end, and this rank's own weights. ``overflow``: a step in which rank 1 has one."""
-    choosing.measure_link = lambda *arguments: measure_link(*arguments) and link
-    stated = {"step_seconds": step_seconds, "alone_seconds": None, "overlap_seconds": 0}
+    choosing.measure_link = lambda *arguments: measure_link(*arguments) and (link() if callable(link) else link)
+    stated = {"step_seconds": step_seconds, "alone_seconds": None, "overlap_seconds": 0, "eden_seconds": None}
     choosing.choose = lambda conditions: choose(replace(conditions, **stated))
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 10), nn.BatchNorm1d(10), nn.Linear(10, 2))
@@ -97,25 +100,21 @@ def test_the_workers_agree_after_a_trial_with_the_other_kind_of_strategy(tmp_pat
     assert_close([weights for _, weights in first], [weights for _, weights in second], atol=0, rtol=0)
 
 
-def train_with_shared_weights():
-    """For each way, the strategies that have run, and the final weights."""
-    worker.StrategyChooser = lambda *args, **_: choosing.StrategyChooser(*args, needs_shared_weights=True)
-    change, names, results = LoopStep.change_strategy, [], []
-    LoopStep.change_strategy = lambda step, new, *args, **options: (
-        names.append(new.name) or change(step, new, *args, **options)
-    )
-    quick_but_thin = SLOW._replace(exchange_seconds=0.05)
-    for way in ({"link": FAST}, {"link": quick_but_thin}, {"kind": "plain"}, {"step_seconds": 100}):
-        weights = train(stop=100, **way)[1]
-        results.append((names.copy(), weights))
-        names.clear()
-    return results
+def train_on_a_link_that_slows(first):
+    """The follower's clock is stated too, so that each step seems slow."""
+    links = chain([first], repeat(WorkersLink(50, 0, 10)))
+    with patch.object(choosing, "LinkFollower", follower_with_slow_steps):
+        return train(link=links.__next__, stop=100)
 
 
-def test_workers_that_need_shared_weights_never_take_local_steps(tmp_path):
-    first, second = (rank.result for rank in on_hosts(tmp_path, train_with_shared_weights))
-    assert [names for names, _ in first] == [[], ["streaming-sgd"], ["streaming-sgd"], ["streaming-sgd"] * 2]
-    assert_close([weights for _, weights in first], [weights for _, weights in second], atol=0, rtol=0)
+@pytest.mark.parametrize("first", [FAST, SLOW], ids=["all-reduce", "streaming-sgd"])
+def test_the_choice_follows_the_link(first, tmp_path):
+    hosts = on_hosts(tmp_path, train_on_a_link_that_slows, first)
+    for host in hosts:
+        (changed,) = re.findall(r'the link now has .*, so auto changes to "(.*)"', host.printed)
+        assert parse_strategy(changed) == parse_strategy(host.result[0])
+        assert parse_strategy(changed).period > 4
+    assert_close(*(host.result[1] for host in hosts), atol=0, rtol=0)
 
 
 def train_with_pauses(pauses, compiles):

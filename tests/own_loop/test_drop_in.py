@@ -369,18 +369,12 @@ def prunes_once():
 def divides_its_update():
     """Like the distributed Muon, an optimizer gathers the weights that each rank has updated."""
 
-    def train(strategy):
-        net = wrap(model := network(), strategy)
-        optimizer = adam(model)
-        optimizer.register_step_post_hook(lambda *_: dist.broadcast(model[0].weight.data, 1))
-        step(net, optimizer)
-
-    said = listening()
-    with patch.object(choosing, "measure_link", return_value=WorkersLink(1e9, 0, 1e-6)):
-        train("auto")
+    net = wrap(model := network())
+    optimizer = adam(model)
+    optimizer.register_step_post_hook(lambda *_: dist.broadcast(model[0].weight.data, 1))
     with pytest.raises(UserError) as error:
-        train(STREAMING)
-    return said(), str(error.value)
+        step(net, optimizer)
+    return str(error.value)
 
 
 def streams_after_a_trial_with_ddp():
@@ -432,7 +426,8 @@ def resumes():
 
 
 def ends_with_lbfgs(strategy):
-    net, said = wrap(model := network(has_statistics=False), strategy), listening()
+    with patch.object(choosing, "measure_link", return_value=WorkersLink(1e9, 0, 1e-6)):
+        net, said = wrap(model := network(has_statistics=False), strategy), listening()
     step(net, adam(model))
     torch.optim.LBFGS(model.parameters(), 0.1, 1).step(lambda: ((loss := loss_of(net)).backward(), loss)[-1])
     return bits(model), said()
@@ -443,7 +438,7 @@ FEATURES = ["LBFGS", "communication hook", "join()", "share their memory", "quan
 
 def features_of_torch():
     results = {feature: [needs_torch(feature, strategy) for strategy in (STREAMING, None)] for feature in FEATURES}
-    return results | {"trains with LBFGS": [ends_with_lbfgs(strategy) for strategy in ("all-reduce", None)]}
+    return results | {"trains with LBFGS": [ends_with_lbfgs(strategy) for strategy in ("auto", None)]}
 
 
 def too_late():
@@ -476,7 +471,7 @@ def trains_with(habit):
             if "no_grad" in habit:
                 with torch.no_grad():
                     net(samples)
-            loss = loss_of(net, samples + 0 * model[3](samples[:, :4]) if habit == "layer outside" else samples)
+            loss = loss_of(net, samples + 0 * model[3].bias if habit == "parameter outside" else samples)
         loss.backward()
         optimizer.step()
         if habit == "validation" and number == 4:
@@ -488,9 +483,35 @@ def trains_with(habit):
 
 
 def habits():
-    names = ["plain", "channels_last", "autocast", "autocast and no_grad", "layer outside", "validation"]
+    names = ["plain", "channels_last", "autocast", "autocast and no_grad", "parameter outside", "validation"]
     names += ["aliases", "view changed in place"]
     return {habit: trains_with(habit) for habit in names}
+
+
+class Halves(nn.Sequential):
+    def forward(self, samples, *, only_middle=False):
+        return self[1](samples) if only_middle else super().forward(samples)
+
+
+def calls_layers_itself():
+    """The weights if the wrapper calls all layers, and if the script calls the first and the last."""
+
+    def train(*, is_outside):
+        torch.manual_seed(own_rank())
+        model = Halves(nn.Linear(8, 8), nn.Linear(8, 8), nn.Linear(8, 1))
+        net, optimizer = wrap(model, "streaming-sgd:period=4,overlap=2"), torch.optim.SGD(model.parameters(), 0)
+        for number in range(STEPS):
+            optimizer.param_groups[0]["lr"] = 0.05 * (number > 1)  # a layer is known after its first gradient
+            optimizer.zero_grad()
+            samples = torch.randn(16, 8)
+            outputs = model[2](net(model[0](samples), only_middle=True)) if is_outside else net(samples)
+            (outputs - samples[:, :1]).square().mean().backward()
+            optimizer.step()
+        torch.jit.script(model[0])
+        return bits(model)
+
+    said = listening()
+    return train(is_outside=False), train(is_outside=True), said()
 
 
 def syncs_buffers_only_at_first():
@@ -503,6 +524,7 @@ def syncs_buffers_only_at_first():
 
 CHECKS = [
     habits,
+    calls_layers_itself,
     syncs_buffers_only_at_first,
     gradients_and_weights,
     rolled_back,
@@ -522,8 +544,8 @@ CHECKS = [
 
 
 def everything():
-    results = {script.__name__: [observe(script, strategy) for strategy in (STREAMING, None)] for script in SCRIPTS}
-    return results | {check.__name__: check() for check in CHECKS}
+    results = {check.__name__: check() for check in CHECKS}  # before anything is compiled
+    return results | {script.__name__: [observe(script, STREAMING), observe(script, None)] for script in SCRIPTS}
 
 
 @pytest.fixture(scope="module")
@@ -561,10 +583,20 @@ def test_memory_formats_aliases_and_the_cache_of_autocast_change_no_weights(at_r
 
 
 def test_habits_that_need_one_set_of_weights_get_one_warning(at_ranks):
-    reasons = {"autocast and no_grad": "in every step", "layer outside": "outside of", "validation": "no backward pass"}
+    reasons = {
+        "autocast and no_grad": "in every step",
+        "parameter outside": "outside of",
+        "validation": "no backward pass",
+    }
     for habit, (_, said) in at_ranks(habits)[0].items():
         assert said.count("all-reduce:compression=eden:2") == (habit in reasons), habit
         assert reasons.get(habit, "") in said
+
+
+def test_layers_outside_of_the_wrapper_train_with_the_same_weights(at_ranks):
+    for inside, outside, said in at_ranks(calls_layers_itself):
+        assert_same_bits(inside, outside)
+        assert "eden" not in said
 
 
 def test_forward_sync_buffers_does_not_concern_the_start(at_ranks):
@@ -618,9 +650,8 @@ def test_the_operations_of_ddp_do_not_count_as_the_scripts(at_ranks):
     assert "collective" not in said
 
 
-def test_an_optimizer_that_communicates_is_left_to_pytorch_or_refused_if_that_is_too_late(at_ranks):
-    for said, error in at_ranks(divides_its_update):
-        assert "did nothing for this model, because the ranks communicate" in said
+def test_an_optimizer_that_communicates_is_refused(at_ranks):
+    for error in at_ranks(divides_its_update):
         assert "the ranks communicate within the step of Adam: use the strategy all-reduce" in error
 
 

@@ -16,7 +16,6 @@ from torch.optim import optimizer as optimizers
 from ddp_scripts import IMPORTED, adam, assert_same_bits, bits, listening, needs_torch, network, step, wrap
 from hosts import on_hosts, own_rank
 from manyhands import RunView
-from manyhands.own_loop.drop_in import gradient_hook
 from manyhands.own_loop.drop_in.training import DropInTraining
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
@@ -26,7 +25,7 @@ HABITS = (
     *("overflow", "bucket views", "small buckets", "unused layer", "validation", "gathering", "copy", "bf16", "ZeRO"),
 )
 COMBINATIONS = [sorted(random.Random(seed).sample(HABITS, 6)) for seed in range(14)]
-COMBINATIONS += [["small buckets", "static graph"], ["compiled"]]
+COMBINATIONS += [["small buckets", "static graph"], ["compiled"], ["divided Muon", "no_sync"]]
 USED_ROWS = 6
 
 
@@ -79,6 +78,11 @@ def train_with(habits, strategy):
     optimizer = adam(model)
     if "ZeRO" in habits:
         optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.Adam, lr=0.02)
+    if "divided Muon" in habits:  # one rank updates a matrix, and sends it to the others
+        matrix = model.head[1].weight
+        optimizer = torch.optim.Adam([parameter for parameter in model.parameters() if parameter is not matrix], 0.02)
+        muon = torch.optim.Muon([matrix], lr=0.02 * own_rank())
+        optimizer.register_step_post_hook(lambda *_: (muon.step(), muon.zero_grad(), dist.broadcast(matrix.data, 1)))
     scaler = torch.GradScaler("cpu", enabled="overflow" in habits)
     unused_rows, seen, losses = model.words.weight[USED_ROWS:].clone(), [], []
     for number in range(30):
@@ -111,9 +115,30 @@ def gradient_of(strategy, *, is_sparse=False):
     """Of an embedding that needs several messages."""
     torch.manual_seed(own_rank())
     net = wrap(nn.Embedding(500, 64, sparse=is_sparse), strategy)
-    with patch.object(gradient_hook, "LONGEST_PART", 6400):
+    with patch("manyhands.updates.chunks.GPU_CHUNK", 6400):
         (net(torch.arange(500)) * torch.randn(500, 64)).sum().backward()
     return net.module.weight.grad.to_dense()
+
+
+def gradient_of_unlike_features(strategy):
+    """Their scales span six powers of ten, and the first one is always zero."""
+    torch.manual_seed(own_rank())
+    net, scales = wrap(nn.Linear(20, 400), strategy), torch.logspace(-3, 3, 20) * (torch.arange(20) > 0)
+    (net(torch.randn(64, 20) * scales) * torch.randn(64, 400)).sum().backward()
+    return net.module.weight.grad
+
+
+def has_a_large_buffer():
+    """Its last value, the bytes of buffers in each step, and what was said. Rank 0 changes it before the third."""
+    model, said, sent = network(has_statistics=False), listening(), []
+    model.register_buffer("mask", torch.zeros(100, 100))
+    net, optimizer = wrap(model, TWO_BITS), adam(model)
+    for number in range(4):
+        model.mask += (number, own_rank()) == (2, 0)
+        with patch.object(dist, "_broadcast_coalesced", wraps=dist._broadcast_coalesced) as broadcast:
+            step(net, optimizer)
+        sent.append(sum(tensor.nbytes for call in broadcast.call_args_list for tensor in call.args[1]))
+    return float(model.mask.mean()), sent, said()
 
 
 def registers_a_hook_late():
@@ -145,6 +170,8 @@ FEATURES = ["LBFGS", "join()", "share their memory", "quantization", "communicat
 def everything(combinations, features):
     results = {"gradients": [gradient_of(strategy) for strategy in (TWO_BITS, None)]}
     results["sparse"] = [gradient_of(strategy, is_sparse=True) for strategy in (TWO_BITS, None)]
+    results["unlike"] = [gradient_of_unlike_features(strategy) for strategy in (TWO_BITS, None)]
+    results["buffer"] = has_a_large_buffer()
     for habits in combinations:
         results[str(habits)] = [train_with(habits, strategy) for strategy in (TWO_BITS, None)]
     for feature in features:
@@ -194,6 +221,19 @@ def test_only_a_hook_of_the_script_replaces_the_compression(feature, ranks):
 
 def test_a_hook_that_may_mask_gradients_gets_a_warning(ranks):
     assert "apply the mask after backward()" in ranks[0]["mask"]
+
+
+def test_large_features_do_not_hide_the_gradients_of_small_ones(ranks):
+    ours, exact = ranks[0]["unlike"]
+    errors = (ours - exact).square().sum(0) / exact.square().sum(0)
+    assert errors[1:].max() < 0.3
+    assert not ours[:, 0].any()
+    assert_same_bits(ours, ranks[1]["unlike"][0])
+
+
+def test_a_large_buffer_travels_only_if_it_differs(ranks):
+    assert [rank["buffer"][:2] for rank in ranks] == [(1, [0, 0, 40_000, 0])] * 2
+    assert "buffers differ" in ranks[0]["buffer"][2]
 
 
 def test_a_late_hook_takes_over(ranks):

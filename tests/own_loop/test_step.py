@@ -13,6 +13,7 @@ from manyhands import RunError, Strategy, UserError
 from manyhands.own_loop import checks, startup
 from manyhands.own_loop.grid import RankGrid
 from manyhands.own_loop.steps import step as step_module
+from manyhands.own_loop.steps.ddp import GradientMean
 from manyhands.own_loop.steps.hooks import DistributedModel, LoopHooks
 from manyhands.own_loop.steps.overflows import Overflows
 from manyhands.own_loop.steps.states import StepEvent, StepState
@@ -136,7 +137,14 @@ class Rank:
         loads = LoadWatcher(node, optimizer, lambda call, own: [own] * workers, warn, self.hooks)
         watchers = [self.views]
         self.step = LoopStep(
-            node, self.others, optimizer, overflows=overflows, loads=loads, watchers=watchers, on_end=lambda: None
+            node,
+            self.others,
+            optimizer,
+            mean=GradientMean(node),
+            overflows=overflows,
+            loads=loads,
+            watchers=watchers,
+            on_end=lambda: None,
         )
         parts = {"step": self.step, "node": node, "weights": weights, "optimizer": optimizer, "job": self.others}
         flags = {"scaler": overflows.scaler, "chooser": None, "is_paused": False, "is_averaged": False}

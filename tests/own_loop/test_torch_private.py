@@ -70,7 +70,8 @@ def test_copies_go_into_views():
 def test_differences():
     tensors = [torch.ones(2), torch.ones(1).half(), torch.empty(0), torch.tensor([torch.inf])]
     others = [torch.tensor([1, 1 + 2**-23]), *tensors[1:]]
-    assert private.differences(tensors, others) == [True, False, False, True]
+    for most in (1, 3, 100):
+        assert private.differences(tensors, others, most) == [True, False, False, True]
 
 
 def test_tensors_that_ddp_ignores():

@@ -10,9 +10,20 @@ from manyhands.advice.stand_in import StandInModel, StrategyCost
 from manyhands.advice.step import exchange_seconds, steps_between_exchanges
 from manyhands.clusters.simulated.gpus import PAYLOAD
 from manyhands.own_loop.choosing import GPU_COMPRESSION
+from manyhands.own_loop.coding_time import PER_STEP
 from manyhands.own_loop.suitability import Usage, check_usage
 from manyhands.strategies import AllReduce, DiLoCo, LocalSGD, Strategy, StreamingDiLoCo, StreamingSGD, parse_strategy
-from manyhands.strategies.auto import CHOICES, AutoStrategy, TrainingConditions, choose
+from manyhands.strategies.auto import (
+    CHOICES,
+    COMPRESSED,
+    AutoStrategy,
+    DdpConditions,
+    StrategyChoice,
+    TrainingConditions,
+    bucket_bytes,
+    choose,
+    pack_buckets,
+)
 from manyhands.strategies.capabilities import capabilities_of
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.networks import NetworkKind
@@ -23,13 +34,17 @@ from manyhands.utils.errors import UserError
 TOO_SHORT = "The training is too short for local steps."
 OFFLOAD_RATE = 12e9
 """bytes/s between a GPU and its host's memory; an assumption, which is half the rate of PCIe 4"""
+GPU_EDEN = 4e-11
+"""seconds to encode or decode a weight with Triton; an assumption, which is two copies of it at 400 GB/s"""
+HOOK_BYTES = 1
+"""for each weight, at most, that the messages of compressed gradients take in an unchanged DDP script"""
 WORKING_CHUNKS = 8
 """that an exchange in chunks holds at once"""
 
 
 @dataclass(frozen=True)
 class PeriodicChoice:
-    """The best strategy with local steps, by the rule of ``auto``."""
+    """The best strategy that communicates little, by the rule of ``auto``."""
 
     strategy: Strategy
     steps_factor: float
@@ -37,6 +52,8 @@ class PeriodicChoice:
     is_auto: bool
     """whether ``auto`` takes it. Otherwise ``auto`` takes all-reduce"""
     workers: int
+    hook_seconds: float | None = None
+    """what it adds to a step of an unchanged DDP script; None if it is meant for `manyhands.distribute`"""
 
     def extra_steps(self, published: ExtraSteps) -> ExtraSteps:
         """Neither the rule nor the studies know many workers."""
@@ -62,11 +79,13 @@ class HostWorkers:
     """in which the ranks of a host gather their parts after an exchange; 0 if they shard the model"""
     intervals: tuple[int, ...]
     """the steps between the script's evaluations, and between its saves"""
+    gradients: Sequence[tuple[float, float]] = ()
+    """the weights of each layer, and the seconds from its gradient to the last one; empty if the script has no DDP"""
 
     def choices_of_auto(self, steps: float | None, *, is_adaptive: bool, is_plain: bool) -> Iterator[PeriodicChoice]:
-        """The choice for a training of so many steps, and then the one if the devices have no room for that.
+        """The choice for a training of so many steps, and then those for devices that have no room for it.
 
-        There is none if the training is too short for any period. The flags describe the optimizer.
+        There is none if only a period would help, and the training is too short. The flags describe the optimizer.
         """
         conditions = TrainingConditions(
             workers=self.hosts,
@@ -84,15 +103,33 @@ class HostWorkers:
         if self.on_gpus:
             fixed, per_weight = GPU_COMPRESSION
             conditions = replace(conditions, compression_seconds=fixed + per_weight * self.weights / self.ranks)
-        for allowed in (CHOICES, CHOICES - {StreamingSGD.name}):
+        in_hook = self._compressed_in_hook(conditions)
+        for allowed in (CHOICES, CHOICES - {COMPRESSED}, CHOICES - {COMPRESSED, StreamingSGD.name}):
             choice = choose(replace(conditions, allowed=allowed - {AllReduce.name}))
-            if (strategy := parse_strategy(choice.strategy)) == AllReduce():
-                return
-            speedup = self.hosts * self.step_seconds / choice.seconds_per_step
             is_auto = choose(replace(conditions, allowed=allowed)).strategy == choice.strategy
-            yield PeriodicChoice(strategy, speedup / choice.worth, is_auto, self.hosts)
-            if not isinstance(strategy, StreamingSGD):  # the others can offload their state
+            if in_hook and in_hook.worth > choice.worth:
+                hook_seconds = in_hook.seconds_per_step - self.step_seconds
+                yield replace(self._periodic(in_hook, is_auto=True), hook_seconds=hook_seconds)
+            if choice.strategy == AllReduce.name:
                 return
+            yield self._periodic(choice, is_auto=is_auto)
+            if can_offload(parse_strategy(choice.strategy)):
+                return
+
+    def _periodic(self, choice: StrategyChoice, *, is_auto: bool) -> PeriodicChoice:
+        speedup = self.hosts * self.step_seconds / choice.seconds_per_step
+        return PeriodicChoice(parse_strategy(choice.strategy), speedup / choice.worth, is_auto, self.hosts)
+
+    def _compressed_in_hook(self, conditions: TrainingConditions) -> StrategyChoice | None:
+        """The best bits for an unchanged DDP script, each of whose ranks decodes the whole gradient."""
+        if not self.gradients:
+            return None
+        weights, leads = zip(*self.gradients, strict=True)
+        full = bucket_bytes(self.weights, self.gradient_bytes, conditions.bandwidth, conditions.latency)
+        ddp = DdpConditions(buckets=pack_buckets(weights, leads, full / self.gradient_bytes * self.weights))
+        coding = GPU_EDEN * (1 + self.hosts) * self.weights + PER_STEP if self.on_gpus else None
+        whole = replace(conditions, ranks_per_worker=1, eden_seconds=coding)
+        return choose(replace(whole, ddp=ddp, allowed=frozenset({COMPRESSED})))
 
     def predict(self, strategy: Strategy, parts: Iterable[StandInModel]) -> StrategyCost:
         """What a strategy costs if the ranks of a host have such parts. See `StandInModel.predict`."""

@@ -45,6 +45,11 @@ def script_lines(
     }
 
 
+def launch_command(hosts: int) -> str:
+    """The command for the first host of an unchanged DDP script."""
+    return f"manyhands launch --hosts {hosts} --strategy {AUTO} SCRIPT.py"
+
+
 def training_arguments(batch_size: int, accumulate: int, steps: float | None, flags: Sequence[str] = ()) -> Json:
     """The line that gives Trainer these settings, and the number of passes in a step."""
     options = {

@@ -3,8 +3,10 @@
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from math import ceil
 from typing import Literal
 
+from manyhands.advice.commands import launch_command
 from manyhands.advice.evidence import verdict
 from manyhands.advice.settings import Setting
 from manyhands.advice.timing import TIE, Range, Timing, recommended
@@ -147,7 +149,8 @@ class Comparison:
             judged = f"{judged.partition('. ')[0].rstrip('.')}."
         elif not extra.outside and alternative.plain_seconds >= rival.seconds.value:
             judged += f" The table counts {extra.likely:.2f} times the steps."
-        return f"Against {rival.phrase}, {alternative.setting.family} is {judged}"
+        name = "compression" if alternative.setting.family == "DDP" else alternative.setting.family
+        return f"Against {rival.phrase}, {name} is {judged}"
 
     def _rival_of(self, alternative: Alternative) -> Alternative | None:
         others = (other for other in self.alternatives if other is not alternative)
@@ -219,8 +222,17 @@ class Comparison:
             "speedup": alternative.speedup_over(self.alternatives[0])._asdict(),
             "break_even": rival.seconds.value / alternative.plain_seconds if extra and rival else None,
             "extra_steps": alternative.learning._asdict() if is_counted else None,
+            "unchanged": self._launch_command(alternative),
             **alternative.usage,
         }
+
+    def _launch_command(self, alternative: Alternative) -> str | None:
+        """None unless a DDP script on several hosts gets this way, or the nearest that is safe for it."""
+        setting, usage = alternative.setting, alternative.usage
+        is_for_ddp = usage.get("trainer") and not (usage.get("shard") or usage.get("weights"))
+        if is_for_ddp and setting.workers > self.per_host and (setting.is_ddp or setting.is_from_rule):
+            return launch_command(ceil(setting.workers / self.per_host))
+        return None
 
     def to_json(self, details: Sequence[str] = (), warnings: Sequence[str] = ()) -> Json:
         """The entries of ``advice.json`` that all sources have.

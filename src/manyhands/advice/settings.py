@@ -15,6 +15,7 @@ from manyhands.strategies import (
 )
 from manyhands.strategies.local_sgd import Periodic
 from manyhands.updates.compression import Uncompressed
+from manyhands.updates.eden import Eden
 from manyhands.utils.config.json_files import Json
 
 MILD_OUTER_STEP = "outer_lr=1,outer_momentum=0.6"
@@ -59,7 +60,10 @@ class Setting:
 
     @property
     def _compression(self) -> str:
-        return self.strategy.compression.name if self.is_from_rule else str(self.strategy.compression)
+        compression = self.strategy.compression
+        if isinstance(compression, Eden):
+            return f"{compression.bits}-bit"
+        return compression.name if self.is_from_rule else str(compression)
 
     @property
     def is_single(self) -> bool:

@@ -3,20 +3,27 @@
 On a fast link, the trial uses all-reduce. Otherwise the workers take local steps, whose progress the chosen strategy
 sends later. With all-reduce and DiLoCo, the run therefore usually has the weights that it would have with that strategy
 from the start.
+
+If the link changes later, a new trial runs with the present strategy. DiLoCo stays, because it would lose its state.
 """
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
+from functools import partial
 from itertools import pairwise
 from typing import Any, NamedTuple
 
 from torch import Tensor
+from torch.optim import LBFGS
 
 from manyhands.clusters.processes.notices import inform
+from manyhands.learner.state import checksum
 from manyhands.own_loop.accounts import Overheads
 from manyhands.own_loop.checks import ENDLESS, not_optimized
+from manyhands.own_loop.coding_time import eden_seconds
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.link import WorkersLink, measure_link
+from manyhands.own_loop.link_follower import LinkFollower, is_other_link
 from manyhands.own_loop.mean import WorkersMean
 from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.steps.step import LoopStep
@@ -25,23 +32,19 @@ from manyhands.own_loop.watchers.optimizer_kind import OptimizerKind
 from manyhands.own_loop.watchers.second_copies import why_replicas_must_be_equal
 from manyhands.own_loop.watchers.step_times import memory_at_peak
 from manyhands.strategies import parse_strategy
-from manyhands.strategies.auto import CHOICES, StrategyChoice, TrainingConditions, choose
+from manyhands.strategies.auto import CHOICES, COMPRESSED, StrategyChoice, TrainingConditions, choose
 from manyhands.strategies.capabilities import capabilities_of
+from manyhands.updates.eden_columns import has_uneven_columns
+from manyhands.utils.config.units import format_rate
 from manyhands.utils.system.machine_memory import free_memory_of_rank
 
 CALL = "the choice of its strategy"
 ALL_REDUCE, LOCAL_STEPS, EVERY_STEP = "all-reduce", "local-sgd:period=1000000", "local-sgd:period=1"
 STREAMING_SGD = "streaming-sgd"
-STREAMING = f"{STREAMING_SGD}:period=1,overlap=1"
-"""takes the place of the local steps if the workers need shared weights"""
 TRIAL_STEPS, MOST_TRIAL_STEPS = 4, 20
 """the first is not timed. The trial goes on until two steps agree, see `_has_settled`"""
 PAUSE = 0.5
 """seconds by which two steps may always differ, so that a busy machine does not change the length of the trial"""
-QUICK_EXCHANGE, FAST_LINK = 0.01, 5e8
-"""seconds, and bytes per second; with either, the trial can afford all-reduce"""
-BEARABLE_EXCHANGE, BEARABLE_LINK = 0.1, 1e8
-"""the same if the trial would otherwise be `STREAMING`, after which all-reduce is no longer a choice"""
 ROOM_FOR_CHUNKS = 2**29
 GPU_COMPRESSION = 7e-4, 5e-10
 """estimated seconds of an exchange, and for each weight"""
@@ -71,8 +74,7 @@ def _has_settled(told: Sequence[Mapping[str, Any]]) -> bool:
 class StrategyChooser:
     """Measures the link and the first steps, and then changes the strategy. All ranks must make each call together.
 
-    ``shares``: of each rank in the samples, in any unit. ``needs_shared_weights``: whether all workers must know the
-    same weights after every step, also in the trial. That leaves all-reduce and streaming SGD.
+    ``shares``: of each rank in the samples, in any unit.
     """
 
     def __init__(
@@ -84,13 +86,10 @@ class StrategyChooser:
         logger: RunLogger | None,
         shares: Sequence[float],
         optimizer_kind: OptimizerKind,
-        *,
-        needs_shared_weights: bool = False,
     ) -> None:
         self._job, self._step, self._node, self._weights = job, step, step.node, step.node.shared
         self._mean, self._overheads, self._logger = mean, overheads, logger
         self._shares, self._intervals = shares, mean.intervals
-        self._needs_shared_weights = needs_shared_weights
         self.optimizer_kind = optimizer_kind
         """replace it if the step has only a stand-in for the script's optimizer"""
         self._offloads = self._node.offloads
@@ -100,13 +99,18 @@ class StrategyChooser:
             parameter.numel() * (4 if sends_float32 else parameter.itemsize) for parameter in self._weights.parameters
         )
         self.choice: StrategyChoice | None = None
-        """None during the trial, and for as long as there is only one worker"""
+        """None during the first trial, and for as long as there is only one worker"""
         self._running = ALL_REDUCE
         self._problem = ""
         """see `keep_replicas_equal`"""
         self._moments: list[_Moment] = []
         self.link: WorkersLink | None = None
-        """None if there is only one worker"""
+        """the one that the choice is for; None if there is only one worker"""
+        self._changed_link: WorkersLink | None = None
+        """the cause of a later trial, while that runs"""
+        self._follower: LinkFollower | None = None
+        self._first_buffers: list[object] = []
+        """their checksums after the trial's first step"""
         self._trial = ALL_REDUCE
         if len(self._node.workers) > 1:
             self.link = measure_link(self._weights.ranks, self._weights.device, self._gradient_bytes)
@@ -116,33 +120,33 @@ class StrategyChooser:
     def _strategy_of_trial(self, link: WorkersLink) -> str:
         if not all(self._job.gather(CALL, 4 * len(self._weights.part) <= self._free_host_memory())):
             return ALL_REDUCE
-        if self._needs_shared_weights:
-            is_slow = link.exchange_seconds > BEARABLE_EXCHANGE and link.bandwidth < BEARABLE_LINK
-            return STREAMING if is_slow else ALL_REDUCE
-        is_slow = link.exchange_seconds > QUICK_EXCHANGE and link.bandwidth < FAST_LINK
-        return LOCAL_STEPS if is_slow else ALL_REDUCE
+        return ALL_REDUCE if link.is_fast else LOCAL_STEPS
 
     def begin_trial(self) -> None:
         """Begin the trial, unless the choice is made. Call this again when a whole checkpoint is restored."""
-        self._moments = []
-        if self.choice:
-            return
+        self._moments, self._changed_link, self._follower = [], None, None
         if problem := self._problem or why_replicas_must_be_equal(self._step.optimizer, self._node.grid):
             self.keep_replicas_equal(problem)
-        elif self._trial != ALL_REDUCE and not self._step.has_gradient:
+        elif not self.choice and self._trial != ALL_REDUCE and not self._step.has_gradient:
             self._run(self._trial)
 
     def keep_replicas_equal(self, problem: str) -> None:
-        """Choose all-reduce before the first step. ``problem``: what would go wrong with other strategies."""
+        """Average the gradients from the first step on. ``problem``: what would go wrong with other strategies."""
         self._problem = problem
         if not self.choice:
-            reason = f"all workers need the same weights for {problem}"
-            self._adopt(StrategyChoice(strategy=ALL_REDUCE, reason=reason, seconds_per_step=0, worth=1))
+            self._run(ALL_REDUCE)
 
-    def keep_streaming(self) -> None:
-        """Choose only among the settings of streaming SGD, because the workers' optimizers differ already."""
-        self._trial = STREAMING
-        self.begin_trial()
+    @property
+    def is_in_trial(self) -> bool:
+        return bool(self.link) and (not self.choice or bool(self._changed_link))
+
+    @property
+    def meets_after_next_step(self) -> bool:
+        return self.is_in_trial or bool(self._follower and self._follower.meets_after_next_step)
+
+    @property
+    def _streams(self) -> bool:
+        return self._node.capabilities.has_shared_weights
 
     @property
     def has_counted_means(self) -> bool:
@@ -150,16 +154,45 @@ class StrategyChooser:
         return bool(self._intervals) or not self.choice
 
     def after_step(self) -> None:
-        """Time a step of the trial, and choose if it was the last one."""
+        """Follow the link, or else time a step of the trial, and choose if it was the last one."""
         node = self._node
-        if self.choice or node.done >= node.plan.steps:
+        if node.done >= node.plan.steps:
             return
         if not self.link:
             if self._running == LOCAL_STEPS:  # the others have left in the trial, and its first weights get old
                 self._run(ALL_REDUCE)
             if node.done == 1:
                 self._say("auto has nothing to choose, because there is only one worker")
-            return
+        elif self.is_in_trial:
+            self._time_step()
+        elif self._streams or node.capabilities.keeps_replicas_equal:
+            self._follow_link(self.link)
+
+    def _follow_link(self, link: WorkersLink) -> None:
+        assert self.choice
+        self._follower = self._follower or LinkFollower(
+            link,
+            self.choice.seconds_per_step,
+            gather=partial(self._job.gather, CALL, may_take_long=True),
+            measure=self._measure_again,
+            clock=lambda: self._node.watch.now() / 1e9,
+        )
+        meets = self._follower.meets_after_next_step
+        self._changed_link = self._follower.after_step()
+        if meets:
+            self._node.timer.lap("waiting", "for all")
+
+    def _measure_again(self) -> WorkersLink:
+        self._node.await_mean()  # its messages would share the link
+        with self._overheads.counting("start"):
+            link = measure_link(self._weights.ranks, self._weights.device, self._gradient_bytes)
+        self._overheads.book()
+        return link
+
+    def _time_step(self) -> None:
+        node = self._node
+        if not self._moments:
+            self._first_buffers = list(map(checksum, self._buffers()))
         node.timer.catch_up()
         account = node.account
         overflows = account.figures.get("overflows", 0)
@@ -171,25 +204,72 @@ class StrategyChooser:
 
     def _end_trial(self) -> None:
         """Choose, unless the times have not settled, or a scaler has skipped this step and has yet to react."""
+        told = self._job.gather(CALL, self._report(), may_take_long=True)
+        if any(rank["has_skipped"] for rank in told):
+            return
+        if len(self._moments) < MOST_TRIAL_STEPS and not _has_settled(told):
+            return
+        self._moments, self._follower = [], None
+        if self._changed_link and not self._confirm_change():
+            return
+        choice = StrategyChoice(**self._job.gather(CALL, asdict(self._choose(told)))[0])
+        needs_equal_replicas = capabilities_of(parse_strategy(choice.strategy)).keeps_replicas_equal
+        if self._running == LOCAL_STEPS and needs_equal_replicas and not self._make_replicas_equal():
+            reason = "the link is fast enough for all-reduce, but the workers' optimizers differ by now"
+            choice = replace(choice, strategy=EVERY_STEP, reason=reason)
+        self._adopt(choice)
+
+    def _confirm_change(self) -> bool:
+        """Measure once more, because a pause or an outage is no reason to leave a choice."""
+        assert self.link
+        assert self._changed_link
+        link = min(self._changed_link, self._measure_again(), key=lambda link: link.exchange_seconds)
+        self._changed_link = None
+        if has_changed := is_other_link(self.link, link, step_seconds=0):
+            self.link = link
+        return has_changed
+
+    def _report(self) -> dict[str, Any]:
+        """What this rank tells the others about the trial."""
         steps = list(pairwise(self._moments))
-        own = {
+        buffers = zip(self._buffers(), self._first_buffers, strict=True)
+        return {
             "computing": [end.computing - start.computing for start, end in steps],
             "elapsed": [end.elapsed - start.elapsed for start, end in steps],
             "compilations": [end.compilations - start.compilations for start, end in steps],
             "has_skipped": self._moments[-1].overflows > self._moments[-2].overflows,
             "free_memory": self._free_memory(),
             "free_host_memory": self._free_host_memory(),
+            "buffer_bytes": sum(4 * buffer.numel() for buffer, first in buffers if checksum(buffer) != first),
+            "can_compress": (can_compress := self._can_compress()),
+            "eden_seconds": self._time_eden() if can_compress else 0.0,
         }
-        told = self._job.gather(CALL, own, may_take_long=True)
-        if any(rank["has_skipped"] for rank in told):
-            return
-        if len(self._moments) < MOST_TRIAL_STEPS and not _has_settled(told):
-            return
-        choice = StrategyChoice(**self._job.gather(CALL, asdict(choose(self._conditions(told))))[0])
-        if (self._running, choice.strategy) == (LOCAL_STEPS, ALL_REDUCE) and not self._make_replicas_equal():
-            reason = "the link is fast enough for all-reduce, but the workers' optimizers differ by now"
-            choice = replace(choice, strategy=EVERY_STEP, reason=reason)
-        self._adopt(choice)
+
+    def _buffers(self) -> list[Tensor]:
+        return self._weights.tensors()[len(self._weights.parameters) :]
+
+    def _can_compress(self) -> bool:
+        """Whether the optimizer and the present gradients suit eden."""
+        if isinstance(self._step.optimizer, LBFGS) or not self._weights.is_whole or self._offloads:
+            return False
+        gradients = [parameter.grad for parameter in self._weights.parameters if parameter.grad is not None]
+        if any(gradient.is_sparse for gradient in gradients):
+            return False
+        return not (self.optimizer_kind.is_adaptive and any(map(has_uneven_columns, gradients)))
+
+    def _time_eden(self) -> float:
+        """0 on a fast link, where an estimate is enough, and a GPU need not compile the kernels."""
+        link = self._changed_link or self.link
+        if self._streams or (link and link.is_fast):
+            return 0.0
+        weights = sum(parameter.numel() for parameter in self._weights.parameters)
+        return eden_seconds(weights, self._node.grid.workers, self._weights.device)
+
+    def _choose(self, told: Sequence[Mapping[str, Any]]) -> StrategyChoice:
+        choice = choose(self._conditions(told))
+        if self._problem:
+            return replace(choice, reason=f"all workers need the same weights for {self._problem}; {choice.reason}")
+        return choice
 
     def _free_memory(self) -> float:
         """The bytes that the strategy's state may take on the model's device."""
@@ -231,22 +311,29 @@ class StrategyChooser:
             weights=sum(parameter.numel() for parameter in self._weights.parameters),
             gradient_bytes=self._gradient_bytes,
             compression_seconds=fixed + per_weight * node.layout.parameters if is_on_gpu else None,
+            eden_seconds=max(rank["eden_seconds"] for rank in told) or None,
+            buffer_bytes=max(rank["buffer_bytes"] for rank in told),
             steps=node.plan.steps if node.plan.steps < ENDLESS else None,
-            free_memory=None if self._running == STREAMING else min(rank["free_memory"] for rank in told),
+            free_memory=None if self._streams else min(rank["free_memory"] for rank in told),
             optimizer_is_adaptive=self.optimizer_kind.is_adaptive,
             optimizer_is_plain=self.optimizer_kind.is_plain,
             can_offload=is_on_gpu,
             free_host_memory=min(rank["free_host_memory"] for rank in told),
             intervals=self._intervals,
-            allowed=self._allowed(),
+            allowed=self._allowed(told),
         )
 
-    def _allowed(self) -> frozenset[str]:
-        if self._running == STREAMING:
+    def _allowed(self, told: Sequence[Mapping[str, Any]]) -> frozenset[str]:
+        if self._streams:
             return frozenset({STREAMING_SGD})
-        if self._needs_shared_weights:
-            return frozenset({ALL_REDUCE, STREAMING_SGD})
-        return CHOICES - {STREAMING_SGD} if self._offloads else CHOICES  # its state cannot leave the device
+        allowed = CHOICES
+        if self._problem:
+            allowed &= {ALL_REDUCE, COMPRESSED}
+        if self._offloads:
+            allowed -= {STREAMING_SGD}  # its state cannot leave the device
+        if not all(rank["can_compress"] for rank in told):
+            allowed -= {COMPRESSED}
+        return allowed
 
     def _make_replicas_equal(self) -> bool:
         """Give all workers their mean, and the first one's optimizer state. False if more than tensors differs."""
@@ -267,9 +354,13 @@ class StrategyChooser:
         return True
 
     def _adopt(self, choice: StrategyChoice) -> None:
-        self.choice = choice
+        earlier, self.choice = self.choice, choice
         self._run(choice.strategy)
-        self._say(str(choice))
+        if not earlier:
+            self._say(str(choice))
+        elif self.link and choice.strategy != earlier.strategy:
+            rate = format_rate(float(f"{8 * self.link.bandwidth:.2g}") / 8)
+            self._say(f'step {self._node.done:,}: the link now has {rate}, so auto changes to "{choice.strategy}"')
 
     def _run(self, text: str) -> None:
         """Run this strategy. During local steps, the first weights wait in the host's memory, to become an anchor."""
@@ -290,7 +381,8 @@ class StrategyChooser:
 
     def state_dict(self) -> dict[str, Any]:
         choice = self.choice and asdict(self.choice)
-        return {"running": self._running, "choice": choice, "workers": self._node.grid.workers}
+        link = self.link and list(self.link)
+        return {"running": self._running, "choice": choice, "workers": self._node.grid.workers, "link": link}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Run the strategy of a checkpoint. Call this before that strategy's own state is restored.
@@ -300,9 +392,11 @@ class StrategyChooser:
         choice, workers = state["choice"] and StrategyChoice(**state["choice"]), self._node.grid.workers
         if choice and state.get("workers", workers) != workers:
             kept = replace(choice, worth=1, reason="the run keeps its choice, although workers have joined or left")
-            choice = None if choice.strategy == ALL_REDUCE else kept
+            choice = None if parse_strategy(choice.strategy).name == ALL_REDUCE else kept
+        elif choice and state.get("link"):  # so that another link counts as a change
+            self.link = WorkersLink(*state["link"])
+        self.choice = None
         if choice:
             self._adopt(choice)
         else:
-            self.choice = None
             self._run(state["running"])

@@ -16,6 +16,8 @@ ROUND_TRIPS = 6
 """the same, in times of an empty transfer, so that TCP has gained speed"""
 REPETITIONS = 3
 """of a transfer that is shorter; the fastest counts"""
+QUICK_EXCHANGE, FAST_LINK = 0.01, 5e8
+"""seconds, and bytes per second"""
 
 
 class WorkersLink(NamedTuple):
@@ -25,6 +27,11 @@ class WorkersLink(NamedTuple):
     """seconds, one way"""
     exchange_seconds: float
     """of an all-reduce of the gradient"""
+
+    @property
+    def is_fast(self) -> bool:
+        """Whether all-reduce is likely to be best, as far as that can be told without the time of a step."""
+        return self.exchange_seconds <= QUICK_EXCHANGE or self.bandwidth >= FAST_LINK
 
 
 def measure_link(ranks: WorkerRanks, device: torch.device, gradient_bytes: int) -> WorkersLink:

@@ -43,7 +43,6 @@ from manyhands.strategies.auto import AutoStrategy, short_run_warning
 from manyhands.strategies.capabilities import capabilities_of
 from manyhands.tasks.sampler import Sampler
 from manyhands.trainer.cluster import Processes
-from manyhands.updates.compression import Uncompressed
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system import loaders
@@ -74,8 +73,7 @@ class RunOptions:
     count_round_trips: Callable[[], int] | None = None
     """those that a library would have made so far in its steps, if it had other ranks"""
     hints: Hints = OWN_LOOP
-    is_behind_ddp: bool = False
-    """see `ScriptNode.is_behind_ddp`"""
+    worker_class: type[Worker] = Worker
     first_tensors: Sequence[Tensor] | None = None
     """those that get the values of rank 0 at the start, if they are not those of the ``state_dict``"""
     allows_nccl: bool = True
@@ -135,7 +133,7 @@ def _start(model: nn.Module, optimizer: Optimizer, options: RunOptions) -> tuple
         logger = _open(job, node, optimizer, out, options)
 
     status = StatusLine(job, node, status_interval, is_adaptive=is_adaptive(optimizer)) if grid.workers > 1 else None
-    worker = Worker(
+    worker = options.worker_class(
         job,
         node,
         optimizer,
@@ -147,7 +145,7 @@ def _start(model: nn.Module, optimizer: Optimizer, options: RunOptions) -> tuple
         batch_sizes=batch_sizes,
         intervals=options.intervals,
     )
-    for warning in (*doubts, *_doubtful_arguments(node, optimizer)):
+    for warning in (*doubts, *worker.doubts_about_optimizer(), *_doubts_about_period(node)):
         worker.warn.for_all(warning)
     if options.grace:
         job.catch_sigterm(options.grace)
@@ -219,9 +217,7 @@ def _usage(model: nn.Module, optimizer: Optimizer, grid: RankGrid, hints: Hints,
     )
 
 
-def _doubtful_arguments(node: ScriptNode, optimizer: Optimizer) -> Iterator[str]:
-    if not node.is_behind_ddp and (lacking := checks.not_optimized(node.shared.model, optimizer)):
-        yield f"the optimizer lacks the trainable parameter '{lacking[0]}': {node.hints.train_all_parameters}"
+def _doubts_about_period(node: ScriptNode) -> Iterator[str]:
     if len(node.workers) > 1 and checks.meets_only_at_the_end(node.strategy, node.plan):
         yield (
             f"the workers exchange nothing before the last of their {node.plan.steps:,} steps: give a shorter period, "
@@ -316,7 +312,6 @@ def make_node(
         hints=options.hints,
         grid=grid,
         has_epochs=options.length == "epochs",
-        is_behind_ddp=options.is_behind_ddp,
         links=weights.ranks.links,
         watch=Stopwatch(Meter(Processes(), grid.world)),
         rank=rank,
@@ -335,7 +330,7 @@ def make_node(
         plan=plan,
         seed=seed,
         optimizer=FromTask(),
-        compression=Uncompressed() if options.is_behind_ddp else strategy.compression,  # a hook of DDP compresses
+        compression=strategy.compression,
         sampler=Sampler(np.arange(1), 1, seed, rank),  # it only numbers the batches, whose samples the script has
         samples_per_worker=[plan.steps_per_epoch] * grid.world,
         decay_mask=None,

@@ -29,7 +29,7 @@ def at_end_of_pass(callback: Callable[[], None]) -> None:
 
 
 def current_pass() -> int:
-    """The number of the backward pass that is running. A pass within another one has its own."""
+    """The number of the backward pass that is running, or -1. A pass within another one has its own."""
     return torch._C._current_graph_task_id()
 
 
@@ -84,9 +84,21 @@ def norms(tensors: list[Tensor]) -> Sequence[Tensor]:
     return torch._foreach_norm(tensors)
 
 
-def differences(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> list[bool]:
-    """Whether each tensor differs from its counterpart, or is not finite. This waits for a GPU only once."""
-    distances = torch._foreach_norm(torch._foreach_sub(list(tensors), list(others)), 1)
+def differences(tensors: Sequence[Tensor], others: Sequence[Tensor], most: int) -> list[bool]:
+    """Whether each tensor differs from its counterpart, or is not finite. This waits for a GPU only once.
+
+    It subtracts about ``most`` numbers at a time, or one larger tensor.
+    """
+    distances: list[Tensor] = []
+    size = 0
+    for end, tensor in enumerate(tensors, 1):
+        size += tensor.numel()
+        if size >= most or end == len(tensors):
+            group = slice(len(distances), end)
+            distances += torch._foreach_norm(torch._foreach_sub(list(tensors[group]), list(others[group])), 1)
+            size = 0
+    if not distances:
+        return []
     return torch.stack([distance.to(distances[0].device) for distance in distances]).bool().tolist()
 
 

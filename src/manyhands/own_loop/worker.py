@@ -18,19 +18,20 @@ from manyhands.clusters.processes.wire import expecting
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.trace import NodeTrace
 from manyhands.own_loop.accounts import Overheads, Purpose, by_worker
-from manyhands.own_loop.checks import ENDLESS
+from manyhands.own_loop.checks import ENDLESS, not_optimized
 from manyhands.own_loop.choosing import StrategyChooser
 from manyhands.own_loop.clock import RunClock
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.mean import WorkersMean
 from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.steps import rewind
+from manyhands.own_loop.steps.ddp import GradientMean
 from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.steps.overflows import Overflows
 from manyhands.own_loop.steps.states import StepEvent
 from manyhands.own_loop.steps.step import LoopStep
 from manyhands.own_loop.watchers.mean_advice import MeanAdvice
-from manyhands.own_loop.watchers.mistakes import ReplicaWatcher, ScriptWatcher
+from manyhands.own_loop.watchers.mistakes import DdpWatcher, ReplicaWatcher, ScriptWatcher
 from manyhands.own_loop.watchers.optimizer_kind import OptimizerKind
 from manyhands.own_loop.watchers.own_weights import OwnWeightsWatcher
 from manyhands.own_loop.watchers.probes import LoadWatcher
@@ -48,6 +49,10 @@ class Worker:
     ``settings``: what all ranks agree on. ``out``: the run folder, if any. ``logger``: writes it, at rank 0.
     ``batch_sizes``: of each rank; 0 where the script has not said it. ``intervals``: see `WorkersMean`.
     """
+
+    chooser_class = StrategyChooser
+    gradient_mean_class = GradientMean
+    load_watcher_class = LoadWatcher
 
     def __init__(
         self,
@@ -93,19 +98,27 @@ class Worker:
         self.warn = warn = RunWarnings(node.rank)
         overflows = Overflows(node, optimizer, scaler, warn)
         self.scaler = overflows.scaler
-        self._loads = LoadWatcher(node, optimizer, job.gather_if_all_come, warn, self.hooks)
+        self._loads = self.load_watcher_class(node, optimizer, job.gather_if_all_come, warn, self.hooks)
         self.own_weights_watcher = OwnWeightsWatcher(node, self._loads.seems_loaded, warn, self.hooks)
         watchers: list[StepWatcher] = [
             self.own_weights_watcher,
             ReplicaWatcher(job, node, optimizer, warn, self.hooks, may_skip=bool(self.scaler)),
-            ScriptWatcher(job, node, overflows, warn, self.hooks),
+            *self._watchers_of_wrappers(),
+            ScriptWatcher(job, node, overflows, warn),
             OptimizerCopyWatcher(node, optimizer, warn),
         ]
         if timer:
             watchers.insert(0, timer)
             self.hooks.callback(timer.close)
         self.step = LoopStep(
-            node, job, optimizer, overflows=overflows, loads=self._loads, watchers=watchers, on_end=self._after_step
+            node,
+            job,
+            optimizer,
+            mean=self.gradient_mean_class(node),
+            overflows=overflows,
+            loads=self._loads,
+            watchers=watchers,
+            on_end=self._after_step,
         )
         self.step.rebase([slice(0, len(node.part))])
         self._mean, self.overheads = WorkersMean(job, node, warn, intervals), Overheads(job, node)
@@ -114,10 +127,17 @@ class Worker:
         node.on_extension = self._restart_clock
         job.trainings.append(self)
 
+    def _watchers_of_wrappers(self) -> list[StepWatcher]:
+        return [DdpWatcher(self.job, self.node, self.hooks)] if len(self.node.workers) > 1 else []
+
+    def doubts_about_optimizer(self) -> Iterator[str]:
+        if lacking := not_optimized(self.weights.model, self.optimizer):
+            yield f"the optimizer lacks the trainable parameter '{lacking[0]}': {self.node.hints.train_all_parameters}"
+
     def add_chooser(self, shares: Sequence[float]) -> None:
         """Let the first steps choose the strategy. See `StrategyChooser`."""
         with self.calling(), self.job.off_the_clock():
-            self.chooser = StrategyChooser(
+            self.chooser = self.chooser_class(
                 self.job,
                 self.step,
                 self._mean,
@@ -125,7 +145,6 @@ class Worker:
                 self._logger,
                 shares,
                 OptimizerKind(self.optimizer, self.hooks),
-                needs_shared_weights=self.node.is_behind_ddp,
             )
 
     @property

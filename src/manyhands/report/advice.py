@@ -37,6 +37,7 @@ _HARMLESS = re.compile(
     rf"|trainer = Trainer\(model, args, train_dataset=data, {_STRATEGY}\)"
     r'|args = TrainingArguments\("out"(, \w+=(\d+|True))*\)'
     r"|manyhands plan (?!.*\.py)[\w ,./:=-]+"
+    r"|manyhands launch --hosts \d+ --strategy auto SCRIPT\.py"
     r"|accelerate launch [\w -]+ SCRIPT\.py"
 )
 """the lines to paste that run no code from files"""
@@ -177,7 +178,7 @@ def _chosen(content: Json) -> Json:
 def _lines(content: Json, *, trusted: bool, briefly: bool = False) -> list[tuple[str, str]]:
     """The lines that apply the advice, each after what it is for."""
     chosen = _chosen(content)
-    keys = ["training_arguments", "launch", "plan"]
+    keys = ["unchanged", "training_arguments", "launch", "plan"]
     if chosen.get("workers", 1) > 1:
         keys += ["distribute", "trainer"]
     shown = {key: line for key in keys if (line := chosen.get(key)) and (trusted or _HARMLESS.fullmatch(line))}
@@ -185,7 +186,13 @@ def _lines(content: Json, *, trusted: bool, briefly: bool = False) -> list[tuple
     simulated, real = None if briefly else chosen.get("command"), train.get("real_command")
     if not trusted:
         simulated, real = (quoted({"command": command}) for command in (simulated, real))
+    start = "Start your DDP script like this"
+    if chosen.get("name") != "all-reduce":
+        start += ", or change it as below, which may gain more"
+    elif "unchanged" in shown and chosen["strategy"] != "all-reduce":  # only there does compression hide the link
+        shown = {key: line for key, line in shown.items() if key not in ("distribute", "trainer")}
     found = [
+        (f"{start}:", shown.get("unchanged")),
         *_calls(shown, chosen, is_of_run=content.get("source") == "run"),
         ("For your loop with Accelerate, or for Trainer:", shown.get("launch")),
         ("For the settings:", shown.get("plan")),

@@ -274,7 +274,10 @@ def _commands(content: Json) -> Iterator[tuple[str, str]]:
     best, model, local = _recommended(content), content["model"], _local(content)
     if local and local["break_even"] > CLOSE:
         remarks = "; ".join(local["remarks"]["distribute"])
-        yield f"For {local['name']}, add this line to your loop. Also {remarks}:", local["distribute"]
+        if command := local.get("unchanged"):
+            yield f"For {local['name']}, start your DDP script with this command. Also {remarks}:", command
+        else:
+            yield f"For {local['name']}, add this line to your loop. Also {remarks}:", local["distribute"]
     if best is local or not best["fits"]:
         return
     rows = sorted([*content["plans"], *content["fewer"]], key=lambda row: row["seconds"])
@@ -477,7 +480,9 @@ def plan_sheet(content: Json, name: str = "") -> Sheet:
         kind="Predicted, not measured",
         facts=[
             ("job", _job(content)),
-            ("use", best["distribute"]) if best is _local(content) else ("layout", best["layout"]),
+            ("use", best.get("unchanged") or best["distribute"])
+            if best is _local(content)
+            else ("layout", best["layout"]),
         ],
         sentences=[*_summary(content), _memory(content)],
         problems=[],

@@ -1,14 +1,14 @@
-"""The rule behind ``"auto"``: it chooses all-reduce, streaming SGD, DiLoCo or local SGD from a few numbers.
+"""The rule behind ``"auto"``: it chooses exact or compressed gradients, streaming SGD, DiLoCo or local SGD.
 
 The rule assumes that the workers divide one host's batch, and keep its steps and its learning rate. It takes the choice
 with the best *worth*: the time that one host needs for the same final loss, divided by the time of all hosts.
-The constants of the outer steps and of the efficiencies are from ``benchmarks/worth_search.py``.
+The constants of the outer steps and of the efficiencies are from ``benchmarks/worth_search.py`` and ``worth.py``.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import product
-from math import cbrt, ceil, gcd, isqrt, log2, sqrt
+from math import cbrt, ceil, gcd, inf, isqrt, log2, sqrt
 
 from manyhands.strategies.all_reduce import AllReduce
 from manyhands.strategies.base import STRATEGIES, Strategy
@@ -16,11 +16,14 @@ from manyhands.strategies.diloco import DiLoCo
 from manyhands.strategies.local_sgd import LocalSGD
 from manyhands.strategies.streaming_sgd import StreamingSGD
 from manyhands.updates.compression import Uncompressed
-from manyhands.utils.config.units import format_seconds
+from manyhands.updates.eden import VARIANCES, Eden
+from manyhands.utils.config.units import format_seconds, format_size
 from manyhands.utils.errors import UserError
 
 AUTO = "auto"
-CHOICES = frozenset({AllReduce.name, StreamingSGD.name, DiLoCo.name})
+COMPRESSED = Eden.name
+"""stands for all-reduce with this compression"""
+CHOICES = frozenset({AllReduce.name, COMPRESSED, StreamingSGD.name, DiLoCo.name})
 """the strategies that the rule knows. Local SGD counts as DiLoCo without its state"""
 TOLERATED_WAITING = 0.1
 """the share of its time that all-reduce may lose to the link, before the rule looks for something else"""
@@ -51,11 +54,19 @@ FEW_WORKERS = 3
 """with up to so many, SGD without momentum learns more with DiLoCo than with streaming SGD"""
 UNEVENNESS = 0.25
 """the share of a step by which a worker may be late, before another one waits for its message"""
+NOISE_COST = 0.3
+"""the share of further steps that make up for noise as large as the gradient"""
+COMPRESSING_VECTORS = 3
+"""of float32 that a worker holds while it compresses its whole gradient at once"""
+WORTH_TWO_MODELS = 1.15
+"""the factor by which streaming SGD must raise the worth, before an unchanged script gets a second set of weights"""
+MOST_BUCKETS, SHORTEST_MESSAGE, USUAL_BUCKET = 16, 4e-3, 25 * 2**20
+"""of a small model; the seconds for which a bucket should keep the link busy; and the bytes of PyTorch's buckets"""
 
 
 @dataclass(frozen=True, kw_only=True)
 class AutoStrategy(Strategy):
-    """Chooses all-reduce, streaming-sgd or diloco, with their settings, from the times of a step and of the link."""
+    """Chooses exact or compressed all-reduce, streaming-sgd or diloco from the times of a step and of the link."""
 
     name = AUTO
 
@@ -66,6 +77,16 @@ class AutoStrategy(Strategy):
 
 
 STRATEGIES.placeholders[AUTO] = AutoStrategy
+
+
+@dataclass(frozen=True, kw_only=True)
+class DdpConditions:
+    """What is special about an unchanged DDP script, whose compressed gradients travel during the backward pass."""
+
+    buckets: tuple[tuple[float, float], ...]
+    """in their order: the share of each in the gradient, and the seconds by which it is ready before the last one"""
+    broadcast_bytes: int = 0
+    """of the buffers that DDP sends in each step"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,6 +108,12 @@ class TrainingConditions:
     """how much of all-reduce's exchange the backward pass can hide"""
     compression_seconds: float | None = None
     """what e3m0 adds to the computation of one exchange; default: its time on one CPU core for each rank"""
+    eden_seconds: float | None = None
+    """the same for eden, if it was measured"""
+    buffer_bytes: int = 0
+    """of the buffers that change in training, which streaming SGD sends uncompressed"""
+    ddp: DdpConditions | None = None
+    """None unless the script is unchanged"""
     message_seconds: float = 2e-3
     """what the messages of streaming SGD add to the computation of a step, whatever their size"""
     alone_seconds: float | None = None
@@ -150,9 +177,13 @@ def choose(conditions: TrainingConditions) -> StrategyChoice:
         return every_step
     longest = (conditions.steps or ASSUMED_STEPS) // FEWEST_EXCHANGES
     choices = [every_step] if AllReduce.name in allowed else []
+    if COMPRESSED in allowed and _can_compress(conditions):
+        choices += [_compressed(conditions, bits) for bits in VARIANCES]
+    least_worth = WORTH_TWO_MODELS * max(choice.worth for choice in choices) if choices and conditions.ddp else 0
     prefers_diloco = conditions.optimizer_is_plain and conditions.workers <= FEW_WORKERS and DiLoCo.name in allowed
     if StreamingSGD.name in allowed and not prefers_diloco:
-        choices += _without_needless_delay([*_streaming_choices(conditions, longest)])
+        streaming = _without_needless_delay([*_streaming_choices(conditions, longest)])
+        choices += [choice for choice in streaming if choice.worth >= least_worth]
     if DiLoCo.name in allowed:
         periods = [period for period in _periods(conditions.intervals) if period <= longest]
         choices += [_periodic(conditions, *options) for options in product(periods, _compressions(conditions))]
@@ -166,6 +197,8 @@ def expected_efficiency(strategy: Strategy, workers: int, *, is_adaptive: bool =
     """
     if workers == 1 or strategy == AllReduce():
         return 1.0
+    if isinstance(strategy.compression, Eden) and strategy == AllReduce(compression=strategy.compression):
+        return compressed_efficiency(strategy.compression.bits)
     if type(strategy) is StreamingSGD:
         return streaming_efficiency(workers, strategy.period, strategy.overlap)
     if type(strategy) is LocalSGD and strategy.period != "epoch":
@@ -173,6 +206,29 @@ def expected_efficiency(strategy: Strategy, workers: int, *, is_adaptive: bool =
     if type(strategy) is DiLoCo and strategy.period != "epoch" and strategy.outer_momentum <= MOST_MOMENTUM:
         return efficiency(workers, strategy.period, is_adaptive=is_adaptive)
     return None
+
+
+def compressed_efficiency(bits: int) -> float:
+    """Like `efficiency`, for all-reduce with eden. Its noise averages out over the workers as that of samples does."""
+    return 1 / (1 + NOISE_COST * VARIANCES[bits])
+
+
+def bucket_bytes(weights: int, gradient_bytes: int, bandwidth: float, latency: float) -> float:
+    """The size of DDP's buckets for compressed gradients. Nothing hides the last one, but each needs a round trip."""
+    sending = _eden_bytes(weights, bits=2) / bandwidth
+    count = min(MOST_BUCKETS, ceil(sending / max(SHORTEST_MESSAGE, latency)))
+    return min(USUAL_BUCKET, gradient_bytes / count)
+
+
+def pack_buckets(sizes: Sequence[float], leads: Sequence[float], full: float) -> tuple[tuple[float, float], ...]:
+    """`DdpConditions.buckets` for tensors of these bytes, each of which is ready so many seconds before the last."""
+    buckets, held, total = [], 0.0, sum(sizes)
+    for lead, size in sorted(zip(leads, sizes, strict=True), reverse=True):
+        held += size
+        if held >= full:
+            buckets.append((held / total, lead))
+            held = 0
+    return *buckets, (held / total, 0.0)
 
 
 def streaming_rate(workers: int, period: int, is_adaptive: bool) -> float:
@@ -239,30 +295,85 @@ def _periods(intervals: tuple[int, ...]) -> list[int]:
 
 def _all_reduce(conditions: TrainingConditions) -> StrategyChoice:
     waiting = max(_ring_seconds(conditions, conditions.gradient_bytes) - conditions.overlap_seconds, 0)
+    if conditions.ddp and not conditions.overlap_seconds:
+        latencies = _ring_seconds(conditions, 0)
+        waiting = latencies + _after_backward_pass(conditions.ddp, waiting - latencies)
+    waiting += _broadcast_seconds(conditions)
     seconds = conditions.step_seconds + waiting
     reason = f"it waits for the link only {100 * waiting / seconds:.0f} % of the time"
     if conditions.workers == 1:
         reason = "there is only one worker"
     elif waiting > TOLERATED_WAITING * seconds:
-        reason = f"{_times(conditions)}, but local steps would cost more quality than they save time"
+        reason = f"{_times(conditions)}, but no other possible choice is worth more"
     worth = _alone_seconds(conditions) / seconds
     return StrategyChoice(strategy="all-reduce", reason=reason, seconds_per_step=seconds, worth=worth)
+
+
+def _can_compress(conditions: TrainingConditions) -> bool:
+    """Outside of DDP, the ranks of a worker would cut embeddings within rows, whose zeros would then get noise."""
+    if conditions.ddp:
+        return True
+    return conditions.ranks_per_worker == 1 and _fits(conditions, COMPRESSING_VECTORS, conditions.free_memory)
+
+
+def _compressed(conditions: TrainingConditions, bits: int) -> StrategyChoice:
+    others = conditions.workers - 1
+    sending = others * _eden_bytes(conditions.weights, bits) / conditions.bandwidth
+    if conditions.ddp:
+        sending = _after_backward_pass(conditions.ddp, sending)
+    waiting = sending + others * conditions.latency + _broadcast_seconds(conditions)
+    seconds = conditions.step_seconds + _eden_seconds(conditions) + waiting
+    return StrategyChoice(
+        strategy=f"{AllReduce.name}:compression={Eden.name}:{bits}",
+        reason=f"{_times(conditions)}; this choice waits {100 * waiting / seconds:.0f} % of the time",
+        seconds_per_step=seconds,
+        worth=compressed_efficiency(bits) * _alone_seconds(conditions) / seconds,
+    )
+
+
+def _after_backward_pass(ddp: DdpConditions, sending: float) -> float:
+    """How much is left of so many seconds, if each bucket leaves when it is ready and the link is free."""
+    end = -inf
+    for share, lead in ddp.buckets:
+        end = max(end, -lead) + share * sending
+    return end
+
+
+def _broadcast_seconds(conditions: TrainingConditions) -> float:
+    if not (conditions.ddp and conditions.ddp.broadcast_bytes):
+        return 0.0
+    return ceil(log2(conditions.workers)) * (conditions.latency + conditions.ddp.broadcast_bytes / conditions.bandwidth)
+
+
+def _eden_bytes(weights: int, bits: int) -> float:
+    return weights * (bits / 8 + 1 / 64)  # with the scales
+
+
+def _eden_seconds(conditions: TrainingConditions) -> float:
+    """To encode one message and decode all. With two workers, that takes about as long as with e3m0."""
+    if conditions.eden_seconds is None:
+        return _e3m0_seconds(conditions) * (1 + conditions.workers) / 3
+    return conditions.eden_seconds
 
 
 def _streaming_choices(conditions: TrainingConditions, longest: int) -> Iterator[StrategyChoice]:
     """Streaming SGD with each period whose slices the link can carry, or else with the longest one."""
     periods = [period for period in sorted({*range(1, 8), *PERIODS}) if period <= longest]
+    copies, copying = 0, 0.0
+    if conditions.ddp:  # each rank also keeps the weights that the script sees, and a copy that shows their changes
+        copies = 2 * (conditions.gradient_bytes + conditions.buffer_bytes) * conditions.ranks_per_worker
+        copying = min(_e3m0_seconds(conditions), _eden_seconds(conditions))  # with kernels, as many passes over memory
     for period in periods:
-        message = SIGN_BYTES * conditions.weights / period
+        message = (SIGN_BYTES * conditions.weights + conditions.buffer_bytes) / period
         sending = (conditions.workers - 1) * message / conditions.bandwidth
         coding = (SIGNS_IN_ONE_PASS if period == 1 else SIGNS_IN_TWO_PASSES / period) * _e3m0_seconds(conditions)
-        computing = conditions.step_seconds + conditions.message_seconds + coding
+        computing = conditions.step_seconds + conditions.message_seconds + coding + copying
         if sending > LINK_SHARE * computing and period != periods[-1]:
             continue
         seconds = max(computing, sending)
         travelling = 2 * conditions.latency + sending  # Gloo first waits for word that the receiver is ready
         overlap = ceil(travelling / seconds + UNEVENNESS)
-        kept = STREAMING_STATE * conditions.weights + overlap * conditions.workers * message
+        kept = STREAMING_STATE * conditions.weights + copies + overlap * conditions.workers * message
         if _fits(conditions, kept / (4 * conditions.weights), conditions.free_memory):
             yield _streaming(conditions, period, overlap, seconds)
 
@@ -279,9 +390,12 @@ def _streaming(conditions: TrainingConditions, period: int, overlap: int, second
     rate = streaming_rate(conditions.workers, period, conditions.optimizer_is_adaptive)
     ramp = min(LONGEST_RAMP, round(RAMP_SHARE * (conditions.steps or ASSUMED_STEPS)))
     scaling = f",outer_lr={rate:g},ramp={ramp}" if rate != 1 else ""
+    reason = f"{_times(conditions)}; this choice sends while it computes"
+    if conditions.buffer_bytes > SIGN_BYTES * conditions.weights:
+        reason += f", but mostly {format_size(conditions.buffer_bytes)} of buffers"
     return StrategyChoice(
         strategy=f"{StreamingSGD.name}:period={period},overlap={overlap}{scaling}",
-        reason=f"{_times(conditions)}; this choice sends while it computes",
+        reason=reason,
         seconds_per_step=seconds,
         worth=streaming_efficiency(conditions.workers, period, overlap) * _alone_seconds(conditions) / seconds,
     )

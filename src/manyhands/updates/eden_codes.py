@@ -25,7 +25,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from manyhands.updates.chunks import chunks
+from manyhands.updates import chunks
 from manyhands.updates.compiled import code_kernels
 from manyhands.updates.quantisation import bit_places
 from manyhands.updates.signs import sums_by_halves
@@ -171,7 +171,9 @@ def decode_in_pytorch(messages: Tensor, layout: CodeLayout, mean: Tensor) -> Non
 
 
 def _chunks_of_blocks(layout: CodeLayout, like: Tensor) -> list[slice]:
-    return [slice(chunk.start // BLOCK, chunk.stop // BLOCK) for chunk in chunks(layout.blocks * BLOCK, like, BLOCK)]
+    """A GPU gets a quarter of its usual chunk, because the rotations hold about eight copies of one."""
+    numbers = chunks.CHUNK if like.is_cpu else chunks.GPU_CHUNK // 4
+    return list(chunks.ranges(layout.blocks, max(1, numbers // BLOCK)))
 
 
 def _encode_blocks(numbers: Tensor, signs: Tensor, bits: int) -> Tensor:

@@ -5,6 +5,7 @@ from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from math import isfinite
 
+from manyhands.advice.commands import launch_command
 from manyhands.advice.evidence import verdict
 from manyhands.advice.plan import commands
 from manyhands.advice.plan.job import TrainingJob
@@ -121,6 +122,7 @@ class PlanAnswer:
             "steps": asdict(way.steps),
             "verdict": verdict(way.seconds, rival.seconds, way.steps),
             "distribute": way.calls(self._ways.steps)["distribute"],
+            "unchanged": launch_command(way.job.machines.hosts) if way.choice and way.choice.hook_seconds else None,
             "offloaded": round(way.plan.offloaded),
             "remarks": {"distribute": commands.remarks_for(way.job, way.plan.layout, way.ranks_per_worker)},
         }

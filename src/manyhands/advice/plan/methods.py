@@ -8,9 +8,9 @@ and the time of the worker's step.
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from itertools import product
+from itertools import accumulate, product
 
-from manyhands.advice.between_hosts import HostWorkers, PeriodicChoice, can_offload, working_bytes
+from manyhands.advice.between_hosts import HOOK_BYTES, HostWorkers, PeriodicChoice, can_offload, working_bytes
 from manyhands.advice.plan.job import TrainingJob
 from manyhands.advice.plan.layout import ParallelLayout
 from manyhands.advice.plan.search import TIGHT, PredictedPlan, best_with
@@ -94,8 +94,24 @@ def among_machines(job: TrainingJob, strategy: Strategy) -> PredictedPlan:
     )
     workers = _host_workers(job, inside)
     waiting = workers.predict(strategy, [part]).seconds + workers.offload_seconds(strategy, inside.offloaded)
-    time = inside.time._replace(data=inside.time.data + waiting, stragglers=workers.step_seconds - inside.seconds)
-    return replace(inside, layout=replace(inside.layout, data=machines.size), time=time)
+    return _on_all_machines(job, inside, waiting)
+
+
+def with_choice(job: TrainingJob, choice: PeriodicChoice) -> PredictedPlan:
+    """Like `among_machines`, for one of the `choices_of_auto`."""
+    if choice.hook_seconds is None:
+        return among_machines(job, choice.strategy)
+    buckets = job.state_itemsize if job.machines.per_machine == 1 else 0  # a plan for one GPU has no DDP
+    inside = _within_machine(job, 0.0, (HOOK_BYTES + buckets) * job.model.trained, may_offload=False)
+    if inside.layout.sharded:
+        raise UserError("a machine has no room for DDP")
+    return _on_all_machines(job, inside, choice.hook_seconds)
+
+
+def _on_all_machines(job: TrainingJob, inside: PredictedPlan, waiting: float) -> PredictedPlan:
+    stragglers = inside.seconds * max(job.machines.factors) - inside.seconds
+    time = inside.time._replace(data=inside.time.data + waiting, stragglers=stragglers)
+    return replace(inside, layout=replace(inside.layout, data=job.machines.size), time=time)
 
 
 def choices_of_auto(job: TrainingJob, steps: float | None) -> list[PeriodicChoice]:
@@ -119,7 +135,17 @@ def _host_workers(job: TrainingJob, inside: PredictedPlan) -> HostWorkers:
         step_seconds=inside.seconds * max(machines.factors),
         gather_seconds=0.0 if inside.layout.sharded else machines.fabric.gather_seconds(ranks, 1, gradient_bytes),
         intervals=job.intervals,
+        gradients=() if job.shares else _gradients(job, inside),
     )
+
+
+def _gradients(job: TrainingJob, inside: PredictedPlan) -> list[tuple[float, float]]:
+    """See `HostWorkers.gradients`. Only the last backward pass of a step counts."""
+    blocks, machines = job.model.blocks, job.machines
+    passes = inside.layout.accumulate(job.batch // machines.size * machines.per_machine)
+    backward = machines.profile.backward_share * inside.time.compute / passes
+    *earlier, total = accumulate((block.flops for block in blocks), initial=0.0)
+    return [(block.parameters, backward * flops / (total or 1)) for block, flops in zip(blocks, earlier, strict=True)]
 
 
 @lru_cache(maxsize=16)

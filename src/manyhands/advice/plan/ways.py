@@ -12,7 +12,7 @@ from manyhands.advice.evidence import ExtraSteps, extra_steps
 from manyhands.advice.plan.alternatives import SmallerCluster, on_fewer_gpus, what_would_fit
 from manyhands.advice.plan.job import TrainingJob
 from manyhands.advice.plan.layout import ParallelLayout
-from manyhands.advice.plan.methods import among_machines, choices_of_auto
+from manyhands.advice.plan.methods import among_machines, choices_of_auto, with_choice
 from manyhands.advice.plan.search import TIGHT, PredictedPlan, SearchResult, advisable, fastest, search, simplest, tuned
 from manyhands.advice.plan.step import StepModel, StepTime
 from manyhands.advice.plan.uncertainty import range_of
@@ -66,6 +66,8 @@ class Way:
         """In the field's words, such as ``DDP`` or ``diloco×2 + FSDP×4``."""
         if not self.strategy:
             return self.plan.layout.name
+        if self.choice and self.strategy.name == "all-reduce":
+            return "compressed DDP"
         if self.ranks_per_worker == 1:
             return self.strategy.name
         return f"{self.strategy.name}×{self.workers} + {self.plan.layout.name}×{self.ranks_per_worker}"
@@ -165,7 +167,7 @@ class Ways:
         for choice in choices:
             steps = choice.extra_steps(self._published_steps(choice.strategy))
             with suppress(UserError):
-                return Way(self.job, among_machines(self.job, choice.strategy), choice.strategy, steps, choice)
+                return Way(self.job, with_choice(self.job, choice), choice.strategy, steps, choice)
         return None
 
     def _published_steps(self, strategy: Strategy) -> ExtraSteps:

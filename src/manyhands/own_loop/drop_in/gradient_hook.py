@@ -5,45 +5,36 @@ backward pass goes on. All ranks decode the same messages, so they get the same 
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from functools import lru_cache
-from itertools import count
+from itertools import compress, count
 from math import prod
 from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.futures import Future
 
 from manyhands.clusters.processes.heartbeat import FOREVER
 from manyhands.own_loop.grid import RankGrid
 from manyhands.own_loop.steps.parts import Shapes
 from manyhands.own_loop.torch_private import GradBucket
-from manyhands.updates import eden_codes
-from manyhands.updates.eden_codes import CodeLayout
+from manyhands.updates import chunks, eden_codes
+from manyhands.updates.eden_columns import ScaledCode, has_uneven_columns
 from manyhands.utils import seeds
 from manyhands.utils.system.tensors import trainable
 
-BUCKETS = 8
-"""of a small model. Nothing hides the last one, but each adds the link's latency"""
-SMALLEST_BUCKET, USUAL_BUCKET = 0.125, 25.0
-"""MiB"""
-LONGEST_PART = 2**23
-"""numbers in a message. A bucket can hold a large embedding, and in the first step the whole model"""
-
-
-def bucket_megabytes(model: nn.Module) -> float:
-    """A ``bucket_cap_mb`` with which most of the gradient travels during the backward pass."""
-    megabytes = sum(parameter.nbytes for parameter in trainable(model)) / 2**20
-    return min(max(megabytes / BUCKETS, SMALLEST_BUCKET), USUAL_BUCKET)
+LOOKS = (1, 16, 256, 4096, 65536)
+"""the passes in which the ranks agree on the tensors that need scales for their columns. These wait for a GPU"""
 
 
 class _Part(NamedTuple):
     """A part of a bucket whose messages are under way."""
 
     gradient: Tensor
-    layout: CodeLayout
+    code: ScaledCode
     messages: Tensor
     gathering: dist.Work | None
     """None except at the first rank of a host"""
@@ -56,8 +47,13 @@ class GradientHook:
     the same order, and with NCCL only the GPU waits.
     """
 
-    def __init__(self, model: nn.Module, bits: int, grid: RankGrid, group: dist.ProcessGroup) -> None:
-        self._bits, self._grid, self._group = bits, grid, group
+    def __init__(self, model: nn.Module, grid: RankGrid, group: dist.ProcessGroup) -> None:
+        self.bits = 0
+        """for each number; with 0, the mean is exact. All ranks must change this between the same two passes"""
+        self._grid, self._group = grid, group
+        self._uneven: set[Tensor] = set()
+        """the parameters whose gradients get scales"""
+        self._pass_number = 1
         self._first_ranks = group
         self._own_host: dist.ProcessGroup | None = None
         if grid.ranks_per_worker > 1:
@@ -82,17 +78,17 @@ class GradientHook:
         """The hook. The futures of a backward pass complete with its last bucket."""
         if self.replacement:
             return self.replacement(bucket)
+        if not self.bits:
+            return allreduce_hook(self._group, bucket)
         gradient = bucket.buffer()
         if gradient.is_sparse:
             gradient = gradient.coalesce() / self._grid.world
             self._lengths.append(gradient.indices().nbytes + gradient.values().nbytes)
             dist.all_reduce(gradient, group=self._group)
         else:
-            layouts = _layouts(tuple(tuple(tensor.shape) for tensor in bucket.gradients()), self._bits)
-            for layout, part in zip(
-                layouts, gradient.split_with_sizes([layout.size for layout in layouts]), strict=True
-            ):
-                self._send(part, layout)
+            codes = self._codes_for(bucket)
+            for code, part in zip(codes, gradient.split_with_sizes([code.layout.size for code in codes]), strict=True):
+                self._send(part, code)
         future: Future[Tensor] = Future()
         self._buckets.append((future, gradient))
         self._parameters_seen += len(bucket.parameters())  # is_last() is wrong in the first step of a static graph
@@ -100,20 +96,29 @@ class GradientHook:
             self._finish_pass()
         return future
 
-    def _send(self, gradient: Tensor, layout: CodeLayout) -> None:
+    def _codes_for(self, bucket: GradBucket) -> list[ScaledCode]:
+        parameters = bucket.parameters()
+        if self._pass_number in LOOKS:
+            votes = torch.stack(list(map(has_uneven_columns, bucket.gradients()))).float()
+            dist.all_reduce(votes, group=self._group)
+            self._uneven.update(compress(parameters, votes.tolist()))
+        shapes = tuple(tuple(parameter.shape) for parameter in parameters)
+        return _codes(shapes, tuple(parameter in self._uneven for parameter in parameters), self.bits)
+
+    def _send(self, gradient: Tensor, code: ScaledCode) -> None:
         grid = self._grid
-        self._make_room(grid.workers * layout.message_bytes)
+        self._make_room(grid.workers * code.message_bytes)
         if self._own_host:
             dist.all_reduce(gradient.div_(grid.ranks_per_worker), group=self._own_host)
-        messages = gradient.new_empty(grid.workers, layout.message_bytes, dtype=torch.uint8)
+        messages = gradient.new_empty(grid.workers, code.message_bytes, dtype=torch.uint8)
         gathering = None
         if grid.position == 0:
             own = messages[grid.worker]
             seed = seeds.entropy("eden", grid.worker, next(self._message_numbers))
-            eden_codes.encode(gradient, layout, seed, own)
+            code.encode(gradient, seed, own)
             gathering = dist.all_gather(list(messages), own, self._first_ranks, async_op=True)
-        self._parts.append(_Part(gradient, layout, messages, gathering))
-        self._lengths.append(layout.message_bytes)
+        self._parts.append(_Part(gradient, code, messages, gathering))
+        self._lengths.append(code.message_bytes)
 
     def _make_room(self, needed: int) -> None:
         while self._parts and needed + sum(part.messages.nbytes for part in self._parts) > self._room:
@@ -125,7 +130,7 @@ class GradientHook:
             part.gathering.wait()
         if self._own_host:
             dist.broadcast(part.messages, self._grid.row[0], self._own_host)
-        eden_codes.decode_mean(part.messages, part.layout, part.gradient)
+        part.code.decode_mean(part.messages, part.gradient)
 
     def _finish_pass(self) -> None:
         while self._parts:
@@ -135,22 +140,29 @@ class GradientHook:
         self.message_lengths = self._lengths
         self._buckets, self._lengths = [], []
         self._parameters_seen = 0
+        self._pass_number += 1
 
 
 @lru_cache(maxsize=1024)
-def _layouts(shapes: Shapes, bits: int) -> list[CodeLayout]:
-    """Those of the consecutive parts of a bucket."""
+def _codes(shapes: Shapes, are_uneven: tuple[bool, ...], bits: int) -> list[ScaledCode]:
+    """Those of the consecutive parts of a bucket. It can hold a large embedding, and at first the whole model."""
     parts: list[list[tuple[int, ...]]] = [[]]
-    for shape in _cut_between_rows(shapes):
-        if parts[-1] and sum(map(prod, parts[-1])) + prod(shape) > LONGEST_PART:
-            parts.append([])
-        parts[-1].append(shape)
-    return [eden_codes.layout_of(tuple(part), bits) for part in parts]
+    columns: list[list[int]] = [[]]
+    for shape, is_uneven in zip(shapes, are_uneven, strict=True):
+        for piece in _cut_between_rows(shape):
+            if parts[-1] and sum(map(prod, parts[-1])) + prod(piece) > chunks.GPU_CHUNK:
+                parts.append([])
+                columns.append([])
+            parts[-1].append(piece)
+            columns[-1].append(prod(piece[1:]) if is_uneven else 0)
+    layouts = (eden_codes.layout_of(tuple(part), bits) for part in parts)
+    return list(map(ScaledCode, layouts, map(tuple, columns)))
 
 
-def _cut_between_rows(shapes: Iterable[tuple[int, ...]]) -> Iterator[tuple[int, ...]]:
-    for shape in filter(prod, shapes):
-        rows, *row_shape = shape or (1,)
-        most = max(1, LONGEST_PART // prod(row_shape))
-        for first in range(0, rows, most):
-            yield min(most, rows - first), *row_shape
+def _cut_between_rows(shape: tuple[int, ...]) -> Iterator[tuple[int, ...]]:
+    if not prod(shape):
+        return
+    rows, *row_shape = shape or (1,)
+    most = max(1, chunks.GPU_CHUNK // prod(row_shape))
+    for first in range(0, rows, most):
+        yield min(most, rows - first), *row_shape

@@ -1,14 +1,15 @@
-"""Warns of the habits of a DDP script that do not suit the two sets of weights of ``streaming-sgd``."""
+"""Finds the habits of a DDP script that do not suit the two sets of weights of ``streaming-sgd``."""
 
 from collections.abc import Callable, Set
 
-from torch import Tensor
+from torch import Tensor, nn
 
+from manyhands.own_loop.drop_in.choosing import TWO_BITS
 from manyhands.own_loop.steps.hooks import with_gradients
 from manyhands.own_loop.watchers.mistakes import WATCHED
 from manyhands.utils.system.tensors import graph_of
 
-REMEDY = "use the strategy all-reduce:compression=eden:2"
+REMEDY = f"use the strategy {TWO_BITS}"
 IN_A_ROW = 5
 """steps with a pass without gradients. An evaluation is rarer"""
 WITHOUT_GRADIENTS = (
@@ -20,50 +21,64 @@ WITHOUT_BACKWARD = (
     f"outputs: evaluate under torch.no_grad(), or {REMEDY}"
 )
 BEFORE_THE_WRAPPER = (
-    "the script calls a layer outside of the wrapper. It has older weights there, which can ruin the training: "
-    f"call it in forward(), or {REMEDY}"
+    "the script computes with a parameter outside of the wrapper. It has older values there, which can ruin the "
+    f"training: use it only in forward(), or {REMEDY}"
 )
+OUTSIDE = "the script trains a part of the model outside of the wrapper"
 
 
 class PassWatcher:
-    """Sees the passes through the wrapper. ``warn`` must show each text only once."""
+    """Sees all passes through the model. ``warn`` must show each text only once."""
 
     def __init__(self, parameters: Set[Tensor], warn: Callable[[str], None]) -> None:
-        self._parameters, self._warn = parameters, warn
+        self._warn = warn
+        self.habit = ""
+        """why the steps are not plain; empty if the script uses its model only in the wrapper's training passes"""
+        self._only_inside = set(parameters)
+        """the parameters that have the host's own values only within the wrapper"""
         self._steps = self._passes = 0
         self._awaiting_backward: set[int] = set()
         """the numbers of such training passes"""
         self._overdue: set[int] = set()
         """those that were waiting at the end of the last step"""
-        self._last_without_gradients = -1
-        self._last_plain_step = -1
+        self._last_other_pass = self._last_plain_step = 0
 
     def before_training_pass(self, inputs: object) -> None:
-        if self._steps >= WATCHED or self._awaiting_backward:  # the inputs may be the outputs of an earlier pass
+        if not 0 < self._steps < WATCHED or self._awaiting_backward:  # the inputs may be the outputs of an earlier pass
             return
         leaves = (getattr(node, "variable", None) for node in graph_of(*with_gradients(inputs)))
-        if not self._parameters.isdisjoint(leaves):
+        if not self._only_inside.isdisjoint(leaves):
+            self.habit = OUTSIDE
             self._warn(BEFORE_THE_WRAPPER)
 
     def after_training_pass(self, outputs: list[Tensor]) -> None:
         self._passes += 1
         number = self._passes
-        for output in outputs:
+        for output in outputs if self._steps else ():  # a script may try its model before it trains
             self._awaiting_backward.add(number)
             output.register_hook(lambda _: self._awaiting_backward.discard(number))  # type: ignore[no-untyped-call]
 
-    def note_pass_without_gradients(self) -> None:
-        self._last_without_gradients = self._steps
+    def note_layer_outside(self, layer: nn.Module) -> None:
+        """Note that the script trains a layer outside of the wrapper."""
+        self.habit = OUTSIDE
+        self._only_inside.difference_update(layer.parameters())
+
+    def note_other_pass(self) -> None:
+        """Note a pass that is not for training. It is no habit if it is as rare as an evaluation."""
+        if 0 < self._steps - self._last_other_pass < IN_A_ROW:
+            self.habit = "the script also calls its model outside of training passes"
+        self._last_other_pass = self._steps
 
     def after_step(self, *, is_within_forward: bool) -> None:
         """``is_within_forward``: whether the model has made its backward pass itself, as Lightning's may."""
         if is_within_forward:
             self._awaiting_backward.clear()
-        if self._last_without_gradients < self._steps:
+        if self._last_other_pass < self._steps:
             self._last_plain_step = self._steps
-        elif self._steps - self._last_plain_step == IN_A_ROW:
+        elif self._steps - self._last_plain_step >= IN_A_ROW:
             self._warn(WITHOUT_GRADIENTS)
         if self._overdue & self._awaiting_backward:  # a script may make two passes, and then two backward passes
+            self.habit = "a pass with gradients had no backward pass"
             self._warn(WITHOUT_BACKWARD)
         self._awaiting_backward -= self._overdue
         self._overdue = set(self._awaiting_backward)

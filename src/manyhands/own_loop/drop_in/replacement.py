@@ -22,7 +22,7 @@ def replace_ddp(strategy: str, out: str | None = None) -> None:
         vars(module)["DistributedDataParallel"] = DistributedDataParallel
     inform_on_host(f"the script gets manyhands.DistributedDataParallel in the place of PyTorch's, with {strategy}")
     notice = _UnusedNotice()
-    register_optimizer_step_post_hook(notice.show)
+    DistributedDataParallel.until_made.enter_context(register_optimizer_step_post_hook(notice.show))
     atexit.register(notice.show)
 
 

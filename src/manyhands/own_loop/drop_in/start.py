@@ -10,7 +10,6 @@ from typing import Any
 
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
@@ -18,16 +17,20 @@ from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.learner.state import mark
 from manyhands.own_loop import checks
 from manyhands.own_loop.choosing import ALL_REDUCE
+from manyhands.own_loop.drop_in.auto import AutoTraining
 from manyhands.own_loop.drop_in.gradient_hook import GradientHook
 from manyhands.own_loop.drop_in.snapshots import SnapshotCheck
 from manyhands.own_loop.drop_in.streaming import StreamingTraining
 from manyhands.own_loop.drop_in.training import DropInTraining, say_unused
+from manyhands.own_loop.drop_in.worker import DropInWorker
 from manyhands.own_loop.hints import OWN_LOOP
 from manyhands.own_loop.job import ScriptJob, watch_exit
+from manyhands.own_loop.link import measure_link
 from manyhands.own_loop.startup import RunOptions, start_run
 from manyhands.own_loop.steps.hooks import Arguments, uncompiled
 from manyhands.own_loop.torch_private import compiles_ddp_itself, is_ignored_by_ddp
 from manyhands.strategies import Strategy
+from manyhands.strategies.auto import USUAL_BUCKET, AutoStrategy, bucket_bytes
 from manyhands.strategies.capabilities import capabilities_of
 from manyhands.updates.eden import Eden
 from manyhands.utils.errors import UserError
@@ -41,6 +44,8 @@ HINTS = replace(
     calls={"distribute()": "DistributedDataParallel()", "run.finish()": ""},
 )
 SPECIAL_ARGUMENTS = ("delay_all_reduce_named_params", "mixed_precision")
+BUCKETS, SMALLEST_BUCKET = 8, 2**17
+"""for a small model with eden. They do not depend on the link, so that such a run can be repeated"""
 
 
 class NoOptimizer(Optimizer):
@@ -72,10 +77,23 @@ def _obstacle(model: nn.Module, arguments: Mapping[str, Any], strategy: Strategy
         checks.check_model(model, NoOptimizer(), HINTS)
     except UserError as error:
         return str(error).partition(": ")[0].replace("distribute", "a strategy")
-    if isinstance(strategy.compression, Eden):  # its hook needs all buckets
-        if compiles_ddp_itself():
-            return "the script uses the python_reducer of torch.compile"
-        return "the script skips unused buckets" if arguments.get("skip_all_reduce_unused_params") else ""
+    if isinstance(strategy.compression, Eden):
+        return _why_not_compressing(arguments)
+    return _why_not_streaming(model) if _streams(strategy) else ""
+
+
+def _streams(strategy: Strategy) -> bool:
+    return capabilities_of(strategy).has_shared_weights
+
+
+def _why_not_compressing(arguments: Mapping[str, Any]) -> str:
+    """The hook needs all buckets."""
+    if compiles_ddp_itself():
+        return "the script uses the python_reducer of torch.compile"
+    return "the script skips unused buckets" if arguments.get("skip_all_reduce_unused_params") else ""
+
+
+def _why_not_streaming(model: nn.Module) -> str:
     if _buffers_of_observers(model):
         return "the observers of its quantization change the shapes of their buffers"
     addresses = [parameter.data_ptr() for parameter in trainable(model) if parameter.numel()]
@@ -88,31 +106,28 @@ def _buffers_of_observers(model: nn.Module) -> list[str]:
 
 
 def start_training(
-    wrapper: DistributedDataParallel,
     arguments: Mapping[str, Any],
     strategy: Strategy,
     out: Path | str | None,
     share_buffers: Callable[[], None],
 ) -> DropInTraining:
-    """Meet the other ranks, and give all the weights of rank 0. ``share_buffers``: a method of the ``wrapper``."""
-    model = wrapper.module
+    """Meet the other ranks, and give all the weights of rank 0.
+
+    ``arguments``: of PyTorch's class, which is made afterwards. ``share_buffers``: a method of the wrapper.
+    """
+    model, group = arguments["module"], _group_in(arguments)
     checks.check_options(out, None, TIMEOUT, None)
     _watch_end()
     _end_replaced_trainings(model)
     job, snapshots = ScriptJob.join(TIMEOUT), SnapshotCheck(model)
     ranks_per_host = gcd(*job.gather(HINTS.call("distribute()"), job.place.local_world))
     compression = strategy.compression
-    is_for_slow_links = isinstance(compression, Eden) or capabilities_of(strategy).has_shared_weights
+    is_for_slow_links = isinstance(compression, Eden) or _streams(strategy)
     if ranks_per_host == job.place.world and is_for_slow_links:
         name = compression.name if isinstance(compression, Eden) else strategy.name
         inform_on_host(f"{name} has nothing to send, because all ranks are on one host: DDP trains the model")
         strategy = checks.read_strategy(ALL_REDUCE)
-    first_tensors: list[Tensor] = list(model.parameters())
-    if wrapper.broadcast_buffers or arguments.get("forward_sync_buffers") is not None:
-        first_tensors += model.buffers()
-    mark(model, dict.fromkeys(_buffers_of_observers(model), False))
-    if not wrapper.broadcast_buffers:
-        mark(model, dict.fromkeys(dict(model.named_buffers(remove_duplicate=False)), False))
+    first_tensors = [*model.parameters(), *_mark_buffers(model, arguments)]
     options = RunOptions(
         strategy=strategy,
         out=_free_folder(out),
@@ -120,18 +135,66 @@ def start_training(
         weight=1.0,
         timeout=TIMEOUT,
         hints=HINTS,
-        is_behind_ddp=True,
+        worker_class=DropInWorker,
         first_tensors=first_tensors,
-        allows_nccl=dist.get_backend(wrapper.process_group) != "gloo",
+        allows_nccl=dist.get_backend(group) != "gloo",
     )
     worker, logger = start_run(model, NoOptimizer(), options)
-    if not isinstance(compression, Eden):
+    grid, gradient_bytes = worker.node.grid, sum(parameter.nbytes for parameter in trainable(model))
+    training: DropInTraining
+    if isinstance(strategy, AutoStrategy) and grid.workers > 1:
         _watch_optimizers()
-        return StreamingTraining(worker, logger, snapshots, share_buffers)
-    training = DropInTraining(worker, logger, snapshots, share_buffers)
-    if worker.node.grid.workers > 1:
-        training.hook = GradientHook(model, compression.bits, worker.node.grid, wrapper.process_group)
+        training = AutoTraining(worker, logger, snapshots, share_buffers)
+        _prepare_choice(training, arguments, gradient_bytes)
+    elif _streams(strategy):
+        _watch_optimizers()
+        training = StreamingTraining(worker, logger, snapshots, share_buffers)
+        training.link = measure_link(worker.weights.ranks, worker.weights.device, gradient_bytes)
+    else:
+        training = DropInTraining(worker, logger, snapshots, share_buffers)
+        if isinstance(strategy.compression, Eden):
+            training.hook = GradientHook(model, grid, group)
+            training.bucket_bytes = min(max(gradient_bytes / BUCKETS, SMALLEST_BUCKET), USUAL_BUCKET)
+    training.follow_strategy()
     return training
+
+
+def _group_in(arguments: Mapping[str, Any]) -> dist.ProcessGroup:
+    mesh = arguments.get("device_mesh")
+    group = mesh.get_group(0) if mesh else arguments.get("process_group") or dist.group.WORLD
+    assert isinstance(group, dist.ProcessGroup)
+    return group
+
+
+def _mark_buffers(model: nn.Module, arguments: Mapping[str, Any]) -> list[Tensor]:
+    """Mark those that stay local. Returns those that get the values of rank 0 at the start."""
+    at_start, in_steps = True, arguments.get("forward_sync_buffers")
+    if in_steps is None:
+        at_start = in_steps = arguments.get("broadcast_buffers") in (None, True)
+    mark(model, dict.fromkeys(_buffers_of_observers(model), False))
+    if not in_steps:
+        mark(model, dict.fromkeys(dict(model.named_buffers(remove_duplicate=False)), False))
+    return list(model.buffers()) if at_start else []
+
+
+def _prepare_choice(training: AutoTraining, arguments: Mapping[str, Any], gradient_bytes: int) -> None:
+    """Tell the chooser what the model and the arguments allow. On a fast link, PyTorch keeps its buckets."""
+    model, chooser, link = arguments["module"], training.chooser, training.chooser.link
+    assert link
+    if training.has_streamed_before:
+        chooser.keep_streaming()
+    elif _why_not_compressing(arguments):
+        chooser.never_compress()
+    else:
+        training.hook = GradientHook(model, training.worker.node.grid, _group_in(arguments))
+        if megabytes := arguments.get("bucket_cap_mb"):
+            chooser.facts.bucket_bytes = megabytes * 2**20
+        elif not link.is_fast:
+            weights = sum(map(Tensor.numel, trainable(model)))
+            training.bucket_bytes = bucket_bytes(weights, gradient_bytes, link.bandwidth, link.latency)
+            chooser.facts.bucket_bytes = training.bucket_bytes
+    if obstacle := _why_not_streaming(model):
+        training.rule_out_streaming(obstacle)
 
 
 def _free_folder(out: Path | str | None) -> Path | None:

@@ -11,32 +11,29 @@ from contextlib import suppress
 from typing import Any, ClassVar
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
 from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.own_loop.checks import parameters_of
-from manyhands.own_loop.choosing import MOST_TRIAL_STEPS
 from manyhands.own_loop.drop_in.habits import PassWatcher
+from manyhands.own_loop.drop_in.layer_calls import LayerCalls
 from manyhands.own_loop.drop_in.snapshots import SnapshotCheck
+from manyhands.own_loop.drop_in.states import Gradient, Phase
 from manyhands.own_loop.drop_in.training import DropInTraining
 from manyhands.own_loop.drop_in.weight_pair import WeightPair
-from manyhands.own_loop.link import measure_link
+from manyhands.own_loop.link import WorkersLink
 from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.startup import take_first_weights
 from manyhands.own_loop.steps.hooks import Arguments, Closure, uncompiled, with_closure, with_gradients
 from manyhands.own_loop.torch_private import at_end_of_pass, base_of, count_collectives
 from manyhands.own_loop.watchers.mistakes import WATCHED
-from manyhands.own_loop.watchers.optimizer_kind import OptimizerKind
 from manyhands.own_loop.watchers.second_copies import OptimizerCopyWatcher, why_replicas_must_be_equal
 from manyhands.own_loop.watchers.watcher import StepView
 from manyhands.own_loop.worker import Worker
 from manyhands.utils.config.units import format_seconds
 from manyhands.utils.errors import RunError, UserError
-
-STEPS_WITH_MEETINGS = 1 + max(WATCHED, MOST_TRIAL_STEPS)
-"""the first ones, in which the ranks may compare their gradients and times"""
 
 
 class StreamingTraining(DropInTraining):
@@ -53,62 +50,112 @@ class StreamingTraining(DropInTraining):
         self, worker: Worker, logger: RunLogger | None, snapshots: SnapshotCheck, share_buffers: Callable[[], None]
     ) -> None:
         super().__init__(worker, logger, snapshots, share_buffers)
-        self._passes = PassWatcher(self._parameters, worker.warn)
+        self._passes = PassWatcher(self._parameters, self._warn_if_streaming)
+        self._layer_calls = LayerCalls(self._weights.model, self._parameters, self._before_layer, self._after_layer)
+        worker.hooks.callback(self._layer_calls.stop)
+        self._trained_outside: set[nn.Module] = set()
+        """the layers whose calls outside of the wrapper have been a part of a step's loss"""
         self._optimizers = weakref.WeakSet[Optimizer]()
         self._copy_watchers: dict[Optimizer, OptimizerCopyWatcher] = {}
         """those that are not done"""
         self._pair: WeightPair | None = None
-        self._has_optimizer = self._has_streamed = self._trains_in_eval_mode = False
-        self._has_updated = self._is_step_open = False
-        self._has_own_gradient = True
-        """false if the script trains past the wrapper, or only in ``no_sync``. Its updates then change what it sees"""
+        self._gradient = Gradient.OWN
+        self._trains_in_eval_mode = False
         self._collectives = 0
         """those of the script until the optimizer's present update"""
-        if worker.chooser and any(parameter in self._streamed for parameter in self._parameters):
-            worker.chooser.keep_streaming()
-        self._link = worker.chooser.link if worker.chooser else None
-        if self._streams and not self._link:
-            self._link = measure_link(self._weights.ranks, self._weights.device, self._gradient_bytes)
+        self.link: WorkersLink | None = None
+
+    @property
+    def has_streamed_before(self) -> bool:
+        """Whether some of its parameters have, through an earlier wrapper."""
+        return any(parameter in self._streamed for parameter in self._parameters)
 
     @property
     def _streams(self) -> bool:
         return bool(self._node.capabilities.has_shared_weights)
 
+    @property
+    def _may_stream(self) -> bool:
+        """Whether it streams, or may soon."""
+        return self._streams
+
+    def _warn_if_streaming(self, warning: str) -> None:
+        if self._streams:
+            self.worker.warn(warning)
+
     # ---- forward passes
+
+    @property
+    def _is_training_pass(self) -> bool:
+        return torch.is_grad_enabled() and (self._weights.model.training or self._trains_in_eval_mode)
 
     @uncompiled
     def follows_forward(self) -> bool:
-        is_running = super().follows_forward()
+        is_running, has_streamed = super().follows_forward(), self._phase is Phase.STREAMING
         if not torch.is_grad_enabled():
-            self._passes.note_pass_without_gradients()
-            return is_running or self._has_streamed
-        if self._has_streamed and not is_running:
+            return is_running or has_streamed
+        if has_streamed and not is_running:
             with self.worker.calling():  # it raises the error that has ended the run, if there was one
                 raise UserError("a newer wrapper or run has taken over these parameters: train through that one")
-        return is_running and self._has_optimizer
+        return is_running and self._phase is not Phase.WITHOUT_OPTIMIZER
 
     @uncompiled
     def enter_forward(self, inputs: object, *, is_synced: bool) -> bool:
+        self._layer_calls.stop()
+        if self._is_training_pass:
+            self._passes.before_training_pass(inputs)
+        else:
+            self._passes.note_other_pass()
         if super().enter_forward(inputs, is_synced=is_synced):
             return True
+        self._begin_pass()
+        return self._streams
+
+    def _begin_pass(self) -> None:
         if self._pair:
             self._pair.reset()
             self._end_open_step()
-            self._pair.take_changes()
-            if self._weights.model.training or self._trains_in_eval_mode:
+            self._pair.before_pass()
+            if self._is_training_pass:
                 self._pair.hold("forward")
-                self._passes.before_training_pass(inputs)
-        return self._streams
 
-    def after_forward(self, outputs: object) -> None:
-        super().after_forward(outputs)
+    @uncompiled
+    def leave_forward(self, outputs: object) -> None:
+        if self._is_in_forward and self._is_training_pass:
+            self._passes.after_training_pass(_reached_by_backward(outputs))
+        super().leave_forward(outputs)
+        if torch.is_grad_enabled():
+            self._end_pass(outputs)
+        if self.worker.is_running and self._phase in (Phase.AVERAGING, Phase.STREAMING) and self._may_stream:
+            self._layer_calls.start()
+
+    def _end_pass(self, outputs: object) -> None:
         if self._pair and self._pair.is_held_for("forward"):
             self._pair.let_go("forward")
-            # If the script changes a view in place, the backward pass reaches only its base.
-            reached = list(with_gradients([(output, base_of(output)) for output in with_gradients(outputs)]))
-            self._passes.after_training_pass(reached)
-            for output in reached:
+            for output in _reached_by_backward(outputs):
                 output.register_hook(lambda _: self._hold_for_backward())  # type: ignore[no-untyped-call]
+
+    # ---- layers that the script calls itself
+
+    def _before_layer(self, layer: nn.Module) -> None:
+        """Give it the own weights if it has been trained like this. Otherwise, the call may be an evaluation."""
+        if not self._is_training_pass:
+            self._passes.note_other_pass()
+        elif layer in self._trained_outside:
+            self._begin_pass()
+        else:
+            self._passes.note_layer_outside(layer)
+
+    def _after_layer(self, layer: nn.Module, outputs: object) -> None:
+        def note_backward(_: Tensor) -> None:
+            if self._is_last is not None:  # the step has a pass through the wrapper too
+                self._trained_outside.add(layer)
+
+        if layer in self._trained_outside:
+            self._end_pass(outputs)
+            return
+        for output in _reached_by_backward(outputs):
+            output.register_hook(note_backward)  # type: ignore[no-untyped-call]
 
     # ---- backward passes
 
@@ -124,9 +171,9 @@ class StreamingTraining(DropInTraining):
             self._hold_for_backward()
             self._end_open_step()
         if self._pair and self._pair.is_held_for("backward") and self._is_last:
-            self._has_own_gradient, self._has_updated = True, False
-        elif self._has_updated:
-            self._has_own_gradient = False
+            self._gradient = Gradient.OWN
+        elif self._gradient is Gradient.APPLIED:
+            self._gradient = Gradient.UNSYNCED
         super()._note_gradient(parameter)
 
     def _end_plain_pass(self) -> None:
@@ -135,23 +182,30 @@ class StreamingTraining(DropInTraining):
         super()._end_plain_pass()
 
     def _after_synced_pass(self) -> None:
+        self._passes.after_step(is_within_forward=self._is_in_forward)
         if not self._streams:
             super()._after_synced_pass()
             return
-        self._passes.after_step(is_within_forward=self._is_in_forward)
         self._pair = self._pair or self._begin_streaming()
         with self._pair.updating_shown() as have_met:
-            # The ranks of a host complete their weights together, and one of them might skip its update.
-            if have_met or self._node.done < STEPS_WITH_MEETINGS or self._weights.is_divided:
+            if have_met or self._step_needs_meeting:
                 self._end_step()
             else:
-                self._is_step_open = True
+                self._gradient = Gradient.OWN_IN_OPEN_STEP
                 self.worker.job.hand_over_gradient()  # a rank that has changed its weights must not wait for this one
+
+    @property
+    def _step_needs_meeting(self) -> bool:
+        """Then it cannot wait for the update, which one rank might skip.
+
+        All ranks compare their first gradients, and those of a host complete their weights together.
+        """
+        return self._node.done <= WATCHED or self._weights.is_divided
 
     def _end_open_step(self) -> None:
         """End the step after the optimizer's update; if the script has skipped that, before it goes on."""
-        if self._pair and self._is_step_open:
-            self._is_step_open = False
+        if self._pair and self._gradient is Gradient.OWN_IN_OPEN_STEP:
+            self._gradient = Gradient.OWN
             with self.worker.calling(), self._pair.holding("exchange"):
                 self._end_step()
 
@@ -162,7 +216,7 @@ class StreamingTraining(DropInTraining):
         self._node.timer.lap("waiting", "for all")
         self.worker.overheads.book()
         self._step.rebase([slice(0, len(self._weights.part))])
-        pair, self._has_streamed = WeightPair(self.worker), True
+        pair, self._phase = WeightPair(self.worker), Phase.STREAMING
         for parameter in self._parameters:
             self._streamed[parameter] = True
         if self._is_in_forward:
@@ -175,10 +229,14 @@ class StreamingTraining(DropInTraining):
         """The first gradient comes before any step hook."""
         for optimizer in filter(self._follows, optimizers):
             self._snapshots.note_optimizer(optimizer)
-        if self.worker.is_running and not self._has_optimizer:
-            inform_on_host(
-                "no optimizer has the model's parameters, so PyTorch averages the gradients until one takes a step"
-            )
+        if self.worker.is_running and not self._optimizers:
+            self._wait_for_optimizer()
+
+    def _wait_for_optimizer(self) -> None:
+        self._phase = Phase.WITHOUT_OPTIMIZER
+        inform_on_host(
+            "no optimizer has the model's parameters, so PyTorch averages the gradients until one takes a step"
+        )
 
     def _follows(self, optimizer: Optimizer) -> bool:
         """Whether this optimizer is one of the run's. A new one may end the run."""
@@ -186,20 +244,23 @@ class StreamingTraining(DropInTraining):
             return True
         if not self.worker.is_running or self._parameters.isdisjoint(parameters_of(optimizer)):
             return False
-        problem = why_replicas_must_be_equal(optimizer, self._node.grid)
         if isinstance(optimizer, LBFGS):
-            problem = "LBFGS, which compares the gradients of several passes"
-        if problem:
-            self.step_aside(f"the script trains with {problem}")
+            self.step_aside("the script trains with LBFGS, which compares the gradients of several passes")
+        elif problem := why_replicas_must_be_equal(optimizer, self._node.grid):
+            self.rule_out_streaming(f"the script trains with {problem}")
+        if not self.worker.is_running:
             return False
-        if self._logger and not self._has_optimizer:
-            self._logger.note_optimizer(optimizer)
-        if self.worker.chooser and not self._has_optimizer:
-            self.worker.chooser.optimizer_kind = OptimizerKind(optimizer, self.worker.hooks)
+        if not self._optimizers:
+            self._note_first_optimizer(optimizer)
         self._optimizers.add(optimizer)
         self._copy_watchers[optimizer] = OptimizerCopyWatcher(self._node, optimizer, self.worker.warn)
-        self._has_optimizer = True
         return True
+
+    def _note_first_optimizer(self, optimizer: Optimizer) -> None:
+        if self._phase is Phase.WITHOUT_OPTIMIZER:
+            self._phase = Phase.AVERAGING
+        if self._logger:
+            self._logger.note_optimizer(optimizer)
 
     def before_optimizer(
         self, optimizer: Optimizer, arguments: tuple[Any, ...], named: dict[str, Any]
@@ -212,7 +273,7 @@ class StreamingTraining(DropInTraining):
 
     def _hold_for_update(self) -> None:
         self._collectives = count_collectives()
-        if self._pair and self._has_own_gradient:
+        if self._pair and self._gradient is not Gradient.UNSYNCED:
             self._pair.hold("update")
 
     def _outside_of_update(self, closure: Closure) -> Closure:
@@ -234,23 +295,27 @@ class StreamingTraining(DropInTraining):
             self._copy_watchers[optimizer] = watcher
         if optimizer not in self._optimizers:
             return
-        pair, may_stream = self._pair, self._streams or (self.worker.chooser and not self.worker.chooser.choice)
+        pair = self._pair
         try:
-            if may_stream and self._node.grid.workers > 1 and count_collectives() > self._collectives:
-                self.step_aside(f"the ranks communicate within the step of {type(optimizer).__name__}")
+            if count_collectives() > self._collectives:
+                self.rule_out_streaming(f"the ranks communicate within the step of {type(optimizer).__name__}")
             if pair:
-                self._has_updated = True
                 pair.after_update()
                 self._end_open_step()
+                if self._gradient is Gradient.OWN:
+                    self._gradient = Gradient.APPLIED
         finally:
             if pair:
                 pair.let_go("update")
 
     # ---- the end
 
+    def rule_out_streaming(self, reason: str) -> None:
+        self.step_aside(reason)
+
     def step_aside(self, reason: str) -> None:
         """Leave the model to PyTorch. Raises UserError if it is too late for that."""
-        if self._has_streamed:
+        if self._phase is Phase.STREAMING:
             raise UserError(
                 f"{self._node.strategy.name} has begun, and cannot go on, because {reason}: use the strategy all-reduce"
             )
@@ -268,7 +333,12 @@ class StreamingTraining(DropInTraining):
         super().end()
 
     def _comparison_with_ddp(self) -> str:
-        if not (self._has_streamed and self._link):
+        if self._phase is not Phase.STREAMING or not self.link:
             return super()._comparison_with_ddp()
-        waiting = format_seconds(self._node.done * self._link.exchange_seconds)
+        waiting = format_seconds(self._node.done * self.link.exchange_seconds)
         return f"; DDP would have sent {self._sent_by_ddp()}, and waited up to {waiting} for that"
+
+
+def _reached_by_backward(outputs: object) -> list[Tensor]:
+    """If the script changes a view in place, the backward pass reaches only its base."""
+    return list(with_gradients([(output, base_of(output)) for output in with_gradients(outputs)]))

@@ -6,7 +6,8 @@ such pass, and ranks meet only at the end of one, where DDP could hang too.
 """
 
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import ClassVar
 
 import torch
@@ -18,14 +19,24 @@ from manyhands.clusters.processes.ddp import count_numbers
 from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.nodes.collectives import NATIVE
 from manyhands.own_loop.checks import parameters_of
+from manyhands.own_loop.drop_in.buffers import LARGE
 from manyhands.own_loop.drop_in.gradient_hook import GradientHook
 from manyhands.own_loop.drop_in.snapshots import SnapshotCheck
+from manyhands.own_loop.drop_in.states import Phase
 from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.steps.hooks import LoopHooks, uncompiled
 from manyhands.own_loop.steps.states import StepEvent
 from manyhands.own_loop.watchers.watcher import instances
 from manyhands.own_loop.worker import Worker
+from manyhands.updates.compression import Uncompressed
+from manyhands.updates.eden import Eden
 from manyhands.utils.config.units import format_seconds, format_size
+
+UNCOMPRESSED = Uncompressed()
+LARGE_BUFFERS = (
+    "the model's buffers differ between the ranks, so DDP sends them in each step. They are larger than the compressed "
+    "gradient: if each rank may keep its own, give DDP broadcast_buffers=False"
+)
 
 
 def say_unused(reason: str) -> None:
@@ -47,9 +58,16 @@ class DropInTraining(LoopHooks):
         self._parameters = set(self._weights.parameters)
         self._gradient_bytes = sum(parameter.nbytes for parameter in self._parameters)
         self._itemsize = max(self._weights.parameters, key=Tensor.numel).itemsize
-        self._has_sought_optimizers = self._is_in_forward = False
+        self._phase = Phase.WRAPPED
+        self._is_in_forward = False
+        self._broadcast_bytes = 0
+        """of the buffers in this step"""
+        self._has_saved_bytes = False
+        """whether any step has sent less than DDP would"""
         self.hook: GradientHook | None = None
-        """if the gradients travel compressed"""
+        """if the gradients may travel compressed"""
+        self.bucket_bytes: float | None = None
+        """None if PyTorch's buckets suit"""
         worker.give_way = self._give_way
         self.running.append(self)
 
@@ -58,13 +76,25 @@ class DropInTraining(LoopHooks):
         """Whether the wrapper is gone."""
         return self._share_buffers() is None
 
+    def follow_strategy(self) -> None:
+        """Let the hook do the strategy's compression, in the place of the node."""
+        compression, self._node.compression = self._node.strategy.compression, UNCOMPRESSED
+        if self.hook:
+            self.hook.bits = compression.bits if isinstance(compression, Eden) else 0
+
     # ---- forward passes
+
+    @staticmethod
+    @uncompiled
+    def call_uncompiled(function: Callable[[], None]) -> None:
+        """For the wrapper, whose module must not import torch's compiler."""
+        function()
 
     @uncompiled
     def follows_forward(self) -> bool:
         """Whether the coming forward pass is a matter for the run, and not for PyTorch alone."""
-        if torch.is_grad_enabled() and self.worker.is_running and not self._has_sought_optimizers:
-            self._has_sought_optimizers = True
+        if torch.is_grad_enabled() and self.worker.is_running and self._phase is Phase.WRAPPED:
+            self._phase = Phase.AVERAGING
             self._note_optimizers(self._seek_optimizers())
         return self.worker.is_running
 
@@ -116,16 +146,33 @@ class DropInTraining(LoopHooks):
         self._node.timer.lap("waiting", "for all")
 
     def _after_synced_pass(self) -> None:
-        self._count_bytes()
         if share_buffers := self._share_buffers():
             share_buffers()
+        self._count_bytes()
         self._end_step()
+
+    @contextmanager
+    def broadcasting(self, buffers: Sequence[Tensor]) -> Iterator[None]:
+        """Book the time and the bytes of a block in which rank 0 sends these to all hosts."""
+        node, size = self._node, sum(buffer.numel() * buffer.itemsize for buffer in buffers)
+        if not (self.worker.is_running and self.worker.has_started and node.grid.workers > 1):
+            yield
+            return
+        node.timer.lap("compute", "between steps")
+        yield
+        node.timer.lap("exposed", "buffers")
+        self._broadcast_bytes += size
+        for rank in node.workers[1:] if node.rank == 0 else ():
+            node.account.ledger.note_sent(size, rank)
 
     def _count_bytes(self) -> None:
         """Each rank books its share of what its host has sent."""
         node = self._node
-        if self.hook:
+        if self.hook and self.hook.bits:
+            self._has_saved_bytes = True
             lengths = self.hook.message_lengths
+            if self._broadcast_bytes > max(LARGE, sum(lengths)):
+                self.worker.warn.for_all(LARGE_BUFFERS)
             others = [rank for rank in node.workers if rank != node.rank]
             share = sum(lengths) // node.grid.ranks_per_worker
             node.account.ledger.note_collective(
@@ -137,12 +184,18 @@ class DropInTraining(LoopHooks):
     def _end_step(self) -> None:
         self._step.handle(StepEvent.OPTIMIZER_STEP)
         self._step.handle(StepEvent.OPTIMIZER_END)
+        self._broadcast_bytes = 0
+        self.follow_strategy()
 
     # ---- the end
 
     def step_aside(self, reason: str) -> None:
         """Leave the model to PyTorch."""
-        if self.worker.is_running:
+        if self.hook:
+            self.hook.bits = 0
+        if self.worker.is_running and self._has_saved_bytes:
+            inform_on_host(f"the compression ends here, because {reason}")
+        elif self.worker.is_running:
             say_unused(reason)
         self.end()
 
@@ -185,7 +238,7 @@ class DropInTraining(LoopHooks):
         return f"in {node.done:,} steps, this host has sent {sent} and waited {waited}{self._comparison_with_ddp()}"
 
     def _comparison_with_ddp(self) -> str:
-        if self.hook:
+        if self._has_saved_bytes:
             return f"; DDP would have sent {self._sent_by_ddp()}"
         return ", with the all-reduce of PyTorch's DDP"
 

@@ -14,9 +14,10 @@ from manyhands.own_loop.startup import take_first_weights
 from manyhands.own_loop.steps.flat import FlatVector, VectorWindow
 from manyhands.own_loop.steps.parts import places_in
 from manyhands.own_loop.steps.weights import crc_of
-from manyhands.own_loop.torch_private import copy_each, differences, shares_storage
+from manyhands.own_loop.torch_private import copy_each, differences, shares_storage, version_of
 from manyhands.own_loop.watchers.probes import watch_loading
 from manyhands.own_loop.worker import Worker
+from manyhands.updates import chunks
 from manyhands.utils.system.tensors import same_bits
 
 Purpose = Literal["forward", "backward", "update", "exchange"]
@@ -56,6 +57,10 @@ class WeightPair:
         self._seen_vector = FlatVector(self._seen, self._weights.orders)
         self._places = places_in(self._weights.part.place, tuple(tuple(tensor.shape) for tensor in shown))
         self._holds = Counter[Purpose]()
+        self._marks: list[tuple[int, int]] = []
+        """of the shown values on a GPU, when they came into the model"""
+        self._is_ruined = False
+        """whether the last check has found own values that are not finite"""
         self._has_own = True  # they keep the original memory, because a CUDA graph may have captured its addresses
         self._switch()
         self._changed: set[int] = set()
@@ -114,6 +119,11 @@ class WeightPair:
             else:
                 self._aside[number] = tensor.data
                 tensor.data = wanted
+        if not self._has_own and self._weights.device.type != "cpu":
+            self._marks = self._present_marks()
+
+    def _present_marks(self) -> list[tuple[int, int]]:
+        return [(version_of(tensor), tensor.data_ptr()) for tensor in self._weights.tensors()]
 
     def _shown_and_own(self) -> tuple[Sequence[Tensor], Sequence[Tensor]]:
         in_model = [tensor.data for tensor in self._weights.tensors()]
@@ -124,6 +134,15 @@ class WeightPair:
     def _note_loading(self) -> None:
         self._is_loading = not self._has_own
 
+    def before_pass(self) -> None:
+        """Take the script's changes. That waits for a GPU, so there it needs a sign of one.
+
+        A rare change through ``.data`` leaves no sign, and reaches the own values at the end of the backward pass.
+        """
+        changes_often = self._worker.done - max(self._changed_at.values(), default=-RARE) < RARE
+        if not self._marks or self._is_loading or changes_often or self._marks != self._present_marks():
+            self.take_changes()
+
     def take_changes(self) -> bool:
         """Give the own values what the script has changed, and return whether there was any. This waits for nobody.
 
@@ -131,7 +150,8 @@ class WeightPair:
         script can clamp or decay its weights in each step without losing the progress that is not shared yet.
         """
         (shown, own), is_loaded, step = self._shown_and_own(), self._is_loading, self._worker.done
-        changed = _differing(shown, self._seen)
+        changed, ruined = _compare(shown, self._seen, own if is_loaded or step % BETWEEN_CHECKS == 0 else [])
+        self._is_ruined = bool(set(ruined) - set(changed)) and not is_loaded
         for number in changed:
             is_norm = self._weights.is_norm_statistic(number)
             is_replaced = is_loaded or step - self._changed_at.get(number, -RARE) >= RARE
@@ -145,7 +165,7 @@ class WeightPair:
             if is_loaded or not is_norm:  # any rank may call the model in training mode, without gradients
                 self._changed.add(number)
                 self._has_replaced |= is_replaced
-        for number in _not_finite(own) if is_loaded else ():  # the shared weights may never have been ruined
+        for number in ruined if is_loaded else ():  # the shared weights may never have been ruined
             own[number].copy_(shown[number])
         self._is_loading = False
         return bool(changed)
@@ -219,7 +239,7 @@ class WeightPair:
             yield have_met
             if not self._is_behind:
                 self._show_shared()
-            if self._worker.done % BETWEEN_CHECKS == 0 and _not_finite(self._weights.tensors()):
+            if self._is_ruined:
                 self._worker.warn(
                     f"the weights of rank {self._worker.node.rank} are not finite, so its host contributes nothing to "
                     "the shared ones: skip steps whose gradient is not finite, or use a smaller learning rate"
@@ -248,16 +268,14 @@ def _form(tensor: Tensor) -> tuple[object, ...]:
     return tensor.device, tensor.dtype, tensor.shape, tensor.stride()
 
 
-def _differing(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> list[int]:
-    """Return the numbers of the tensors that differ from their counterparts."""
-    if tensors[0].is_cpu:
-        return [number for number, tensor in enumerate(tensors) if not same_bits(tensor, others[number])]
-    return _numbers_of(differences(tensors, others))
-
-
-def _not_finite(tensors: Sequence[Tensor]) -> list[int]:
-    with torch.no_grad():
-        return _numbers_of(differences(tensors, tensors))
+def _compare(shown: Sequence[Tensor], seen: Sequence[Tensor], own: Sequence[Tensor]) -> tuple[list[int], list[int]]:
+    """Return the numbers of the ``shown`` tensors that differ from the ``seen``, and of ``own`` that are not finite."""
+    if shown[0].is_cpu:
+        flags = [not same_bits(*pair) for pair in zip(shown, seen, strict=True)]
+        flags += differences(own, own, chunks.GPU_CHUNK)
+    else:
+        flags = differences([*shown, *own], [*seen, *own], chunks.GPU_CHUNK)
+    return _numbers_of(flags[: len(shown)]), _numbers_of(flags[len(shown) :])
 
 
 def _numbers_of(flags: Sequence[bool]) -> list[int]:

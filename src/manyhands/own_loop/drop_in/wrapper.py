@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.distributed.algorithms.join import JoinHook
 
 from manyhands.clusters.processes.notices import inform_on_host, notify
 from manyhands.nodes.layout import NORMS
 from manyhands.own_loop import checks
-from manyhands.own_loop.drop_in.gradient_hook import GradientHook, bucket_megabytes
+from manyhands.own_loop.drop_in.buffers import without_equal
+from manyhands.own_loop.drop_in.gradient_hook import GradientHook
 from manyhands.own_loop.torch_private import has_gradient_hooks
 from manyhands.strategies import Strategy
 from manyhands.strategies.auto import AUTO, AutoStrategy
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
     from manyhands.own_loop.drop_in.training import DropInTraining
 
 TorchDataParallel = torch.nn.parallel.DistributedDataParallel
+OWN_HOOK = "the script has a communication hook of its own"
 MASKS_GET_NOISE = (
     "a parameter has a gradient hook. If it masks single weights, eden adds noise to their zeros: apply the mask after "
     "backward(), or use all-reduce without compression"
@@ -60,7 +63,7 @@ class DistributedDataParallel(TorchDataParallel):
     - ``"all-reduce"``: PyTorch averages the gradients as usual.
     - ``"all-reduce:compression=eden:2"``: a communication hook sends them between hosts with two bits per number.
     - ``"streaming-sgd"``: each host keeps its own gradients, and its progress travels while it computes.
-    - ``"auto"`` chooses between the first and the third.
+    - ``"auto"`` prefers them in this order, chooses the bits or the period, and follows the link.
 
     A communication hook of your script takes the place of the strategy, and you get a message. So does ``join()``,
     except with eden. Raises UserError if streaming-sgd has begun by then, for another strategy, or if the ranks have
@@ -70,6 +73,8 @@ class DistributedDataParallel(TorchDataParallel):
     launch_options: ClassVar[tuple[Strategy, str | None] | None] = None
     """the ``--strategy`` and ``--out`` of ``manyhands launch``, which apply where the script has not chosen"""
     has_been_made: ClassVar[bool] = False
+    until_made: ClassVar[ExitStack] = ExitStack()
+    """closes when the script makes one"""
     _training: DropInTraining | None = None
     _hook: GradientHook | None = None
     _is_hook_registered = False
@@ -86,6 +91,7 @@ class DistributedDataParallel(TorchDataParallel):
         from manyhands.own_loop.drop_in.start import can_take_over, start_training
 
         DistributedDataParallel.has_been_made = True
+        self.until_made.close()
         chosen = read_ddp_strategy(strategy)
         if self.launch_options:
             launched_strategy, launched_out = self.launch_options
@@ -94,26 +100,30 @@ class DistributedDataParallel(TorchDataParallel):
         if not can_take_over(module, given, chosen):
             super().__init__(**given)
             return
+        training = start_training(given, chosen, out, self._share_buffers)
         states_buckets = given.get("bucket_cap_mb") is not None or given.get("bucket_cap_mb_list")
-        if chooses_buckets := isinstance(chosen.compression, Eden) and not states_buckets:
-            given["bucket_cap_mb"] = bucket_megabytes(module)
-        super().__init__(**given | {"init_sync": False})  # the run sends only the tensors that differ
-        if chooses_buckets:  # torch.compile cuts its graphs by this, and refuses less. The reducer has its own copy
+        if bucket_bytes := None if states_buckets else training.bucket_bytes:
+            given["bucket_cap_mb"] = bucket_bytes / 2**20
+        try:
+            super().__init__(**given | {"init_sync": False})  # the run has sent only the tensors that differed
+        except Exception:
+            training.end()
+            raise
+        if bucket_bytes:  # torch.compile cuts its graphs by this, and refuses less. The reducer has its own copy
             self.bucket_bytes_cap = max(self.bucket_bytes_cap, 2**20)
-        self._training = start_training(self, given, chosen, out, self._share_buffers)
-        self._hook = self._training.hook
+        self._training, self._hook = training, training.hook
         are_norms = [acts_as(layer, NORMS) for layer in module.modules() if list(layer.buffers(recurse=False))]
         self._has_statistics, self._has_other_buffers = any(are_norms), not all(are_norms)
         self.require_forward_param_sync = self._has_other_buffers
 
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
         """Call the model. A pass with gradients is a part of a training step."""
-        if self._hook and not self._is_hook_registered and torch.is_grad_enabled():
-            torch.compiler.disable(self._register_hook)()  # type: ignore[no-untyped-call]
         training = self._training
         if not (training and training.follows_forward()):
             return super().forward(*inputs, **kwargs)  # type: ignore[no-untyped-call]
         is_local = training.enter_forward((inputs, kwargs), is_synced=self.require_backward_grad_sync)
+        if not is_local:
+            training.call_uncompiled(self._register_hook)
         outputs = None
         try:
             outputs = self._forward_locally(inputs, kwargs) if is_local else super().forward(*inputs, **kwargs)  # type: ignore[no-untyped-call]
@@ -138,9 +148,29 @@ class DistributedDataParallel(TorchDataParallel):
             self._sync_buffers()  # type: ignore[no-untyped-call]
             self.require_forward_param_sync = self._has_other_buffers
 
+    def _distributed_broadcast_coalesced(self, tensors: list[Tensor], *args: Any, **kwargs: Any) -> None:
+        """PyTorch calls this to send the buffers."""
+        broadcast = super()._distributed_broadcast_coalesced
+
+        def send() -> None:
+            needed = without_equal(tensors, self.process_group) if self._compresses else tensors
+            if not needed:
+                return
+            with self._training.broadcasting(needed) if self._training else nullcontext():
+                broadcast(needed, *args, **kwargs)  # type: ignore[no-untyped-call]
+
+        if self._training:
+            self._training.call_uncompiled(send)
+        else:
+            send()
+
+    @property
+    def _compresses(self) -> bool:
+        return bool(self._hook and self._hook.bits)
+
     def _register_hook(self) -> None:
         """As late as possible, because PyTorch can never remove a hook."""
-        if self._hook and not self._is_hook_registered:
+        if self._compresses and not self._is_hook_registered:
             self._is_hook_registered = True
             super().register_comm_hook(self._hook, GradientHook.average)
             if any(map(has_gradient_hooks, self.parameters())):
@@ -148,21 +178,23 @@ class DistributedDataParallel(TorchDataParallel):
 
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
         """Let the script's hook average the gradients, in the place of the strategy."""
+        self._step_aside(OWN_HOOK)
         if self._hook and self._is_hook_registered:
             self._hook.replacement = partial(hook, state)
-            self._hook = None
-            self._end_accounts("the script's own communication hook averages the gradients from now on")
         else:
-            self._step_aside("the script has a communication hook of its own")
             super().register_comm_hook(state, hook)
 
     def _register_builtin_comm_hook(self, comm_hook_type: object) -> None:
-        self._step_aside("the script has a communication hook of its own")
+        self._require_no_hook(OWN_HOOK)
+        self._step_aside(OWN_HOOK)
         super()._register_builtin_comm_hook(comm_hook_type)  # type: ignore[no-untyped-call]
 
     def join_hook(self, **kwargs: Any) -> JoinHook:
         """Let PyTorch handle uneven inputs. Only compressed gradients go on, if their mean is over all ranks."""
-        if self._hook and kwargs.get("divide_by_initial_world_size", True):
+        is_over_all_ranks = kwargs.get("divide_by_initial_world_size", True)
+        if not is_over_all_ranks:
+            self._require_no_hook("its join() divides by the ranks that are left")
+        if self._compresses and is_over_all_ranks:
             self._register_hook()
             self._end_accounts("with join(), the gradients travel compressed, but steps and bytes are not counted")
         else:
@@ -170,10 +202,11 @@ class DistributedDataParallel(TorchDataParallel):
         hook: JoinHook = super().join_hook(**kwargs)  # type: ignore[no-untyped-call]
         return hook
 
-    def _step_aside(self, reason: str) -> None:
+    def _require_no_hook(self, reason: str) -> None:
         if self._hook and self._is_hook_registered:
             raise UserError(f"eden has begun, and cannot go on, because {reason}: use all-reduce without compression")
-        self._hook = None
+
+    def _step_aside(self, reason: str) -> None:
         if self._training:
             self._training.step_aside(reason)
             self._training, self.require_forward_param_sync = None, True

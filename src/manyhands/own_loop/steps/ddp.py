@@ -7,7 +7,6 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 
-from manyhands.clusters.processes.account import Timestamp
 from manyhands.clusters.processes.ddp import Buckets, data_parallel
 from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.own_loop.steps.flat import VectorWindow
@@ -126,49 +125,20 @@ class AveragingBackward:
         self._waiting.enter_context(waiting(group=self._group))
 
 
-class ScriptsOwnDdp:
-    """Books the time of a pass that the script's own DistributedDataParallel averages over all ranks."""
-
-    def __init__(self, node: ScriptNode) -> None:
-        self._node, self._ready = node, node.timer.timestamp()
-
-    def reset(self) -> None:
-        """There is nothing to forget."""
-
-    def note_gradient(self) -> None:
-        self._ready = self._node.timer.timestamp()
-
-    def finish(self) -> None:
-        """Count the time since the last gradient as exposed communication."""
-        node, timer, ready = self._node, self._node.timer, self._ready
-        if len(node.workers) == 1:
-            return
-
-        def book(now: Timestamp) -> None:
-            start, timer.booked = timer.booked, ready.before(now)
-            node.account.book("compute", start, timer.booked, "gradient")
-
-        timer.later(book)
-        timer.lap("exposed", "gradient")
-
-
 class GradientMean:
     """Averages the gradients of a pass over the ranks of the worker, and if the strategy asks, over the workers."""
 
     def __init__(self, node: ScriptNode) -> None:
         self._weights, self._node = node.shared, node
-        self._ddp: AveragingBackward | ScriptsOwnDdp | None = None
+        self._ddp: AveragingBackward | None = None
         self.is_averaging = False
         """whether the running pass needs `note_gradient` and `finish`"""
         self._is_over_workers = False
 
     def begin(self, *, is_last: bool, over_workers: bool) -> None:
         """Begin a backward pass. Only the last one of a step is averaged, but DDP must know what the others use."""
-        if self._node.is_behind_ddp and over_workers:
-            self._ddp, self.is_averaging = self._ddp or ScriptsOwnDdp(self._node), is_last
-            return
         weights, over_workers = self._weights, over_workers and len(self._node.workers) > 1
-        if not isinstance(self._ddp, AveragingBackward) and (weights.is_divided or (over_workers and weights.is_whole)):
+        if not self._ddp and (weights.is_divided or (over_workers and weights.is_whole)):
             self._ddp = AveragingBackward(self._node)
         self.is_averaging, self._is_over_workers = is_last and (over_workers or weights.is_divided), over_workers
 

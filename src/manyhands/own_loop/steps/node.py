@@ -93,9 +93,6 @@ class ScriptNode(ConnectedNode):
     """the values of `initial_weights`, for as long as the strategy needs them"""
     has_epochs: bool
     """if not, the plan has a single one"""
-    is_behind_ddp: bool = False
-    """whether the script trains through `manyhands.DistributedDataParallel`, which averages its gradients for
-    all-reduce, and follows what the script does to the weights"""
     request: ScriptRequest = field(init=False)
     done: int = 0
     """steps of the script so far, also those that its scaler has skipped"""

@@ -26,7 +26,7 @@ from manyhands.own_loop.watchers.probes import LoadWatcher
 from manyhands.own_loop.watchers.watcher import StepView, StepWatcher
 from manyhands.strategies import Strategy
 from manyhands.strategies.capabilities import Capabilities
-from manyhands.updates.compression import Uncompressed
+from manyhands.updates.compression import UnbiasedCompression, Uncompressed
 from manyhands.utils.errors import UserError
 
 IDLE, ACCUMULATING, COMPLETE, EXCHANGED = State.IDLE, State.ACCUMULATING, State.COMPLETE, State.EXCHANGED
@@ -127,6 +127,7 @@ class LoopStep:
         others: OtherRanks,
         optimizer: Optimizer,
         *,
+        mean: GradientMean,
         overflows: Overflows,
         loads: LoadWatcher,
         watchers: Sequence[StepWatcher],
@@ -134,7 +135,7 @@ class LoopStep:
     ) -> None:
         self.node, self.optimizer, self.overflows = node, optimizer, overflows
         self._others, self._loads, self._watchers, self._on_end = others, loads, [*watchers, loads], on_end
-        self._weights, self._mean = node.shared, GradientMean(node)
+        self._weights, self._mean = node.shared, mean
         self._exchanged_ids = set(map(id, node.shared.parameters))
         self.state = IDLE
         self._is_last_pass = False
@@ -416,8 +417,9 @@ class LoopStep:
 
     @property
     def _can_add_after_exchange(self) -> bool:
-        """Whether further passes may add to an exchanged gradient. That needs an exact mean."""
-        return self.node.capabilities.steps_with_mean_gradient and isinstance(self.node.compression, Uncompressed)
+        """Whether further passes may add to an exchanged gradient. That needs a mean without error feedback."""
+        is_stateless = isinstance(self.node.compression, Uncompressed | UnbiasedCompression)
+        return self.node.capabilities.steps_with_mean_gradient and is_stateless
 
     # ---- what the rest of the run may ask
 
@@ -438,8 +440,9 @@ class LoopStep:
 
     @property
     def can_sync_every_pass(self) -> bool:
-        """Whether further backward passes may follow one that has completed the gradient."""
-        return self._can_add_after_exchange or not self.exchanges_gradient
+        """Whether further backward passes may follow one that has completed the gradient, and lose nothing."""
+        is_exact = self._can_add_after_exchange and isinstance(self.node.compression, Uncompressed)
+        return is_exact or not self.exchanges_gradient
 
     def notice_loading(self, *, may_wait: bool = False) -> None:
         """If all ranks have loaded the same weights, measure progress from those. ``may_wait``: for the optimizer."""

@@ -93,50 +93,56 @@ class ReplicaWatcher(StepWatcher):
             self._hooks.close()
 
 
-class ScriptWatcher(StepWatcher):
-    """Looks for a DDP around the model, a scaler that the run lacks, and the script's own collective operations.
+class DdpWatcher(StepWatcher):
+    """Lets training through a DDP around the model raise UserError. One that is never called may stay.
 
     Nothing leads from a model to its wrappers, so the garbage collector finds them. That takes some
-    hundredths of a second, and a run does it only a few times. ``hooks``: closes when the run finishes.
+    hundredths of a second, and a run does it only twice. ``hooks``: closes when the run finishes.
     """
 
-    def __init__(
-        self, job: ScriptJob, node: ScriptNode, overflows: Overflows, warn: RunWarnings, hooks: ExitStack
-    ) -> None:
-        self._job, self._node, self._overflows, self._warn, self._hooks = job, node, overflows, warn, hooks
-        self._steps = 0
-        """that have ended in this process"""
-        self._collectives = self._counted_from = 0
-        """those on the script's process group until the end of that step"""
+    def __init__(self, job: ScriptJob, node: ScriptNode, hooks: ExitStack) -> None:
+        self._job, self._node, self._hooks = job, node, hooks
         self._refuse_ddp()
 
     def after_step(self, step: StepView) -> None:
-        self._steps += 1
-        if self._steps == 1:
-            with self._job.off_the_clock():
-                self._refuse_ddp()  # the script may have made one after the run
-                self._overflows.warn_of_untold_scaler()
-        may_be_trial_with_ddp = self._node.is_behind_ddp and self._node.strategy.joint_steps and self._steps <= WATCHED
-        if self._steps == 1 or may_be_trial_with_ddp:  # whose own operations are on that group too
-            self._collectives, self._counted_from = count_collectives(), self._steps
-        elif self._steps == self._counted_from + WATCHED:
-            self.is_done = True
-            self._adapt_to_collectives(count_collectives() - self._collectives)
+        self.is_done = True
+        with self._job.off_the_clock():
+            self._refuse_ddp()  # the script may have made one after the run
 
     def _refuse_ddp(self) -> None:
-        """Let training through a DDP around the model raise UserError. One that is never called may stay."""
-        if len(self._node.workers) == 1 or self._node.is_behind_ddp:
-            return
         parameters = set(self._node.shared.parameters)
         for wrapper in instances(DistributedDataParallel):
             module = getattr(wrapper, "module", None)  # its construction may have failed
             if module is not None and not isinstance(module, StandIn) and parameters & set(module.parameters()):
                 self._hooks.enter_context(wrapper.register_forward_pre_hook(_refuse_training))
 
+
+class ScriptWatcher(StepWatcher):
+    """Looks for a scaler that the run lacks, and for the script's own collective operations."""
+
+    def __init__(self, job: ScriptJob, node: ScriptNode, overflows: Overflows, warn: RunWarnings) -> None:
+        self._job, self._node, self._overflows, self._warn = job, node, overflows, warn
+        self._steps = 0
+        """that have ended in this process"""
+        self._collectives = self._counted_from = 0
+        """those on the script's process group until the end of that step"""
+
+    def after_step(self, step: StepView) -> None:
+        self._steps += 1
+        if self._steps == 1:
+            self.is_done = len(self._node.workers) == 1
+            with self._job.off_the_clock():
+                self._overflows.warn_of_untold_scaler()
+        if self._steps == 1 or self._node.strategy.joint_steps:  # they matter only if auto leaves such a strategy
+            self._collectives, self._counted_from = count_collectives(), self._steps
+        elif self._steps == self._counted_from + WATCHED:
+            self.is_done = True
+            self._adapt_to_collectives(count_collectives() - self._collectives)
+
     def _adapt_to_collectives(self, count: int) -> None:
         """On a slow link, they would queue behind our messages. So these wait for the backward pass, which has few."""
         strategy = self._node.strategy
-        if count >= WATCHED and len(self._node.workers) > 1 and not strategy.joint_steps:
+        if count >= WATCHED:
             self._node.swaps.holds_back = True
             self._warn.for_all(
                 f"the script has made {count:,} collective operations of its own in {WATCHED} steps; each costs a "

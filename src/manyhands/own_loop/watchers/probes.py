@@ -57,7 +57,7 @@ class LoadWatcher(StepWatcher):
 
     def follow_strategy(self) -> None:
         """Make or drop the probes, as the node's present strategy needs."""
-        if self._node.capabilities.keeps_replicas_equal or self._node.is_behind_ddp:
+        if self._node.capabilities.keeps_replicas_equal:
             self.probes = None
         elif not self.probes:
             self.probes = WeightProbes(self._weights, parameters_of(self._optimizer))

@@ -1,0 +1,55 @@
+"""The run behind a `DistributedDataParallel` with ``"auto"``."""
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from manyhands.own_loop.drop_in.choosing import DropInChooser
+from manyhands.own_loop.drop_in.states import Phase
+from manyhands.own_loop.drop_in.streaming import StreamingTraining
+from manyhands.own_loop.watchers.optimizer_kind import OptimizerKind
+
+
+class AutoTraining(StreamingTraining):
+    """Tells the chooser what the script does. A habit that would end a run of streaming SGD only rules that out."""
+
+    _obstacle = ""
+
+    @property
+    def chooser(self) -> DropInChooser:
+        assert isinstance(self.worker.chooser, DropInChooser)
+        return self.worker.chooser
+
+    def rule_out_streaming(self, reason: str) -> None:
+        if self._streams:
+            super().rule_out_streaming(reason)
+        self._obstacle = self._obstacle or reason
+
+    @property
+    def _may_stream(self) -> bool:
+        return self._streams or self.chooser.is_in_trial
+
+    @property
+    def _step_needs_meeting(self) -> bool:
+        return super()._step_needs_meeting or self.chooser.meets_after_next_step
+
+    def _wait_for_optimizer(self) -> None:
+        """Compressed gradients need none."""
+
+    def _note_first_optimizer(self, optimizer: Optimizer) -> None:
+        super()._note_first_optimizer(optimizer)
+        self.chooser.optimizer_kind = OptimizerKind(optimizer, self.worker.hooks)
+
+    def _note_gradient(self, parameter: Tensor) -> None:
+        super()._note_gradient(parameter)
+        if self.chooser.is_in_trial and self._phase is Phase.AVERAGING:
+            self.chooser.facts.gradients[parameter] = self._node.timer.timestamp()
+
+    def _end_step(self) -> None:
+        facts = self.chooser.facts
+        facts.broadcast_bytes = self._broadcast_bytes
+        facts.why_not_streaming = self._obstacle or self._passes.habit
+        if not (self._optimizers or facts.why_not_streaming):
+            facts.why_not_streaming = "no optimizer has the model's parameters"
+        super()._end_step()
+        facts.gradients.clear()
+        self.link = self.chooser.link

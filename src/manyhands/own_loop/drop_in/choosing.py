@@ -1,0 +1,113 @@
+"""The strategy ``"auto"`` in an unchanged DDP script.
+
+Its trial has one set of weights, with exact or compressed gradients. From there, any choice can follow at any time.
+There is no way back from streaming SGD, because the optimizers of the hosts then differ.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any
+
+from torch import Tensor
+
+from manyhands.clusters.processes.account import Timestamp
+from manyhands.own_loop.choosing import ALL_REDUCE, STREAMING_SGD, StrategyChooser
+from manyhands.own_loop.link import WorkersLink
+from manyhands.strategies.auto import (
+    COMPRESSED,
+    DdpConditions,
+    StrategyChoice,
+    TrainingConditions,
+    choose,
+    pack_buckets,
+)
+
+TWO_BITS = f"{ALL_REDUCE}:compression=eden:2"
+STREAMING = f"{STREAMING_SGD}:period=1,overlap=1"
+BEARABLE_EXCHANGE, BEARABLE_LINK = 0.1, 1e8
+"""seconds, and bytes per second; with either, the gradients of the trial are exact"""
+UNLIKE_DDP = (
+    "unlike with DDP, each host now trains its own weights with its own gradients. Outside of training passes, the "
+    f"model has the shared weights, which lag by a few steps. To keep one set of weights, use {TWO_BITS}"
+)
+
+
+@dataclass
+class ScriptFacts:
+    """What the wrapper finds out at one rank."""
+
+    can_compress: bool = True
+    why_not_streaming: str = ""
+    bucket_bytes: float = 25 * 2**20
+    broadcast_bytes: int = 0
+    """of the buffers that DDP has sent in the last step"""
+    gradients: dict[Tensor, Timestamp] = field(default_factory=dict)
+    """when each parameter has got its gradient in the last step of a trial"""
+
+
+class DropInChooser(StrategyChooser):
+    """Chooses exact DDP, compressed gradients or streaming SGD, and prefers them in this order."""
+
+    @cached_property
+    def facts(self) -> ScriptFacts:
+        return ScriptFacts()
+
+    def _strategy_of_trial(self, link: WorkersLink) -> str:
+        is_slow = link.exchange_seconds > BEARABLE_EXCHANGE and link.bandwidth < BEARABLE_LINK
+        return TWO_BITS if is_slow else ALL_REDUCE
+
+    def never_compress(self) -> None:
+        """Call this before the first step."""
+        self.facts.can_compress = False
+        self._run(ALL_REDUCE)
+
+    def keep_streaming(self) -> None:
+        """Choose only among the settings of streaming SGD, because the workers' optimizers differ already."""
+        self._run(STREAMING)
+
+    def _report(self) -> dict[str, Any]:
+        return super()._report() | {"why_not_streaming": self.facts.why_not_streaming, "buckets": self._buckets()}
+
+    def _can_compress(self) -> bool:
+        return self.facts.can_compress
+
+    def _buckets(self) -> tuple[tuple[float, float], ...]:
+        """See `DdpConditions.buckets`. A parameter without a gradient counts as the last."""
+        now = self._node.timer.timestamp()
+        self._node.timer.catch_up()
+        moments = {parameter: timestamp.before(now) for parameter, timestamp in self.facts.gradients.items()}
+        last, parameters = max(moments.values(), default=0), self._weights.parameters
+        leads = [(last - moments.get(parameter, last)) / 1e9 for parameter in parameters]
+        return pack_buckets([parameter.nbytes for parameter in parameters], leads, self.facts.bucket_bytes)
+
+    def _conditions(self, told: Sequence[Mapping[str, Any]]) -> TrainingConditions:
+        slowest = max(told, key=lambda rank: min(rank["computing"]))
+        ddp = DdpConditions(buckets=slowest["buckets"], broadcast_bytes=self.facts.broadcast_bytes)
+        gradient_bytes = sum(parameter.nbytes for parameter in self._weights.parameters)
+        return replace(super()._conditions(told), ddp=ddp, gradient_bytes=gradient_bytes)
+
+    def _allowed(self, told: Sequence[Mapping[str, Any]]) -> frozenset[str]:
+        allowed = super()._allowed(told) & {ALL_REDUCE, COMPRESSED, STREAMING_SGD}
+        if _why_not_streaming(told) and not self._streams:
+            return allowed - {STREAMING_SGD}
+        return allowed
+
+    def _choose(self, told: Sequence[Mapping[str, Any]]) -> StrategyChoice:
+        """The choice. It says so if only the script or the memory keeps it from streaming."""
+        choice, conditions = super()._choose(told), self._conditions(told)
+        unhindered = choose(replace(conditions, allowed=conditions.allowed | {STREAMING_SGD}, free_memory=None))
+        if unhindered.strategy == choose(conditions).strategy:
+            return choice
+        obstacle = _why_not_streaming(told) or "its copies of the weights do not fit into the memory"
+        return replace(choice, reason=f"{choice.reason}; {STREAMING_SGD} would be faster, but {obstacle}")
+
+    def _adopt(self, choice: StrategyChoice) -> None:
+        has_streamed = self._streams
+        super()._adopt(choice)
+        if self._streams and not has_streamed:
+            self._say(UNLIKE_DDP)
+
+
+def _why_not_streaming(told: Sequence[Mapping[str, Any]]) -> str:
+    return next(filter(None, (rank["why_not_streaming"] for rank in told)), "")

@@ -1,0 +1,174 @@
+"""What "auto" gives an unchanged script. The link and the step's time are stated: a step takes 1 s."""
+
+import re
+from dataclasses import replace
+from unittest.mock import patch
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.nn.modules import module
+
+from ddp_scripts import (
+    IMPORTED,
+    adam,
+    assert_same_bits,
+    bits,
+    follower_with_slow_steps,
+    held_out_loss,
+    listening,
+    loss_of,
+    network,
+    wrap,
+)
+from hosts import on_hosts, own_rank
+from manyhands.own_loop import choosing
+from manyhands.own_loop.drop_in.choosing import DropInChooser
+from manyhands.own_loop.drop_in.training import DropInTraining
+from manyhands.own_loop.link import WorkersLink
+from manyhands.strategies.auto import DdpConditions
+
+pytestmark = [pytest.mark.slow, pytest.mark.unix]
+FAST, SLOW, VERY_SLOW = 1e-4, 8, 60
+"""the steps that an exchange takes"""
+EXACT, EDEN, STREAMING = "all-reduce", "all-reduce:compression=eden:", "streaming-sgd:period="
+LINKS = {
+    (FAST, FAST): [EXACT],
+    (1, 1): [EDEN + "4"],
+    (SLOW, SLOW): [EDEN + "2"],
+    (FAST, SLOW): [EXACT, EDEN + "2"],
+    (SLOW, FAST): [EDEN + "2", EXACT],
+    (SLOW, VERY_SLOW): [EDEN + "2", STREAMING + "3"],
+    (VERY_SLOW, 4 * VERY_SLOW): [STREAMING + "3", STREAMING + "10"],
+    (VERY_SLOW, FAST): [STREAMING + "3", STREAMING + "1"],
+}
+"""at the start and from step 10 on, and the choices"""
+HABITS = {
+    "pseudo-labels": "outside of training passes",
+    "samples at rank 1": "outside of training passes",
+    "layer outside": "outside of the wrapper",
+    "parameter outside": "outside of the wrapper",
+    "no backward pass": "no backward pass",
+    "ZeRO": "ZeroRedundancyOptimizer",
+    "communicating optimizer": "communicate within the step",
+    "own update": "no optimizer",
+    "full memory": "do not fit",
+}
+
+
+def loss_with(habit, net):
+    samples = torch.randn(16, 8)
+    with torch.no_grad():
+        if habit == "pseudo-labels":
+            net(samples)
+        if habit == "samples at rank 1" and own_rank() == 1:
+            net.module(samples)
+    if habit == "no backward pass":
+        net(samples)
+    if habit == "parameter outside":
+        samples = samples + 0 * net.module[-1].bias
+    penalty = 1e-3 * net.module[0](samples).square().mean() if habit == "layer outside" else 0
+    return loss_of(net, samples) + penalty
+
+
+def optimizer_for(habit, model):
+    if habit == "own update":
+        return lambda: [parameter.data.sub_(parameter.grad, alpha=0.1) for parameter in model.parameters()]
+    if habit == "ZeRO":
+        return ZeroRedundancyOptimizer(model.parameters(), torch.optim.Adam, lr=0.02).step
+    if habit == "schedule-free":
+        import schedulefree
+
+        (optimizer := schedulefree.AdamWScheduleFree(model.parameters(), 0.05)).train()
+        return optimizer.step
+    optimizer = adam(model)
+    if habit == "communicating optimizer":
+        optimizer.register_step_post_hook(lambda *_: dist.broadcast(model[0].weight.data, 1))
+    return optimizer.step
+
+
+def train(links, habit="", strategy="auto"):
+    """The weights after each step, the last loss, and what was said."""
+    model, said, seen, measured = network(has_statistics=False), listening(), [], DropInChooser._conditions
+
+    def link(ranks, device, gradient_bytes):
+        is_over = habit == "pause" and len(seen) > 25
+        seconds = links[len(seen) >= 10 and not is_over]
+        return WorkersLink(gradient_bytes / seconds, 0, seconds)
+
+    def conditions(*arguments):
+        ddp = DdpConditions(buckets=tuple((1 / 8, lead / 12) for lead in reversed(range(8))))
+        stated = {"step_seconds": 1, "alone_seconds": None, "overlap_seconds": 0, "eden_seconds": 0, "ddp": ddp}
+        return replace(measured(*arguments), **stated, free_memory=10 * 321 if habit == "full memory" else None)
+
+    with (
+        patch.multiple(choosing, measure_link=link, LinkFollower=follower_with_slow_steps, PAUSE=1000),
+        patch.object(DropInChooser, "_conditions", conditions),
+    ):
+        net, update = wrap(model, strategy), optimizer_for(habit, model)
+        for number in range(50):
+            if number in (0, 15):
+                with torch.no_grad():
+                    loss_of(net)  # an evaluation is no habit
+            model.zero_grad()
+            loss_with(habit, net).backward()
+            update()
+            seen.append(bits(model))
+    assert (VERY_SLOW in links and not habit) or not module._global_forward_pre_hooks
+    if strategy:
+        DropInTraining.running[-1].end()
+    return torch.stack(seen), held_out_loss(model), said()
+
+
+def everything(all_links, habits):
+    results = {links: train(links) for links in all_links}
+    results |= {habit: train((VERY_SLOW, VERY_SLOW), habit) for habit in habits}
+    return results | {"ddp": train((), strategy=None), "pause": train((SLOW, VERY_SLOW), "pause")}
+
+
+@pytest.fixture(scope="module")
+def ranks(tmp_path_factory):
+    hosts = on_hosts(tmp_path_factory.mktemp("hosts"), everything, list(LINKS), list(HABITS), imported=IMPORTED)
+    return [host.result for host in hosts]
+
+
+def choices_in(case, ranks):
+    """Also checks that all ranks have had the same weights after each step, and have learned."""
+    assert_same_bits(*(rank[case][0] for rank in ranks))
+    _, loss, said = ranks[0][case]
+    assert loss < 0.3  # it begins at 2
+    return re.findall(r'auto (?:chose|changes to) "([^,"]*)', said)
+
+
+@pytest.mark.parametrize("links", LINKS, ids=str)
+def test_the_choice_follows_the_link_with_one_line_for_each_change(links, ranks):
+    assert choices_in(links, ranks) == LINKS[links]
+    assert ranks[0][links][2].count("unlike with DDP") == (VERY_SLOW in links)
+
+
+def test_a_fast_link_gives_the_bits_of_ddp(ranks):
+    assert_same_bits(ranks[0][FAST, FAST][0], ranks[0]["ddp"][0])
+
+
+def test_a_short_pause_of_the_link_changes_nothing(ranks):
+    assert choices_in("pause", ranks) == [EDEN + "2"]
+
+
+@pytest.mark.parametrize("habit", HABITS)
+def test_only_plain_steps_get_a_second_set_of_weights(habit, ranks):
+    assert choices_in(habit, ranks) == [EDEN + "1"]
+    assert re.search(f"streaming-sgd would be faster, but .*{HABITS[habit]}", ranks[0][habit][2])
+
+
+def test_hosts_of_two_ranks_follow_the_link(tmp_path):
+    cases = [(FAST, SLOW), (SLOW, VERY_SLOW), (VERY_SLOW, FAST)]
+    ranks = [rank.result for rank in on_hosts(tmp_path, everything, cases, [], per_host=2, imported=IMPORTED)]
+    for links in cases:
+        assert choices_in(links, ranks) == LINKS[links]
+
+
+def test_a_schedule_free_optimizer_gets_compressed_gradients(tmp_path):
+    pytest.importorskip("schedulefree")
+    ranks = [rank.result for rank in on_hosts(tmp_path, everything, [], ["schedule-free"], imported=IMPORTED)]
+    assert choices_in("schedule-free", ranks) == [EDEN + "1"]
