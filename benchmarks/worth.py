@@ -77,7 +77,7 @@ LENGTHS = (1, 0.5, 0.25)
 """of one host's trainings, as shares of the job's steps"""
 PACE_SHARE = 1 / 12
 """of the job's steps, for which one host is timed before and after each run"""
-SLEEP, SLEEPING_PACE_STEPS = 0.1, 8
+SLEEP, SLEEPING_PACE_STEPS = 0.2, 4
 """the seconds of a sleeping device for its share of the batch, and the steps for which it is timed"""
 FASTEST = format_rate(RATES[1])
 

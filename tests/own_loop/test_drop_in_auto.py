@@ -104,6 +104,7 @@ def train(links, habit="", strategy="auto"):
 
     with (
         patch.multiple(choosing, measure_link=link, LinkFollower=follower_with_slow_steps, PAUSE=1000),
+        patch("manyhands.strategies.auto.MESSAGE_BYTES", 0),  # they would exceed this model
         patch.object(DropInChooser, "_conditions", conditions),
     ):
         net, update = wrap(model, strategy), optimizer_for(habit, model)

@@ -125,7 +125,7 @@ class HostWorkers:
         if not self.gradients:
             return None
         weights, leads = zip(*self.gradients, strict=True)
-        full = bucket_bytes(self.weights, self.gradient_bytes, conditions.bandwidth, conditions.latency)
+        full = bucket_bytes(self.weights, self.gradient_bytes, self.hosts, conditions.bandwidth, conditions.latency)
         ddp = DdpConditions(buckets=pack_buckets(weights, leads, full / self.gradient_bytes * self.weights))
         coding = GPU_EDEN * (1 + self.hosts) * self.weights + PER_STEP if self.on_gpus else None
         whole = replace(conditions, ranks_per_worker=1, eden_seconds=coding)

@@ -60,6 +60,8 @@ COMPRESSING_VECTORS = 3
 """of float32 that a worker holds while it compresses its whole gradient at once"""
 WORTH_TWO_MODELS = 1.15
 """the factor by which streaming SGD must raise the worth, before an unchanged script gets a second set of weights"""
+MESSAGE_BYTES = 400
+"""that each message adds on the link: Gloo announces it in both directions, and TCP acknowledges that"""
 MOST_BUCKETS, SHORTEST_MESSAGE, USUAL_BUCKET = 16, 4e-3, 25 * 2**20
 """of a small model; the seconds for which a bucket should keep the link busy; and the bytes of PyTorch's buckets"""
 
@@ -86,7 +88,7 @@ class DdpConditions:
     buckets: tuple[tuple[float, float], ...]
     """in their order: the share of each in the gradient, and the seconds by which it is ready before the last one"""
     broadcast_bytes: int = 0
-    """of the buffers that DDP sends in each step"""
+    """of the buffers that DDP sends and waits for in each step"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -213,9 +215,9 @@ def compressed_efficiency(bits: int) -> float:
     return 1 / (1 + NOISE_COST * VARIANCES[bits])
 
 
-def bucket_bytes(weights: int, gradient_bytes: int, bandwidth: float, latency: float) -> float:
+def bucket_bytes(weights: int, gradient_bytes: int, workers: int, bandwidth: float, latency: float) -> float:
     """The size of DDP's buckets for compressed gradients. Nothing hides the last one, but each needs a round trip."""
-    sending = _eden_bytes(weights, bits=2) / bandwidth
+    sending = (workers - 1) * _eden_bytes(weights, bits=2) / bandwidth
     count = min(MOST_BUCKETS, ceil(sending / max(SHORTEST_MESSAGE, latency)))
     return min(USUAL_BUCKET, gradient_bytes / count)
 
@@ -318,7 +320,8 @@ def _can_compress(conditions: TrainingConditions) -> bool:
 
 def _compressed(conditions: TrainingConditions, bits: int) -> StrategyChoice:
     others = conditions.workers - 1
-    sending = others * _eden_bytes(conditions.weights, bits) / conditions.bandwidth
+    messages = len(conditions.ddp.buckets) if conditions.ddp else 1
+    sending = others * (_eden_bytes(conditions.weights, bits) + messages * MESSAGE_BYTES) / conditions.bandwidth
     if conditions.ddp:
         sending = _after_backward_pass(conditions.ddp, sending)
     waiting = sending + others * conditions.latency + _broadcast_seconds(conditions)

@@ -1,7 +1,6 @@
 """A communication hook for PyTorch's DDP, which sends the gradients between hosts with the compression ``eden``.
 
-The ranks of a host average exactly. The first one encodes that mean, and gathers the messages of all hosts while the
-backward pass goes on. All ranks decode the same messages, so they get the same gradients.
+The messages travel while the backward pass goes on. All ranks decode the same ones, so they get the same gradients.
 """
 
 from collections import deque
@@ -17,13 +16,12 @@ from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.futures import Future
 
-from manyhands.clusters.processes.heartbeat import FOREVER
+from manyhands.own_loop.drop_in.code_exchange import BackgroundExchange, CollectiveExchange
 from manyhands.own_loop.grid import RankGrid
 from manyhands.own_loop.steps.parts import Shapes
 from manyhands.own_loop.torch_private import GradBucket
 from manyhands.updates import chunks, eden_codes
 from manyhands.updates.eden_columns import ScaledCode, has_uneven_columns
-from manyhands.utils import seeds
 from manyhands.utils.system.tensors import trainable
 
 LOOKS = (1, 16, 256, 4096, 65536)
@@ -33,19 +31,12 @@ LOOKS = (1, 16, 256, 4096, 65536)
 class _Part(NamedTuple):
     """A part of a bucket whose messages are under way."""
 
-    gradient: Tensor
-    code: ScaledCode
-    messages: Tensor
-    gathering: dist.Work | None
-    """None except at the first rank of a host"""
+    held_bytes: int
+    complete: Callable[[], None]
 
 
 class GradientHook:
-    """All ranks must make it together. ``group``: that of DDP, with all ranks.
-
-    It waits and decodes in autograd's thread, and not in callbacks. So all ranks make their collective operations in
-    the same order, and with NCCL only the GPU waits.
-    """
+    """All ranks must make it together. ``group``: that of DDP, with all ranks."""
 
     def __init__(self, model: nn.Module, grid: RankGrid, group: dist.ProcessGroup) -> None:
         self.bits = 0
@@ -54,13 +45,9 @@ class GradientHook:
         self._uneven: set[Tensor] = set()
         """the parameters whose gradients get scales"""
         self._pass_number = 1
-        self._first_ranks = group
-        self._own_host: dist.ProcessGroup | None = None
-        if grid.ranks_per_worker > 1:
-            backend = None if group is dist.group.WORLD else dist.get_backend(group)
-            self._own_host = [dist.new_group(list(row), FOREVER, backend) for row in grid.rows][grid.worker]
-            self._first_ranks = dist.new_group(list(grid.columns[0]), FOREVER, backend)
         parameters = trainable(model)
+        is_one_cpu_rank = parameters[0].is_cpu and grid.ranks_per_worker == 1
+        self._exchange = BackgroundExchange(grid, group) if is_one_cpu_rank else CollectiveExchange(grid, group)
         self._parameter_count = len(parameters)
         self._room = sum(map(Tensor.numel, parameters))
         """the bytes of all messages that may be under way"""
@@ -106,35 +93,15 @@ class GradientHook:
         return _codes(shapes, tuple(parameter in self._uneven for parameter in parameters), self.bits)
 
     def _send(self, gradient: Tensor, code: ScaledCode) -> None:
-        grid = self._grid
-        self._make_room(grid.workers * code.message_bytes)
-        if self._own_host:
-            dist.all_reduce(gradient.div_(grid.ranks_per_worker), group=self._own_host)
-        messages = gradient.new_empty(grid.workers, code.message_bytes, dtype=torch.uint8)
-        gathering = None
-        if grid.position == 0:
-            own = messages[grid.worker]
-            seed = seeds.entropy("eden", grid.worker, next(self._message_numbers))
-            code.encode(gradient, seed, own)
-            gathering = dist.all_gather(list(messages), own, self._first_ranks, async_op=True)
-        self._parts.append(_Part(gradient, code, messages, gathering))
+        needed = self._grid.workers * code.message_bytes
+        while self._parts and needed + sum(part.held_bytes for part in self._parts) > self._room:
+            self._parts.popleft().complete()
+        self._parts.append(_Part(needed, self._exchange.start(gradient, code, next(self._message_numbers))))
         self._lengths.append(code.message_bytes)
-
-    def _make_room(self, needed: int) -> None:
-        while self._parts and needed + sum(part.messages.nbytes for part in self._parts) > self._room:
-            self._receive()
-
-    def _receive(self) -> None:
-        part = self._parts.popleft()
-        if part.gathering:
-            part.gathering.wait()
-        if self._own_host:
-            dist.broadcast(part.messages, self._grid.row[0], self._own_host)
-        part.code.decode_mean(part.messages, part.gradient)
 
     def _finish_pass(self) -> None:
         while self._parts:
-            self._receive()
+            self._parts.popleft().complete()
         for future, gradient in self._buckets:
             future.set_result(gradient)
         self.message_lengths = self._lengths

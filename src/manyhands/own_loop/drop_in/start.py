@@ -186,12 +186,13 @@ def _prepare_choice(training: AutoTraining, arguments: Mapping[str, Any], gradie
     elif _why_not_compressing(arguments):
         chooser.never_compress()
     else:
-        training.hook = GradientHook(model, training.worker.node.grid, _group_in(arguments))
+        grid = training.worker.node.grid
+        training.hook = GradientHook(model, grid, _group_in(arguments))
         if megabytes := arguments.get("bucket_cap_mb"):
             chooser.facts.bucket_bytes = megabytes * 2**20
         elif not link.is_fast:
             weights = sum(map(Tensor.numel, trainable(model)))
-            training.bucket_bytes = bucket_bytes(weights, gradient_bytes, link.bandwidth, link.latency)
+            training.bucket_bytes = bucket_bytes(weights, gradient_bytes, grid.workers, link.bandwidth, link.latency)
             chooser.facts.bucket_bytes = training.bucket_bytes
     if obstacle := _why_not_streaming(model):
         training.rule_out_streaming(obstacle)

@@ -19,7 +19,7 @@ from manyhands.clusters.processes.ddp import count_numbers
 from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.nodes.collectives import NATIVE
 from manyhands.own_loop.checks import parameters_of
-from manyhands.own_loop.drop_in.buffers import LARGE
+from manyhands.own_loop.drop_in.buffers import LARGE, EarlyStatistics
 from manyhands.own_loop.drop_in.gradient_hook import GradientHook
 from manyhands.own_loop.drop_in.snapshots import SnapshotCheck
 from manyhands.own_loop.drop_in.states import Phase
@@ -66,6 +66,8 @@ class DropInTraining(LoopHooks):
         """whether any step has sent less than DDP would"""
         self.hook: GradientHook | None = None
         """if the gradients may travel compressed"""
+        self.statistics: EarlyStatistics | None = None
+        """if they travel beside compressed gradients"""
         self.bucket_bytes: float | None = None
         """None if PyTorch's buckets suit"""
         worker.give_way = self._give_way
@@ -75,6 +77,10 @@ class DropInTraining(LoopHooks):
     def is_dropped(self) -> bool:
         """Whether the wrapper is gone."""
         return self._share_buffers() is None
+
+    @property
+    def compresses(self) -> bool:
+        return bool(self.hook and self.hook.bits)
 
     def follow_strategy(self) -> None:
         """Let the hook do the strategy's compression, in the place of the node."""
@@ -128,6 +134,12 @@ class DropInTraining(LoopHooks):
             self.after_forward(outputs)
 
     # ---- backward passes
+
+    def _note_gradient(self, parameter: Tensor) -> None:
+        is_first = not self._has_begun_pass
+        super()._note_gradient(parameter)
+        if is_first and self._has_begun_pass and self._is_last and self.statistics and self.compresses:
+            self.statistics.start()
 
     def _end_plain_pass(self) -> None:
         has_gradient, is_synced = self._has_begun_pass, self._is_last

@@ -17,7 +17,7 @@ from torch.distributed.algorithms.join import JoinHook
 from manyhands.clusters.processes.notices import inform_on_host, notify
 from manyhands.nodes.layout import NORMS
 from manyhands.own_loop import checks
-from manyhands.own_loop.drop_in.buffers import without_equal
+from manyhands.own_loop.drop_in.buffers import EarlyStatistics, without_equal
 from manyhands.own_loop.drop_in.gradient_hook import GradientHook
 from manyhands.own_loop.torch_private import has_gradient_hooks
 from manyhands.strategies import Strategy
@@ -114,6 +114,8 @@ class DistributedDataParallel(TorchDataParallel):
         self._training, self._hook = training, training.hook
         are_norms = [acts_as(layer, NORMS) for layer in module.modules() if list(layer.buffers(recurse=False))]
         self._has_statistics, self._has_other_buffers = any(are_norms), not all(are_norms)
+        if self._has_statistics and self.broadcast_buffers:
+            training.statistics = EarlyStatistics(module, self.process_group)
         self.require_forward_param_sync = self._has_other_buffers
 
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
@@ -140,11 +142,16 @@ class DistributedDataParallel(TorchDataParallel):
             return self.module(*inputs, **kwargs)
 
     def _share_buffers(self) -> None:
-        """Send rank 0's batch statistics right after the backward pass, so that all ranks evaluate the same model.
+        """Give all ranks the batch statistics of rank 0 after the backward pass, so that they evaluate the same model.
 
         PyTorch waits for the next training pass. It still does so for other buffers, which rank 0 may set until then.
         """
-        if self._has_statistics and self.will_sync_module_buffers():  # type: ignore[no-untyped-call]
+        training = self._training
+        if training and training.statistics and training.compresses:
+            with training.broadcasting(training.statistics.buffers()):
+                training.statistics.finish()
+            self.require_forward_param_sync = self._has_other_buffers
+        elif self._has_statistics and self.will_sync_module_buffers():  # type: ignore[no-untyped-call]
             self._sync_buffers()  # type: ignore[no-untyped-call]
             self.require_forward_param_sync = self._has_other_buffers
 

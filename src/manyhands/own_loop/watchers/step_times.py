@@ -81,6 +81,8 @@ class StepTimer(StepWatcher):
         self._booked = 0, _StepCosts(0, 0, 0, 0, 0)
         """the node's steps and their costs at the end of the last step"""
         self._costs = deque[_StepCosts](maxlen=MOST_STEPS)
+        self._strategy = node.strategy
+        """that the `_costs` are of"""
         self._refresh_at = 0.0
         """when the status needs the next record"""
         self._is_closed, self._thread = False, threading.current_thread()
@@ -112,6 +114,10 @@ class StepTimer(StepWatcher):
             return
         node, is_last = self._node, step.number == self._node.last_step
         self._steps += 1
+        if node.strategy is not self._strategy:
+            self._strategy = node.strategy
+            if len(self._costs) > FIRST_REFRESH:  # auto has followed the link
+                node.timer.later(lambda _: self._costs.clear())
         self.is_done = self._steps == MOST_STEPS and not self._status
         collectives = count_collectives() if self._counts_collectives else 0
         round_trips = self._count_round_trips() if self._count_round_trips else collectives
@@ -166,7 +172,7 @@ class StepTimer(StepWatcher):
 
     def _after_warm_up(self) -> list[_StepCosts]:
         """Return the later steps, except those in which torch.compile has met a new shape."""
-        steps = list(self._costs)[max(WARM_UP, len(self._costs) // 10) :]
+        steps = list(self._costs)[max(WARM_UP, len(self._costs) // 10) :] or list(self._costs)
         return [step for step in steps if not step.compilations] or steps
 
     def _usual_seconds(self) -> list[float]:
