@@ -5,6 +5,7 @@ Each begins with ``start``, which returns a function that completes it.
 
 from collections.abc import Callable
 from concurrent.futures import Future
+from itertools import count
 
 import torch
 import torch.distributed as dist
@@ -19,6 +20,8 @@ from manyhands.utils import seeds
 
 FIRST_TAG, TAGS = 2**30, 2**16
 """of messages in the script's group, far from those that a script would use"""
+_tags = count()
+"""for all models, because their messages can be under way together"""
 
 
 class CollectiveExchange:
@@ -69,11 +72,11 @@ class BackgroundExchange:
 
     def start(self, gradient: Tensor, code: ScaledCode, number: int) -> Callable[[], None]:
         code_kernels(gradient)  # so that no two threads load them
-        future = Future[None]()
+        future, tag = Future[None](), FIRST_TAG + next(_tags) % TAGS
 
         def run() -> None:
             try:
-                self._exchange(gradient, code, number)
+                self._exchange(gradient, code, _seed(self._grid, number), tag)
                 future.set_result(None)
             except BaseException as error:  # whoever completes the exchange gets it
                 future.set_exception(error)
@@ -81,11 +84,11 @@ class BackgroundExchange:
         in_thread(run)
         return future.result
 
-    def _exchange(self, gradient: Tensor, code: ScaledCode, number: int) -> None:
+    def _exchange(self, gradient: Tensor, code: ScaledCode, seed: int, tag: int) -> None:
         messages = gradient.new_empty(self._grid.world, code.message_bytes, dtype=torch.uint8)
-        own, tag = messages[self._grid.rank], FIRST_TAG + number % TAGS
+        own = messages[self._grid.rank]
         transfers = [dist.irecv(messages[rank], rank, self._group, tag) for rank in self._others]
-        code.encode(gradient, _seed(self._grid, number), own)
+        code.encode(gradient, seed, own)
         transfers += [dist.isend(own, rank, self._group, tag) for rank in self._others]
         for transfer in filter(None, transfers):
             transfer.wait()
