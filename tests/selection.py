@@ -21,6 +21,8 @@ PROCESSES = 3
 NEW_FILE_SECONDS = 30
 PART_MINUTES = 25
 """of the tests in one part of a full run. That leaves time for the installation, and for slower machines"""
+LONGEST_FILE = 1.2
+"""as a share of the time. It starts first, and runs faster once the others have ended"""
 SHARE_OF_OTHERS = 0.1
 """of the time, for files that no change points to"""
 
@@ -122,7 +124,7 @@ def fitting(
     chosen = list(required)
     left = 60 * minutes * PROCESSES - sum(seconds[file] for file in chosen)
     for file in wanted:
-        if file not in chosen and seconds[file] <= min(left, 60 * minutes):
+        if file not in chosen and seconds[file] <= min(left, LONGEST_FILE * 60 * minutes):
             chosen.append(file)
             left -= seconds[file]
     return chosen

@@ -19,7 +19,7 @@ from xml.etree import ElementTree
 import selection
 from selection import PROCESSES, ROOT
 
-MINUTES = 7
+MINUTES = 6
 """of the gate's twenty. Its other stages take ten, and the speed of a machine varies"""
 RECENT_COMMITS = 20
 """A clone cannot know which of its commits have passed the gate, so this many count as new."""

@@ -7,9 +7,8 @@ from typing import Any
 import pytest
 
 from manyhands import UserError, advise
-from manyhands.advice.between_hosts import TOO_SHORT
 from manyhands.cli.main import main
-from manyhands.report.advice import advice_sheet
+from manyhands.report.advice import advice_sheet, advice_text
 from manyhands.strategies import parse_strategy
 from this_system import words_of
 
@@ -39,7 +38,15 @@ def test_the_period_divides_the_intervals(tmp_path: Path) -> None:
     local = advise(**GPT2, steps=5000, intervals=(90, 180), optimizer="sgd", out=tmp_path / "long", quiet=True).ways[2]
     assert 90 % parse_strategy(local["strategy"]).cycle(2) == 0
     assert 'strategy="auto", steps=5000, intervals=90' in local["distribute"]
-    assert TOO_SHORT in advise(**GPT2, steps=3, out=tmp_path / "short", quiet=True).content["details"]
+    assert "eden" in advise(**GPT2, steps=3, out=tmp_path / "short", quiet=True).ways[2]["strategy"]
+
+
+def test_compressed_gradients_are_advised_with_launch_alone(tmp_path: Path) -> None:
+    advice = advise(model="gpt2", gpu="rtx-3060", hosts=2, network="5Gbit/s", steps=10_000, out=tmp_path, quiet=True)
+    text = advice_text(advice.content)
+    assert "DDP with 4-bit compression" in text
+    assert "manyhands launch --hosts 2 --strategy auto SCRIPT.py" in text
+    assert "distribute(" not in text  # its gradients would not travel during the backward pass
 
 
 @pytest.mark.parametrize(("per_host", "argument"), [(1, "offload=True"), (4, "shard=True")])

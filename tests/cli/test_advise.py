@@ -140,4 +140,5 @@ def test_a_model_gets_the_times_and_the_choice_of_plan(capsys: pytest.CaptureFix
     text = advice_text(advice)
     assert len(text.splitlines()) < 20
     assert " h." in text.replace("\u00a0", " ")
-    assert len(advice_sheet(advice).lines) == 2
+    (_, first), *others = advice_sheet(advice).lines
+    assert (first, len(others)) == ("manyhands launch --hosts 2 --strategy auto SCRIPT.py", 2)

@@ -20,6 +20,7 @@ from ddp_scripts import (
     listening,
     loss_of,
     network,
+    step,
     wrap,
 )
 from hosts import on_hosts, own_rank
@@ -54,6 +55,7 @@ HABITS = {
     "communicating optimizer": "communicate within the step",
     "own update": "no optimizer",
     "full memory": "do not fit",
+    "compiled pseudo-labels": "outside of training passes",  # last, because a process remembers its compilations
 }
 
 
@@ -62,7 +64,7 @@ def loss_with(habit, net):
     with torch.no_grad():
         if habit == "pseudo-labels":
             net(samples)
-        if habit == "samples at rank 1" and own_rank() == 1:
+        if habit == "compiled pseudo-labels" or (habit, own_rank()) == ("samples at rank 1", 1):
             net.module(samples)
     if habit == "no backward pass":
         net(samples)
@@ -83,6 +85,8 @@ def optimizer_for(habit, model):
         (optimizer := schedulefree.AdamWScheduleFree(model.parameters(), 0.05)).train()
         return optimizer.step
     optimizer = adam(model)
+    for _ in range(5 * (habit == "resumed")):
+        step(model, optimizer)
     if habit == "communicating optimizer":
         optimizer.register_step_post_hook(lambda *_: dist.broadcast(model[0].weight.data, 1))
     return optimizer.step
@@ -107,16 +111,18 @@ def train(links, habit="", strategy="auto"):
         patch("manyhands.strategies.auto.MESSAGE_BYTES", 0),  # they would exceed this model
         patch.object(DropInChooser, "_conditions", conditions),
     ):
-        net, update = wrap(model, strategy), optimizer_for(habit, model)
+        update = optimizer_for(habit, model) if habit == "resumed" else None
+        net = wrap(torch.compile(model, backend="eager") if "compiled" in habit else model, strategy)
+        update = update or optimizer_for(habit, model)
         for number in range(50):
-            if number in (0, 15):
+            if number in (0, 1, 15):
                 with torch.no_grad():
                     loss_of(net)  # an evaluation is no habit
             model.zero_grad()
             loss_with(habit, net).backward()
             update()
             seen.append(bits(model))
-    assert (VERY_SLOW in links and not habit) or not module._global_forward_pre_hooks
+    assert (VERY_SLOW in links and not habit) or habit == "resumed" or not module._global_forward_pre_hooks
     if strategy:
         DropInTraining.running[-1].end()
     return torch.stack(seen), held_out_loss(model), said()
@@ -124,6 +130,7 @@ def train(links, habit="", strategy="auto"):
 
 def everything(all_links, habits):
     results = {links: train(links) for links in all_links}
+    results["resumed"] = train((SLOW, SLOW), "resumed")
     results |= {habit: train((VERY_SLOW, VERY_SLOW), habit) for habit in habits}
     return results | {"ddp": train((), strategy=None), "pause": train((SLOW, VERY_SLOW), "pause")}
 
@@ -150,6 +157,11 @@ def test_the_choice_follows_the_link_with_one_line_for_each_change(links, ranks)
 
 def test_a_fast_link_gives_the_bits_of_ddp(ranks):
     assert_same_bits(ranks[0][FAST, FAST][0], ranks[0]["ddp"][0])
+
+
+def test_hosts_that_resume_from_their_own_optimizers_end_with_one_model(ranks):
+    assert_same_bits(*(rank["resumed"][0][5:] for rank in ranks))
+    assert "resumed from optimizers that differ" in ranks[0]["resumed"][2]
 
 
 def test_a_short_pause_of_the_link_changes_nothing(ranks):

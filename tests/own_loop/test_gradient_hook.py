@@ -13,10 +13,11 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim import optimizer as optimizers
 
-from ddp_scripts import IMPORTED, adam, assert_same_bits, bits, listening, needs_torch, network, step, wrap
+from ddp_scripts import IMPORTED, adam, assert_same_bits, bits, listening, loss_of, needs_torch, network, step, wrap
 from hosts import on_hosts, own_rank
 from manyhands import RunView
 from manyhands.own_loop.drop_in.training import DropInTraining
+from manyhands.updates.eden_columns import has_uneven_columns
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
 TWO_BITS = "all-reduce:compression=eden:2"
@@ -150,16 +151,32 @@ def registers_a_hook_late():
 
 
 def masks_gradients():
+    """The gradient under a mask, and what was said before and after a later mask."""
     net, said = wrap(model := network(), TWO_BITS), listening()
-    model[0].weight.register_hook(torch.triu)
-    step(net, adam(model))
-    return said()
+    model[0].weight.register_hook(torch.tril)
+    step(net, optimizer := adam(model))
+    at_first = said()
+    model[-1].weight.register_hook(torch.tril)
+    step(net, optimizer)
+    return model[0].weight.grad, at_first, said()
+
+
+def gradients_of_interleaved_models():
+    torch.manual_seed(own_rank())
+    first, second = (wrap(network(), TWO_BITS, bucket_cap_mb=1e-5) for _ in range(2))
+    seen = []
+    for _ in range(10):
+        pairs = list(zip(first.parameters(), second.parameters(), strict=True))
+        penalty = sum((one - other).square().sum() for one, other in pairs)
+        (penalty + loss_of(first) + loss_of(second)).backward()
+        seen += [parameter.grad.flatten().clone() for pair in pairs for parameter in pair]
+    return torch.cat(seen)
 
 
 def writes_a_folder():
     net, said = wrap(nn.Linear(128, 100, bias=False), TWO_BITS, out="run"), listening()
     for _ in range(10):
-        net(torch.randn(4, 128)).sum().backward()
+        net(torch.ones(4, 128) + own_rank()).sum().backward()
     DropInTraining.running[-1].end()
     return said(), own_rank() == 0 and RunView.read("run").history[-1]["step"]
 
@@ -171,6 +188,7 @@ def everything(combinations, features):
     results = {"gradients": [gradient_of(strategy) for strategy in (TWO_BITS, None)]}
     results["sparse"] = [gradient_of(strategy, is_sparse=True) for strategy in (TWO_BITS, None)]
     results["unlike"] = [gradient_of_unlike_features(strategy) for strategy in (TWO_BITS, None)]
+    results["two models"] = gradients_of_interleaved_models()
     results["buffer"] = has_a_large_buffer()
     for habits in combinations:
         results[str(habits)] = [train_with(habits, strategy) for strategy in (TWO_BITS, None)]
@@ -219,8 +237,16 @@ def test_only_a_hook_of_the_script_replaces_the_compression(feature, ranks):
         assert_same_bits(ours, ranks[1][feature][0][0])
 
 
-def test_a_hook_that_may_mask_gradients_gets_a_warning(ranks):
-    assert "apply the mask after backward()" in ranks[0]["mask"]
+def test_a_mask_keeps_its_zeros_and_a_later_one_gets_a_warning(ranks):
+    gradient, at_first, later = ranks[0]["mask"]
+    assert not gradient.triu(1).any()
+    assert gradient[8:].count_nonzero() > 180  # of 192
+    assert "mask" not in at_first
+    assert "apply the mask after backward()" in later
+
+
+def test_the_messages_of_two_models_do_not_mix(ranks):
+    assert_same_bits(*(rank["two models"] for rank in ranks))
 
 
 def test_large_features_do_not_hide_the_gradients_of_small_ones(ranks):
@@ -229,6 +255,13 @@ def test_large_features_do_not_hide_the_gradients_of_small_ones(ranks):
     assert errors[1:].max() < 0.3
     assert not ours[:, 0].any()
     assert_same_bits(ours, ranks[1]["unlike"][0])
+
+
+def test_one_small_feature_is_enough_for_scales():
+    gradient = torch.randn(64, 40, generator=torch.Generator().manual_seed(0))
+    assert not has_uneven_columns(gradient)
+    gradient[:, 7] /= 100
+    assert has_uneven_columns(gradient)
 
 
 def test_a_large_buffer_travels_only_if_it_differs(ranks):

@@ -5,7 +5,16 @@ from itertools import product
 import pytest
 
 from manyhands.strategies import AllReduce, DiLoCo, LocalSGD, StreamingSGD, parse_strategy
-from manyhands.strategies.auto import TrainingConditions, choose, expected_efficiency, nearest_period, short_run_warning
+from manyhands.strategies.auto import (
+    CHOICES,
+    DdpConditions,
+    TrainingConditions,
+    choose,
+    expected_efficiency,
+    nearest_period,
+    pack_buckets,
+    short_run_warning,
+)
 
 
 def chosen(link, **options):
@@ -43,6 +52,37 @@ def test_no_step_waits_for_the_link(link, latency):
     sending = 10**6 * 34 / 256 / found.period / (4e7 / link)
     assert sending < 0.09
     assert found.overlap * 0.1 > 2 * latency + sending + 0.01
+
+
+def unchanged(link, last_share=1 / 8, **options):
+    """The choice for a DDP script whose backward pass takes two thirds of a step."""
+    sizes, leads = [last_share, *[(1 - last_share) / 7] * 7], [layer / 120 for layer in range(8)]
+    ddp = DdpConditions(buckets=pack_buckets(sizes, leads, 0.01))
+    return chosen(link, ddp=ddp, allowed=CHOICES - {"diloco"}, eden_seconds=1e-3, **options).strategy
+
+
+def test_an_unchanged_script_streams_only_if_compressed_gradients_are_clearly_worse():
+    assert unchanged(0.5) == "all-reduce"
+    assert unchanged(2).endswith("eden:4")
+    assert unchanged(10).endswith("eden:2")
+    assert unchanged(30).startswith("streaming-sgd")
+    assert unchanged(10, last_share=0.8).startswith("streaming-sgd")  # nothing hides a large embedding
+
+
+def test_an_unchanged_script_needs_thirteen_bytes_per_weight_to_stream():
+    assert unchanged(30, free_memory=14e6).startswith("streaming-sgd")
+    assert unchanged(30, free_memory=12e6).endswith("eden:1")
+
+
+def test_changing_buffers_lengthen_the_period_and_are_named():
+    options = {"buffer_bytes": 2 * 10**6, "allowed": frozenset({"streaming-sgd"})}
+    assert strategy(10, **options).period >= 6  # they take five steps
+    assert "2 MB of buffers" in chosen(10, **options).reason
+
+
+def test_a_link_that_is_a_little_too_slow_gets_compressed_gradients():
+    assert chosen(0.2, eden_seconds=1e-3).strategy == "all-reduce:compression=eden:4"
+    assert strategy(0.2, eden_seconds=1e-3, ranks_per_worker=2).name == "streaming-sgd"
 
 
 def test_only_a_very_slow_encoder_gets_smaller_slices():

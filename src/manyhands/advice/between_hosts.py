@@ -43,7 +43,7 @@ WORKING_CHUNKS = 8
 
 
 @dataclass(frozen=True)
-class PeriodicChoice:
+class AutoChoice:
     """The best strategy that communicates little, by the rule of ``auto``."""
 
     strategy: Strategy
@@ -82,7 +82,7 @@ class HostWorkers:
     gradients: Sequence[tuple[float, float]] = ()
     """the weights of each layer, and the seconds from its gradient to the last one; empty if the script has no DDP"""
 
-    def choices_of_auto(self, steps: float | None, *, is_adaptive: bool, is_plain: bool) -> Iterator[PeriodicChoice]:
+    def choices_of_auto(self, steps: float | None, *, is_adaptive: bool, is_plain: bool) -> Iterator[AutoChoice]:
         """The choice for a training of so many steps, and then those for devices that have no room for it.
 
         There is none if only a period would help, and the training is too short. The flags describe the optimizer.
@@ -109,16 +109,16 @@ class HostWorkers:
             is_auto = choose(replace(conditions, allowed=allowed)).strategy == choice.strategy
             if in_hook and in_hook.worth > choice.worth:
                 hook_seconds = in_hook.seconds_per_step - self.step_seconds
-                yield replace(self._periodic(in_hook, is_auto=True), hook_seconds=hook_seconds)
+                yield replace(self._advised(in_hook, is_auto=True), hook_seconds=hook_seconds)
             if choice.strategy == AllReduce.name:
                 return
-            yield self._periodic(choice, is_auto=is_auto)
+            yield self._advised(choice, is_auto=is_auto)
             if can_offload(parse_strategy(choice.strategy)):
                 return
 
-    def _periodic(self, choice: StrategyChoice, *, is_auto: bool) -> PeriodicChoice:
+    def _advised(self, choice: StrategyChoice, *, is_auto: bool) -> AutoChoice:
         speedup = self.hosts * self.step_seconds / choice.seconds_per_step
-        return PeriodicChoice(parse_strategy(choice.strategy), speedup / choice.worth, is_auto, self.hosts)
+        return AutoChoice(parse_strategy(choice.strategy), speedup / choice.worth, is_auto, self.hosts)
 
     def _compressed_in_hook(self, conditions: TrainingConditions) -> StrategyChoice | None:
         """The best bits for an unchanged DDP script, each of whose ranks decodes the whole gradient."""

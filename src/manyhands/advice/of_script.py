@@ -11,8 +11,8 @@ from math import ceil, prod
 from manyhands.advice.between_hosts import (
     HOOK_BYTES,
     TOO_SHORT,
+    AutoChoice,
     HostWorkers,
-    PeriodicChoice,
     about_offloading,
     can_offload,
     working_bytes,
@@ -242,7 +242,7 @@ class _ScriptModel:
         phrase = f"DDP on {devices:,} {self._noun}s"
         return self._alternative(AllReduce(), devices, seconds, kind="exact", label="DDP", phrase=phrase)
 
-    def local(self, strategy: Strategy, network: NetworkKind, choice: PeriodicChoice | None) -> Alternative:
+    def local(self, strategy: Strategy, network: NetworkKind, choice: AutoChoice | None) -> Alternative:
         """Each host is one worker of the strategy. Raises UserError if `distribute` refuses, or memory is short."""
         script, hosts, size, ranks = self.script, self.resources.hosts, self.resources.size, self.resources.in_host
         sizes = tuple(map(prod, script.step["shapes"]))
@@ -273,7 +273,7 @@ class _ScriptModel:
         usage = alternative.usage | lines | {"offload": offloaded, "shard": self._shards, "added_memory": round(added)}
         return replace(alternative, extra_steps=self._extra_steps(strategy, choice), usage=usage)
 
-    def _extra_steps(self, strategy: Strategy, choice: PeriodicChoice | None) -> ExtraSteps:
+    def _extra_steps(self, strategy: Strategy, choice: AutoChoice | None) -> ExtraSteps:
         published = extra_steps(
             strategy,
             workers=self.resources.hosts,

@@ -27,7 +27,7 @@ from manyhands.own_loop.link_follower import LinkFollower, is_other_link
 from manyhands.own_loop.mean import WorkersMean
 from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.steps.step import LoopStep
-from manyhands.own_loop.torch_private import count_compilations, local, tree_leaves
+from manyhands.own_loop.torch_private import count_compilations, has_gradient_hooks, local, tree_leaves
 from manyhands.own_loop.watchers.optimizer_kind import OptimizerKind
 from manyhands.own_loop.watchers.second_copies import why_replicas_must_be_equal
 from manyhands.own_loop.watchers.step_times import memory_at_peak
@@ -165,7 +165,8 @@ class StrategyChooser:
                 self._say("auto has nothing to choose, because there is only one worker")
         elif self.is_in_trial:
             self._time_step()
-        elif self._streams or node.capabilities.keeps_replicas_equal:
+        elif node.capabilities.keeps_replicas_equal or (self._streams and not self._step.overflows.scaler):
+            # A scaler lets one worker skip its update, and the script may then wait for the others outside of a step.
             self._follow_link(self.link)
 
     def _follow_link(self, link: WorkersLink) -> None:
@@ -253,7 +254,7 @@ class StrategyChooser:
         if isinstance(self._step.optimizer, LBFGS) or not self._weights.is_whole or self._offloads:
             return False
         gradients = [parameter.grad for parameter in self._weights.parameters if parameter.grad is not None]
-        if any(gradient.is_sparse for gradient in gradients):
+        if any(gradient.is_sparse for gradient in gradients) or any(map(has_gradient_hooks, self._weights.parameters)):
             return False
         return not (self.optimizer_kind.is_adaptive and any(map(has_uneven_columns, gradients)))
 

@@ -1,6 +1,7 @@
 """Times eden on the script's device. Without its kernels, it is many times slower."""
 
 import time
+from functools import cache
 
 import torch
 
@@ -14,6 +15,7 @@ PER_STEP = 1e-3
 """seconds for the calls around the kernels"""
 
 
+@cache
 def eden_seconds(weights: int, workers: int, device: torch.device) -> float:
     """The time to encode a gradient and to decode those of all workers, from that of one chunk."""
     like = torch.empty(0, dtype=torch.float32, device=device)

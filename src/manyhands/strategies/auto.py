@@ -56,6 +56,8 @@ UNEVENNESS = 0.25
 """the share of a step by which a worker may be late, before another one waits for its message"""
 NOISE_COST = 0.3
 """the share of further steps that make up for noise as large as the gradient"""
+EDEN_WORK = {1: 0.9, 2: 1.0, 4: 1.4}
+"""by bits: the processor's time for coding and sending, against that with two"""
 COMPRESSING_VECTORS = 3
 """of float32 that a worker holds while it compresses its whole gradient at once"""
 WORTH_TWO_MODELS = 1.15
@@ -325,10 +327,10 @@ def _compressed(conditions: TrainingConditions, bits: int) -> StrategyChoice:
     if conditions.ddp:
         sending = _after_backward_pass(conditions.ddp, sending)
     waiting = sending + others * conditions.latency + _broadcast_seconds(conditions)
-    seconds = conditions.step_seconds + _eden_seconds(conditions) + waiting
+    seconds = conditions.step_seconds + EDEN_WORK[bits] * _eden_seconds(conditions) + waiting
     return StrategyChoice(
         strategy=f"{AllReduce.name}:compression={Eden.name}:{bits}",
-        reason=f"{_times(conditions)}; this choice waits {100 * waiting / seconds:.0f} % of the time",
+        reason=f"{_times(conditions)}; this choice should wait {100 * waiting / seconds:.0f} % of the time",
         seconds_per_step=seconds,
         worth=compressed_efficiency(bits) * _alone_seconds(conditions) / seconds,
     )
@@ -413,7 +415,7 @@ def _periodic(conditions: TrainingConditions, period: int, compression: str) -> 
         if interval % period:  # an evaluation or a save between two exchanges needs its own, uncompressed mean
             waiting += _exchange_seconds(conditions, "") / interval
     seconds = conditions.step_seconds + waiting
-    reason = f"{_times(conditions)}; this choice waits {100 * waiting / seconds:.0f} % of the time"
+    reason = f"{_times(conditions)}; this choice should wait {100 * waiting / seconds:.0f} % of the time"
     vectors = 3 if compression else 2
     has_outer_step = _has_room(conditions, vectors)
     if has_outer_step:

@@ -165,7 +165,7 @@ def decode_in_pytorch(messages: Tensor, layout: CodeLayout, mean: Tensor) -> Non
         numbers = torch.cat([blocks[tensor.first_block :].view(-1)[: tensor.size] for tensor in layout.tensors])
         for tensor in layout.marked_tensors():
             rows = tensor.rows_in(numbers)
-            rows *= _unpacked(message[tensor.marks]).T.reshape(-1, 1)[: len(rows)]
+            rows *= unpacked(message[tensor.marks]).T.reshape(-1, 1)[: len(rows)]
         mean += numbers
     mean *= 1 / len(messages)
 
@@ -197,7 +197,7 @@ def _encode_blocks(numbers: Tensor, signs: Tensor, bits: int) -> Tensor:
 def _decode_blocks(codes: Tensor, signs: Tensor, bits: int) -> Tensor:
     levels = LEVELS[bits]
     scale = (codes[-2].int() << 16 | codes[-1].int() << 24).view(torch.float32)
-    is_negative, *planes = (_unpacked(plane).view(BLOCK, -1) for plane in codes[:-2].view(bits, -1).unbind())
+    is_negative, *planes = (unpacked(plane).view(BLOCK, -1) for plane in codes[:-2].view(bits, -1).unbind())
     magnitudes = levels.lowest + levels.spacing * sum(plane << bit for bit, plane in enumerate(planes))
     rotated = (1 - 2 * is_negative.float()) * magnitudes
     numbers = _hadamard(_hadamard(rotated) * signs[1]) * signs[0]
@@ -212,7 +212,7 @@ def _random_signs(message: Tensor, blocks: slice) -> Tensor:
     hashes = lanes.view(-1, PLANE_BYTES).T.flatten() ^ message[:SEED_BYTES].clone().view(torch.int32)
     for multiplier in MULTIPLIERS:
         hashes = (hashes ^ hashes >> 15 & 0x1FFFF) * multiplier
-    rounds = [_unpacked((hashes >> shift & 255).to(torch.uint8)) for shift in (16, 24)]
+    rounds = [unpacked((hashes >> shift & 255).to(torch.uint8)) for shift in (16, 24)]
     return 1 - 2 * torch.stack(rounds).view(2, BLOCK, -1).float()
 
 
@@ -233,5 +233,5 @@ def packed(bits: Tensor) -> Tensor:
     return (bits.to(torch.uint8) << bit_places(bits)).sum(0, dtype=torch.uint8)
 
 
-def _unpacked(octets: Tensor) -> Tensor:
+def unpacked(octets: Tensor) -> Tensor:
     return octets >> bit_places(octets) & 1

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import accumulate, product
 
-from manyhands.advice.between_hosts import HOOK_BYTES, HostWorkers, PeriodicChoice, can_offload, working_bytes
+from manyhands.advice.between_hosts import HOOK_BYTES, AutoChoice, HostWorkers, can_offload, working_bytes
 from manyhands.advice.plan.job import TrainingJob
 from manyhands.advice.plan.layout import ParallelLayout
 from manyhands.advice.plan.search import TIGHT, PredictedPlan, best_with
@@ -97,7 +97,7 @@ def among_machines(job: TrainingJob, strategy: Strategy) -> PredictedPlan:
     return _on_all_machines(job, inside, waiting)
 
 
-def with_choice(job: TrainingJob, choice: PeriodicChoice) -> PredictedPlan:
+def with_choice(job: TrainingJob, choice: AutoChoice) -> PredictedPlan:
     """Like `among_machines`, for one of the `choices_of_auto`."""
     if choice.hook_seconds is None:
         return among_machines(job, choice.strategy)
@@ -114,7 +114,7 @@ def _on_all_machines(job: TrainingJob, inside: PredictedPlan, waiting: float) ->
     return replace(inside, layout=replace(inside.layout, data=job.machines.size), time=time)
 
 
-def choices_of_auto(job: TrainingJob, steps: float | None) -> list[PeriodicChoice]:
+def choices_of_auto(job: TrainingJob, steps: float | None) -> list[AutoChoice]:
     """See `HostWorkers.choices_of_auto`. Raises UserError if a machine has no room for the model."""
     inside = _within_machine(job, KEPT * job.model.trained / job.machines.per_machine, 0.0, may_offload=True)
     is_sgd = isinstance(job.optimizer, SGD)

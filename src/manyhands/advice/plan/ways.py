@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from math import inf
 
-from manyhands.advice.between_hosts import PeriodicChoice
+from manyhands.advice.between_hosts import AutoChoice
 from manyhands.advice.commands import script_lines
 from manyhands.advice.evidence import ExtraSteps, extra_steps
 from manyhands.advice.plan.alternatives import SmallerCluster, on_fewer_gpus, what_would_fit
@@ -38,7 +38,7 @@ class Way:
     strategy: Strategy | None = None
     steps: ExtraSteps | None = None
     """how many times the steps of an exact way the strategy needs"""
-    choice: PeriodicChoice | None = None
+    choice: AutoChoice | None = None
     """if the strategy is from the rule of ``auto``"""
 
     def calls(self, steps: float | None) -> Json:

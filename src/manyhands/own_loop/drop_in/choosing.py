@@ -9,9 +9,11 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from manyhands.clusters.processes.account import Timestamp
+from manyhands.clusters.processes.notices import notify
 from manyhands.own_loop.choosing import ALL_REDUCE, STREAMING_SGD, StrategyChooser
 from manyhands.own_loop.link import WorkersLink
 from manyhands.strategies.auto import (
@@ -31,12 +33,19 @@ UNLIKE_DDP = (
     "unlike with DDP, each host now trains its own weights with its own gradients. Outside of training passes, the "
     f"model has the shared weights, which lag by a few steps. To keep one set of weights, use {TWO_BITS}"
 )
+DRIFTING = (
+    "the ranks take different steps with the same gradients, so their weights drift apart. If they have resumed from "
+    "optimizers of their own, give all the checkpoint of rank 0, or use the strategy streaming-sgd"
+)
+SAMPLED, ROUNDING = 4, 0.05
+"""numbers of each parameter that show such a drift, and the share of their progress by which devices may differ"""
 
 
 @dataclass
 class ScriptFacts:
     """What the wrapper finds out at one rank."""
 
+    has_resumed: bool = False
     can_compress: bool = True
     why_not_streaming: str = ""
     bucket_bytes: float = 25 * 2**20
@@ -66,8 +75,21 @@ class DropInChooser(StrategyChooser):
         """Choose only among the settings of streaming SGD, because the workers' optimizers differ already."""
         self._run(STREAMING)
 
+    def _time_step(self) -> None:
+        if not self._moments:
+            self._first_sample = self._sample()
+        super()._time_step()
+
+    def _sample(self) -> Tensor:
+        numbers = [parameter.detach().flatten()[:SAMPLED].float() for parameter in self._weights.parameters]
+        return torch.cat(numbers).cpu()
+
     def _report(self) -> dict[str, Any]:
-        return super()._report() | {"why_not_streaming": self.facts.why_not_streaming, "buckets": self._buckets()}
+        return super()._report() | {
+            "why_not_streaming": self.facts.why_not_streaming,
+            "buckets": self._buckets(),
+            "progress": self._sample() - self._first_sample if self.facts.has_resumed else None,
+        }
 
     def _can_compress(self) -> bool:
         return self.facts.can_compress
@@ -91,11 +113,15 @@ class DropInChooser(StrategyChooser):
         allowed = super()._allowed(told) & {ALL_REDUCE, COMPRESSED, STREAMING_SGD}
         if _why_not_streaming(told) and not self._streams:
             return allowed - {STREAMING_SGD}
-        return allowed
+        return frozenset({STREAMING_SGD}) if _drift_apart(told) else allowed
 
     def _choose(self, told: Sequence[Mapping[str, Any]]) -> StrategyChoice:
         """The choice. It says so if only the script or the memory keeps it from streaming."""
         choice, conditions = super()._choose(told), self._conditions(told)
+        if _drift_apart(told) and not self._streams:
+            if choice.strategy.startswith(STREAMING_SGD):
+                return replace(choice, reason="the hosts have resumed from optimizers that differ")
+            notify(DRIFTING)
         unhindered = choose(replace(conditions, allowed=conditions.allowed | {STREAMING_SGD}, free_memory=None))
         if unhindered.strategy == choose(conditions).strategy:
             return choice
@@ -111,3 +137,9 @@ class DropInChooser(StrategyChooser):
 
 def _why_not_streaming(told: Sequence[Mapping[str, Any]]) -> str:
     return next(filter(None, (rank["why_not_streaming"] for rank in told)), "")
+
+
+def _drift_apart(told: Sequence[Mapping[str, Any]]) -> bool:
+    """Whether the ranks of a resumed script make different progress, as they do with the optimizers of streaming."""
+    progress = [rank["progress"] for rank in told if rank["progress"] is not None]
+    return any(other.dist(progress[0]) > ROUNDING * progress[0].norm() for other in progress)

@@ -6,7 +6,7 @@ The messages travel while the backward pass goes on. All ranks decode the same o
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import lru_cache
-from itertools import compress, count
+from itertools import compress, count, filterfalse
 from math import prod
 from typing import NamedTuple
 
@@ -18,14 +18,19 @@ from torch.futures import Future
 
 from manyhands.own_loop.drop_in.code_exchange import BackgroundExchange, CollectiveExchange
 from manyhands.own_loop.grid import RankGrid
-from manyhands.own_loop.steps.parts import Shapes
-from manyhands.own_loop.torch_private import GradBucket
+from manyhands.own_loop.torch_private import GradBucket, has_gradient_hooks
 from manyhands.updates import chunks, eden_codes
 from manyhands.updates.eden_columns import ScaledCode, has_uneven_columns
 from manyhands.utils.system.tensors import trainable
 
 LOOKS = (1, 16, 256, 4096, 65536)
-"""the passes in which the ranks agree on the tensors that need scales for their columns. These wait for a GPU"""
+"""the passes in which the ranks agree on the tensors that need scales or masks. These wait for a GPU"""
+
+
+class _CodedTensor(NamedTuple):
+    shape: tuple[int, ...]
+    is_uneven: bool
+    is_masked: bool
 
 
 class _Part(NamedTuple):
@@ -44,6 +49,10 @@ class GradientHook:
         self._grid, self._group = grid, group
         self._uneven: set[Tensor] = set()
         """the parameters whose gradients get scales"""
+        self._masked: set[Tensor] = set()
+        """those with a hook of the script, and with zeros that it may have made"""
+        self._without_hooks: list[Tensor] = []
+        """those that had no hook of the script in the first pass"""
         self._pass_number = 1
         parameters = trainable(model)
         is_one_cpu_rank = parameters[0].is_cpu and grid.ranks_per_worker == 1
@@ -86,11 +95,24 @@ class GradientHook:
     def _codes_for(self, bucket: GradBucket) -> list[ScaledCode]:
         parameters = bucket.parameters()
         if self._pass_number in LOOKS:
-            votes = torch.stack(list(map(has_uneven_columns, bucket.gradients()))).float()
-            dist.all_reduce(votes, group=self._group)
-            self._uneven.update(compress(parameters, votes.tolist()))
-        shapes = tuple(tuple(parameter.shape) for parameter in parameters)
-        return _codes(shapes, tuple(parameter in self._uneven for parameter in parameters), self.bits)
+            self._look_at(parameters, bucket.gradients())
+        tensors = (_CodedTensor(tuple(one.shape), one in self._uneven, one in self._masked) for one in parameters)
+        return _codes(tuple(tensors), self.bits)
+
+    def _look_at(self, parameters: list[Tensor], gradients: list[Tensor]) -> None:
+        flags = [*map(has_uneven_columns, gradients), *map(_may_be_masked, parameters, gradients)]
+        votes = torch.stack(flags).view(2, -1).float()
+        dist.all_reduce(votes, group=self._group)
+        are_uneven, are_masked = votes.tolist()
+        self._uneven.update(compress(parameters, are_uneven))
+        self._masked.update(compress(parameters, are_masked))
+        if self._pass_number == 1:
+            self._without_hooks += filterfalse(has_gradient_hooks, parameters)
+
+    @property
+    def may_miss_masks(self) -> bool:
+        """Whether the script has given a parameter a hook since the first pass."""
+        return any(map(has_gradient_hooks, self._without_hooks))
 
     def _send(self, gradient: Tensor, code: ScaledCode) -> None:
         needed = self._grid.workers * code.message_bytes
@@ -110,20 +132,28 @@ class GradientHook:
         self._pass_number += 1
 
 
+def _may_be_masked(parameter: Tensor, gradient: Tensor) -> Tensor:
+    return ~gradient.all() if has_gradient_hooks(parameter) else gradient.new_zeros((), dtype=torch.bool)
+
+
 @lru_cache(maxsize=1024)
-def _codes(shapes: Shapes, are_uneven: tuple[bool, ...], bits: int) -> list[ScaledCode]:
+def _codes(tensors: tuple[_CodedTensor, ...], bits: int) -> list[ScaledCode]:
     """Those of the consecutive parts of a bucket. It can hold a large embedding, and at first the whole model."""
-    parts: list[list[tuple[int, ...]]] = [[]]
-    columns: list[list[int]] = [[]]
-    for shape, is_uneven in zip(shapes, are_uneven, strict=True):
-        for piece in _cut_between_rows(shape):
-            if parts[-1] and sum(map(prod, parts[-1])) + prod(piece) > chunks.GPU_CHUNK:
+    parts: list[list[_CodedTensor]] = [[]]
+    for tensor in tensors:
+        for shape in _cut_between_rows(tensor.shape):
+            if parts[-1] and sum(prod(piece.shape) for piece in parts[-1]) + prod(shape) > chunks.GPU_CHUNK:
                 parts.append([])
-                columns.append([])
-            parts[-1].append(piece)
-            columns[-1].append(prod(piece[1:]) if is_uneven else 0)
-    layouts = (eden_codes.layout_of(tuple(part), bits) for part in parts)
-    return list(map(ScaledCode, layouts, map(tuple, columns)))
+            parts[-1].append(tensor._replace(shape=shape))
+    return [_code_of(part, bits) for part in parts]
+
+
+def _code_of(part: list[_CodedTensor], bits: int) -> ScaledCode:
+    return ScaledCode(
+        layout=eden_codes.layout_of(tuple(piece.shape for piece in part), bits),
+        columns=tuple(prod(piece.shape[1:]) if piece.is_uneven else 0 for piece in part),
+        keeps_zeros=tuple(piece.is_masked for piece in part),
+    )
 
 
 def _cut_between_rows(shape: tuple[int, ...]) -> Iterator[tuple[int, ...]]:

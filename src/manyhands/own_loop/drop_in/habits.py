@@ -65,7 +65,8 @@ class PassWatcher:
 
     def note_other_pass(self) -> None:
         """Note a pass that is not for training. It is no habit if it is as rare as an evaluation."""
-        if 0 < self._steps - self._last_other_pass < IN_A_ROW:
+        is_at_start = self._steps <= 1  # many scripts evaluate before or after their first step
+        if not is_at_start and 0 < self._steps - self._last_other_pass < IN_A_ROW:
             self.habit = "the script also calls its model outside of training passes"
         self._last_other_pass = self._steps
 

@@ -26,13 +26,13 @@ class SnapshotCheck:
     def __init__(self, model: nn.Module) -> None:
         largest = max(trainable(model), key=Tensor.numel).detach().flatten()
         self._sample = largest[:: max(1, len(largest) // SAMPLED)][:SAMPLED].to("cpu", torch.float32, copy=True)
-        self._has_resumed = False
+        self.has_resumed = False
         self._checksum = 0
 
     def note_optimizer(self, optimizer: Optimizer) -> None:
         """Look at an optimizer that has not stepped in this run."""
         states = [state for state in optimizer.state.values() if isinstance(state, dict) and state]
-        self._has_resumed |= bool(states) and bool(states[0].get("step", True))
+        self.has_resumed |= bool(states) and bool(states[0].get("step", True))
 
     def note_weights(self, weights: SharedWeights) -> None:
         """Look at the weights before the first pass, because a script may also load them after it has made DDP."""
@@ -40,7 +40,7 @@ class SnapshotCheck:
 
     def compare(self, worker: Worker) -> None:
         """Warn if the snapshots differ, and go on with rank 0's weights. All ranks must call this together."""
-        own = self._sample, self._has_resumed, self._checksum
+        own = self._sample, self.has_resumed, self._checksum
         samples, have_resumed, checksums = zip(
             *worker.job.gather("its first step", own, may_take_long=True), strict=True
         )

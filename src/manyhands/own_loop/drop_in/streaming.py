@@ -127,7 +127,7 @@ class StreamingTraining(DropInTraining):
         if torch.is_grad_enabled():
             self._end_pass(outputs)
         if self.worker.is_running and self._phase in (Phase.AVERAGING, Phase.STREAMING) and self._may_stream:
-            self._layer_calls.start()
+            self._layer_calls.start(is_trial=not self._streams)
 
     def _end_pass(self, outputs: object) -> None:
         if self._pair and self._pair.is_held_for("forward"):

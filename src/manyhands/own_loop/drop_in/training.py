@@ -26,6 +26,7 @@ from manyhands.own_loop.drop_in.states import Phase
 from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.steps.hooks import LoopHooks, uncompiled
 from manyhands.own_loop.steps.states import StepEvent
+from manyhands.own_loop.watchers.mistakes import MASKS_GET_NOISE
 from manyhands.own_loop.watchers.watcher import instances
 from manyhands.own_loop.worker import Worker
 from manyhands.updates.compression import Uncompressed
@@ -182,6 +183,8 @@ class DropInTraining(LoopHooks):
         node = self._node
         if self.hook and self.hook.bits:
             self._has_saved_bytes = True
+            if self.hook.may_miss_masks:
+                self.worker.warn(MASKS_GET_NOISE)
             lengths = self.hook.message_lengths
             if self._broadcast_bytes > max(LARGE, sum(lengths)):
                 self.worker.warn.for_all(LARGE_BUFFERS)

@@ -14,12 +14,11 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.algorithms.join import JoinHook
 
-from manyhands.clusters.processes.notices import inform_on_host, notify
+from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.nodes.layout import NORMS
 from manyhands.own_loop import checks
 from manyhands.own_loop.drop_in.buffers import EarlyStatistics, without_equal
 from manyhands.own_loop.drop_in.gradient_hook import GradientHook
-from manyhands.own_loop.torch_private import has_gradient_hooks
 from manyhands.strategies import Strategy
 from manyhands.strategies.auto import AUTO, AutoStrategy
 from manyhands.strategies.capabilities import capabilities_of
@@ -33,10 +32,6 @@ if TYPE_CHECKING:
 
 TorchDataParallel = torch.nn.parallel.DistributedDataParallel
 OWN_HOOK = "the script has a communication hook of its own"
-MASKS_GET_NOISE = (
-    "a parameter has a gradient hook. If it masks single weights, eden adds noise to their zeros: apply the mask after "
-    "backward(), or use all-reduce without compression"
-)
 
 
 def read_ddp_strategy(given: Strategy | str) -> Strategy:
@@ -57,8 +52,8 @@ class DistributedDataParallel(TorchDataParallel):
 
     It has the same methods, and takes the same arguments, plus ``strategy="auto"`` and ``out=None``.
 
-    Outside of a training step, all ranks have the same weights and buffers, so any rank may evaluate or save at any
-    time. Rank 0 writes a run folder to ``out``. The ``strategy`` is one of these:
+    Outside of a training step, all ranks have the same weights and batch statistics, so any rank may evaluate or save
+    at any time. Rank 0 writes a run folder to ``out``. The ``strategy`` is one of these:
 
     - ``"all-reduce"``: PyTorch averages the gradients as usual.
     - ``"all-reduce:compression=eden:2"``: a communication hook sends them between hosts with two bits per number.
@@ -114,7 +109,7 @@ class DistributedDataParallel(TorchDataParallel):
         self._training, self._hook = training, training.hook
         are_norms = [acts_as(layer, NORMS) for layer in module.modules() if list(layer.buffers(recurse=False))]
         self._has_statistics, self._has_other_buffers = any(are_norms), not all(are_norms)
-        if self._has_statistics and self.broadcast_buffers:
+        if self._has_statistics and self.broadcast_buffers and not self._has_other_buffers:
             training.statistics = EarlyStatistics(module, self.process_group)
         self.require_forward_param_sync = self._has_other_buffers
 
@@ -150,7 +145,7 @@ class DistributedDataParallel(TorchDataParallel):
         if training and training.statistics and training.compresses:
             with training.broadcasting(training.statistics.buffers()):
                 training.statistics.finish()
-            self.require_forward_param_sync = self._has_other_buffers
+            self.require_forward_param_sync = False
         elif self._has_statistics and self.will_sync_module_buffers():  # type: ignore[no-untyped-call]
             self._sync_buffers()  # type: ignore[no-untyped-call]
             self.require_forward_param_sync = self._has_other_buffers
@@ -180,8 +175,6 @@ class DistributedDataParallel(TorchDataParallel):
         if self._compresses and not self._is_hook_registered:
             self._is_hook_registered = True
             super().register_comm_hook(self._hook, GradientHook.average)
-            if any(map(has_gradient_hooks, self.parameters())):
-                notify(MASKS_GET_NOISE)
 
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
         """Let the script's hook average the gradients, in the place of the strategy."""

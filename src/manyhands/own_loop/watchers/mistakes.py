@@ -1,4 +1,4 @@
-"""Watchers for mistakes in a script that would spoil its run without a sign. They look only at the first steps."""
+"""Watchers for mistakes in a script that would spoil its run without a sign. Most look only at the first steps."""
 
 from contextlib import ExitStack
 from math import inf
@@ -14,12 +14,17 @@ from manyhands.own_loop.steps.ddp import StandIn
 from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.steps.overflows import Overflows
 from manyhands.own_loop.steps.weights import values_of
-from manyhands.own_loop.torch_private import count_collectives
+from manyhands.own_loop.torch_private import count_collectives, has_gradient_hooks
 from manyhands.own_loop.watchers.watcher import RunWarnings, StepView, StepWatcher, instances
+from manyhands.updates.eden import Eden
 from manyhands.utils.errors import UserError
 
 WATCHED = 20
 """the most steps in which the ranks compare their gradients, or count the script's own collective operations"""
+MASKS_GET_NOISE = (
+    "a parameter has a gradient hook. If it masks single weights, eden adds noise to their zeros: apply the mask after "
+    "backward(), or use all-reduce without compression"
+)
 
 
 class ReplicaWatcher(StepWatcher):
@@ -118,7 +123,7 @@ class DdpWatcher(StepWatcher):
 
 
 class ScriptWatcher(StepWatcher):
-    """Looks for a scaler that the run lacks, and for the script's own collective operations."""
+    """Looks for a scaler that the run lacks, masks that eden spoils, and the script's own collective operations."""
 
     def __init__(self, job: ScriptJob, node: ScriptNode, overflows: Overflows, warn: RunWarnings) -> None:
         self._job, self._node, self._overflows, self._warn = job, node, overflows, warn
@@ -133,6 +138,8 @@ class ScriptWatcher(StepWatcher):
             self.is_done = len(self._node.workers) == 1
             with self._job.off_the_clock():
                 self._overflows.warn_of_untold_scaler()
+        if isinstance(self._node.compression, Eden) and any(map(has_gradient_hooks, self._node.shared.parameters)):
+            self._warn(MASKS_GET_NOISE)
         if self._steps == 1 or self._node.strategy.joint_steps:  # they matter only if auto leaves such a strategy
             self._collectives, self._counted_from = count_collectives(), self._steps
         elif self._steps == self._counted_from + WATCHED:
