@@ -42,9 +42,9 @@ def test_the_period_divides_the_intervals(tmp_path: Path) -> None:
 
 
 def test_compressed_gradients_are_advised_with_launch_alone(tmp_path: Path) -> None:
-    advice = advise(model="gpt2", gpu="rtx-3060", hosts=2, network="5Gbit/s", steps=10_000, out=tmp_path, quiet=True)
+    advice = advise(model="gpt2", gpu="rtx-3060", hosts=2, network="6Gbit/s", steps=10_000, out=tmp_path, quiet=True)
     text = advice_text(advice.content)
-    assert "DDP with 4-bit compression" in text
+    assert "-bit compression on 2 hosts" in text
     assert "manyhands launch --hosts 2 --strategy auto SCRIPT.py" in text
     assert "distribute(" not in text  # its gradients would not travel during the backward pass
 

@@ -15,7 +15,7 @@ from torch.testing import assert_close
 import emulated_gpu
 from emulated_nccl import own_gpus
 from hosts import on_hosts, own_rank
-from manyhands import distribute
+from manyhands import DistributedDataParallel, distribute
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.own_loop import choosing
 from manyhands.own_loop.job import ScriptJob
@@ -114,3 +114,34 @@ def test_a_rank_ends_although_its_gpu_waits_for_a_lost_one(tmp_path):
     first, _ = on_hosts(tmp_path, lose_a_rank_within_an_operation)
     assert first.status == 2
     assert "node 1 died" in first.printed
+
+
+def train_unchanged(has_gpu):
+    """For each strategy, the last weights, and how often manyhands has waited for the GPU in steps 8 to 11."""
+    gpu = has_gpu and take_gpu()
+    device, results = gpu.device if gpu else "cpu", []
+    dist.init_process_group("nccl" if gpu else "gloo")
+    for strategy in ("all-reduce:compression=eden:2", "streaming-sgd"):
+        torch.manual_seed(own_rank())
+        model, samples = torch.nn.Linear(8, 40).to(device), (torch.randn(4, 8) * torch.logspace(-3, 0, 8)).to(device)
+        net, optimizer = DistributedDataParallel(model, strategy=strategy), torch.optim.SGD(model.parameters(), 0.1)
+        for number in range(11):
+            if gpu and number == 7:
+                gpu.waits.clear()
+            optimizer.zero_grad()
+            with net.no_sync():
+                net(samples).square().mean().backward()
+            net(samples).square().mean().backward()
+            optimizer.step()
+        waits = gpu and sum(count for place, count in gpu.waits.items() if not place.startswith("elsewhere"))
+        results.append((model.weight.detach().cpu(), waits))
+    assert not (gpu and gpu.faults)
+    return results
+
+
+def test_an_unchanged_script_waits_never_with_eden_and_once_in_a_step_with_streaming(tmp_path_factory):
+    on_cpu, on_gpu = (
+        on_hosts(tmp_path_factory.mktemp("hosts"), train_unchanged, has_gpu)[0].result for has_gpu in (False, True)
+    )
+    assert [waits for _, waits in on_gpu] == [0, 4]
+    assert_close([weights for weights, _ in on_gpu], [weights for weights, _ in on_cpu])

@@ -129,7 +129,10 @@ class Comparison:
             return
         yield from filter(None, map(self._break_even, others))
         fastest = min(self.alternatives, key=lambda alternative: alternative.seconds.value)
-        if fastest is not self.choice and fastest.extra_steps:
+        is_untried = fastest is not self.choice and fastest.extra_steps
+        if is_untried and fastest.setting.family == "DDP" and (command := self._launch_command(fastest)):
+            yield f"To find out, run: {command}"
+        elif is_untried:
             ranks = f", ranks_per_worker={fastest.ranks_per_worker}" if fastest.ranks_per_worker > 1 else ""
             if fastest.usage.get("offload"):
                 ranks += ", offload=True"
