@@ -92,4 +92,4 @@ def test_auto_in_trainer_equals_its_choice(is_fast, name, at_two_hosts):
 def test_auto_in_lightning_and_accelerate_knows_their_intervals_and_callbacks(at_two_hosts):
     strategies, intervals = at_two_hosts(scenario, "auto_in_lightning_and_accelerate")[0]
     assert strategies == ["diloco", "diloco", "all-reduce"]
-    assert intervals == [(6,), (12,)]
+    assert intervals == [(6,), (12,), (12,)]

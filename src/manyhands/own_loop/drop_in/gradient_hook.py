@@ -5,10 +5,10 @@ The messages travel while the backward pass goes on. All ranks decode the same o
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import compress, count, filterfalse
 from math import prod
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.futures import Future
 
+from manyhands.clusters.processes.wire import in_thread
 from manyhands.own_loop.drop_in.code_exchange import BackgroundExchange, CollectiveExchange
 from manyhands.own_loop.grid import RankGrid
 from manyhands.own_loop.torch_private import GradBucket, has_gradient_hooks
@@ -34,7 +35,7 @@ class _CodedTensor(NamedTuple):
 
 
 class _Part(NamedTuple):
-    """A part of a bucket whose messages are under way."""
+    """A part of a bucket whose messages are under way, or the end of a bucket."""
 
     held_bytes: int
     complete: Callable[[], None]
@@ -61,7 +62,7 @@ class GradientHook:
         self._room = sum(map(Tensor.numel, parameters))
         """the bytes of all messages that may be under way"""
         self._parts: deque[_Part] = deque()
-        self._buckets: list[tuple[Future[Tensor], Tensor]] = []
+        self._futures: list[Future[Tensor]] = []
         self._parameters_seen = 0
         self._message_numbers = count()
         self._lengths: list[int] = []
@@ -71,7 +72,7 @@ class GradientHook:
         """a hook that the script has registered later. PyTorch takes only one"""
 
     def average(self, bucket: GradBucket) -> Future[Tensor]:
-        """The hook. The futures of a backward pass complete with its last bucket."""
+        """The hook. The futures of a backward pass complete after its last bucket."""
         if self.replacement:
             return self.replacement(bucket)
         if not self.bits:
@@ -86,11 +87,12 @@ class GradientHook:
             for code, part in zip(codes, gradient.split_with_sizes([code.layout.size for code in codes]), strict=True):
                 self._send(part, code)
         future: Future[Tensor] = Future()
-        self._buckets.append((future, gradient))
+        self._futures.append(future)
+        self._parts.append(_Part(0, partial(future.set_result, gradient)))
         self._parameters_seen += len(bucket.parameters())  # is_last() is wrong in the first step of a static graph
         if self._parameters_seen == self._parameter_count:
             self._finish_pass()
-        return future
+        return future.then(lambda done: done.value())  # only so does an exception reach PyTorch as one
 
     def _codes_for(self, bucket: GradBucket) -> list[ScaledCode]:
         parameters = bucket.parameters()
@@ -122,14 +124,24 @@ class GradientHook:
         self._lengths.append(code.message_bytes)
 
     def _finish_pass(self) -> None:
-        while self._parts:
-            self._parts.popleft().complete()
-        for future, gradient in self._buckets:
-            future.set_result(gradient)
+        finish = partial(_complete, self._parts, self._futures)
+        if isinstance(self._exchange, BackgroundExchange):
+            in_thread(finish)  # PyTorch copies the first buckets into the gradients, while the last one travels
+        else:
+            finish()
         self.message_lengths = self._lengths
-        self._buckets, self._lengths = [], []
+        self._parts, self._futures, self._lengths = deque(), [], []
         self._parameters_seen = 0
         self._pass_number += 1
+
+
+def _complete(parts: deque[_Part], futures: list[Future[Any]]) -> None:
+    try:
+        while parts:
+            parts.popleft().complete()
+    except Exception as error:
+        for future in filterfalse(Future.done, futures):
+            future.set_exception(error)
 
 
 def _may_be_masked(parameter: Tensor, gradient: Tensor) -> Tensor:
