@@ -47,6 +47,7 @@ LINKS = {
 """at the start and from step 10 on, and the choices"""
 HABITS = {
     "pseudo-labels": "outside of training passes",
+    "cached features": "outside of training passes",
     "samples at rank 1": "outside of training passes",
     "layer outside": "outside of the wrapper",
     "parameter outside": "outside of the wrapper",
@@ -62,10 +63,12 @@ HABITS = {
 def loss_with(habit, net):
     samples = torch.randn(16, 8)
     with torch.no_grad():
-        if habit == "pseudo-labels":
+        if habit in ("pseudo-labels", "cached features"):
             net(samples)
         if habit == "compiled pseudo-labels" or (habit, own_rank()) == ("samples at rank 1", 1):
             net.module(samples)
+    for _ in range(7 * (habit == "cached features")):  # more passes than a trial has
+        loss_of(net).backward()
     if habit == "no backward pass":
         net(samples)
     if habit == "parameter outside":

@@ -54,10 +54,10 @@ def test_no_step_waits_for_the_link(link, latency):
     assert found.overlap * 0.1 > 2 * latency + sending + 0.01
 
 
-def unchanged(link, last_share=1 / 8, **options):
+def unchanged(link, last_share=1 / 8, is_busy=False, **options):
     """The choice for a DDP script whose backward pass takes two thirds of a step."""
     sizes, leads = [last_share, *[(1 - last_share) / 7] * 7], [layer / 120 for layer in range(8)]
-    ddp = DdpConditions(buckets=pack_buckets(sizes, leads, 0.01))
+    ddp = DdpConditions(buckets=pack_buckets(sizes, leads, 0.01), is_processor_busy=is_busy)
     return chosen(link, ddp=ddp, allowed=CHOICES - {"diloco"}, eden_seconds=1e-3, **options).strategy
 
 
@@ -66,6 +66,7 @@ def test_an_unchanged_script_streams_only_if_compressed_gradients_are_clearly_wo
     assert unchanged(2).endswith("eden:4")
     assert unchanged(10).endswith("eden:2")
     assert unchanged(30).startswith("streaming-sgd")
+    assert unchanged(10, is_busy=True).startswith("streaming-sgd")
     assert unchanged(10, last_share=0.8).startswith("streaming-sgd")  # nothing hides a large embedding
 
 

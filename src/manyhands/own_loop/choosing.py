@@ -214,11 +214,16 @@ class StrategyChooser:
         if self._changed_link and not self._confirm_change():
             return
         choice = StrategyChoice(**self._job.gather(CALL, asdict(self._choose(told)))[0])
+        if self._needs_another_trial(choice, told):
+            return
         needs_equal_replicas = capabilities_of(parse_strategy(choice.strategy)).keeps_replicas_equal
         if self._running == LOCAL_STEPS and needs_equal_replicas and not self._make_replicas_equal():
             reason = "the link is fast enough for all-reduce, but the workers' optimizers differ by now"
             choice = replace(choice, strategy=EVERY_STEP, reason=reason)
         self._adopt(choice)
+
+    def _needs_another_trial(self, choice: StrategyChoice, told: Sequence[Mapping[str, Any]]) -> bool:
+        return False
 
     def _confirm_change(self) -> bool:
         """Measure once more, because a pause or an outage is no reason to leave a choice."""

@@ -91,6 +91,8 @@ class DdpConditions:
     """in their order: the share of each in the gradient, and the seconds by which it is ready before the last one"""
     broadcast_bytes: int = 0
     """of the buffers that DDP sends and waits for in each step"""
+    is_processor_busy: bool = False
+    """whether it computes the passes itself, so that the work for each bucket's messages delays them"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -328,6 +330,8 @@ def _compressed(conditions: TrainingConditions, bits: int) -> StrategyChoice:
         sending = _after_backward_pass(conditions.ddp, sending)
     waiting = sending + others * conditions.latency + _broadcast_seconds(conditions)
     seconds = conditions.step_seconds + EDEN_WORK[bits] * _eden_seconds(conditions) + waiting
+    if conditions.ddp and conditions.ddp.is_processor_busy:
+        seconds += messages * conditions.message_seconds
     return StrategyChoice(
         strategy=f"{AllReduce.name}:compression={Eden.name}:{bits}",
         reason=f"{_times(conditions)}; this choice should wait {100 * waiting / seconds:.0f} % of the time",

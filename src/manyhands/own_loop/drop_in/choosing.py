@@ -4,6 +4,7 @@ Its trial has one set of weights, with exact or compressed gradients. From there
 There is no way back from streaming SGD, because the optimizers of the hosts then differ.
 """
 
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -37,6 +38,9 @@ DRIFTING = (
     "the ranks take different steps with the same gradients, so their weights drift apart. If they have resumed from "
     "optimizers of their own, give all the checkpoint of rank 0, or use the strategy streaming-sgd"
 )
+FEWEST_UPDATES = 3
+BUSY = 0.75
+"""the share of a step for which a processor works, at least, if it waits for no device"""
 SAMPLED, ROUNDING = 4, 0.05
 """numbers of each parameter that show such a drift, and the share of their progress by which devices may differ"""
 
@@ -45,6 +49,7 @@ SAMPLED, ROUNDING = 4, 0.05
 class ScriptFacts:
     """What the wrapper finds out at one rank."""
 
+    updates: int = 0
     has_resumed: bool = False
     can_compress: bool = True
     why_not_streaming: str = ""
@@ -78,6 +83,7 @@ class DropInChooser(StrategyChooser):
     def _time_step(self) -> None:
         if not self._moments:
             self._first_sample = self._sample()
+            self._first_cpu_seconds = time.process_time()
         super()._time_step()
 
     def _sample(self) -> Tensor:
@@ -85,8 +91,12 @@ class DropInChooser(StrategyChooser):
         return torch.cat(numbers).cpu()
 
     def _report(self) -> dict[str, Any]:
-        return super()._report() | {
+        cpu_seconds = time.process_time() - self._first_cpu_seconds
+        report = super()._report()
+        return report | {
+            "is_busy": self._weights.device.type == "cpu" and cpu_seconds > BUSY * sum(report["computing"]),
             "why_not_streaming": self.facts.why_not_streaming,
+            "updates": self.facts.updates,
             "buckets": self._buckets(),
             "progress": self._sample() - self._first_sample if self.facts.has_resumed else None,
         }
@@ -105,7 +115,9 @@ class DropInChooser(StrategyChooser):
 
     def _conditions(self, told: Sequence[Mapping[str, Any]]) -> TrainingConditions:
         slowest = max(told, key=lambda rank: min(rank["computing"]))
-        ddp = DdpConditions(buckets=slowest["buckets"], broadcast_bytes=self.facts.broadcast_bytes)
+        ddp = DdpConditions(
+            buckets=slowest["buckets"], broadcast_bytes=self.facts.broadcast_bytes, is_processor_busy=slowest["is_busy"]
+        )
         gradient_bytes = sum(parameter.nbytes for parameter in self._weights.parameters)
         return replace(super()._conditions(told), ddp=ddp, gradient_bytes=gradient_bytes)
 
@@ -127,6 +139,11 @@ class DropInChooser(StrategyChooser):
             return choice
         obstacle = _why_not_streaming(told) or "its copies of the weights do not fit into the memory"
         return replace(choice, reason=f"{choice.reason}; {STREAMING_SGD} would be faster, but {obstacle}")
+
+    def _needs_another_trial(self, choice: StrategyChoice, told: Sequence[Mapping[str, Any]]) -> bool:
+        """A script that accumulates without ``no_sync`` shows its habits only after many backward passes."""
+        begins_streaming = choice.strategy.startswith(STREAMING_SGD) and not self._streams
+        return begins_streaming and min(rank["updates"] for rank in told) < FEWEST_UPDATES
 
     def _adopt(self, choice: StrategyChoice) -> None:
         has_streamed = self._streams

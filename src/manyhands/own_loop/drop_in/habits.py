@@ -11,7 +11,7 @@ from manyhands.utils.system.tensors import graph_of
 
 REMEDY = f"use the strategy {TWO_BITS}"
 IN_A_ROW = 5
-"""steps with a pass without gradients. An evaluation is rarer"""
+"""updates with a pass without gradients. An evaluation is rarer"""
 WITHOUT_GRADIENTS = (
     "the script calls the model without gradients in every step. Such a pass has older weights than a training pass, "
     f"which can ruin the training if the loss uses its outputs: {REMEDY}"
@@ -41,7 +41,9 @@ class PassWatcher:
         """the numbers of such training passes"""
         self._overdue: set[int] = set()
         """those that were waiting at the end of the last step"""
-        self._last_other_pass = self._last_plain_step = 0
+        self.updates = self._updated_at = 0
+        """of the weights, each of which may follow many backward passes; and the step of the last one"""
+        self._last_other_pass = self._last_plain_update = 0
 
     def before_training_pass(self, inputs: object) -> None:
         if not 0 < self._steps < WATCHED or self._awaiting_backward:  # the inputs may be the outputs of an earlier pass
@@ -65,19 +67,25 @@ class PassWatcher:
 
     def note_other_pass(self) -> None:
         """Note a pass that is not for training. It is no habit if it is as rare as an evaluation."""
-        is_at_start = self._steps <= 1  # many scripts evaluate before or after their first step
-        if not is_at_start and 0 < self._steps - self._last_other_pass < IN_A_ROW:
+        is_at_start = self.updates <= 1  # many scripts evaluate before or after their first step
+        if not is_at_start and 0 < self.updates - self._last_other_pass < IN_A_ROW:
             self.habit = "the script also calls its model outside of training passes"
-        self._last_other_pass = self._steps
+        self._last_other_pass = self.updates
+
+    def after_update(self) -> None:
+        if self._updated_at == self._steps:  # a further optimizer
+            return
+        if self._last_other_pass < self.updates:
+            self._last_plain_update = self.updates
+        elif self.updates - self._last_plain_update >= IN_A_ROW:
+            self._warn(WITHOUT_GRADIENTS)
+        self.updates += 1
+        self._updated_at = self._steps
 
     def after_step(self, *, is_within_forward: bool) -> None:
         """``is_within_forward``: whether the model has made its backward pass itself, as Lightning's may."""
         if is_within_forward:
             self._awaiting_backward.clear()
-        if self._last_other_pass < self._steps:
-            self._last_plain_step = self._steps
-        elif self._steps - self._last_plain_step >= IN_A_ROW:
-            self._warn(WITHOUT_GRADIENTS)
         if self._overdue & self._awaiting_backward:  # a script may make two passes, and then two backward passes
             self.habit = "a pass with gradients had no backward pass"
             self._warn(WITHOUT_BACKWARD)

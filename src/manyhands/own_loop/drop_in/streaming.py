@@ -295,6 +295,7 @@ class StreamingTraining(DropInTraining):
             self._copy_watchers[optimizer] = watcher
         if optimizer not in self._optimizers:
             return
+        self._passes.after_update()
         pair = self._pair
         try:
             if count_collectives() > self._collectives:
