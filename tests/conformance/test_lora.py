@@ -173,6 +173,24 @@ def test_exact_adapters_depend_on_what_a_server_does(base: Path, tmp_path: Path)
             lab.prepare(replace(plain, strategy=strategy), TASK)
 
 
+class Awaited(FedAvg):
+    async def update(self, node: Node, mean: Tensors, clients: Sequence[int]) -> None:
+        super().update(node, mean, clients)
+
+
+class AwaitedSlower(LaterSlower):
+    async def update(self, node: Node, mean: Tensors, clients: Sequence[int]) -> None:
+        super().update(node, mean, clients)
+
+
+def test_exact_adapters_wait_for_an_update_that_is_a_coroutine(base: Path, tmp_path: Path) -> None:
+    plain = tuned("fedavg", base, exact=True)
+    ours = train(replace(plain, strategy=Awaited()), TASK, tmp_path / "awaited")
+    assert ours.files()["model.safetensors"] == train(plain, TASK, tmp_path / "plain").files()["model.safetensors"]
+    with pytest.raises(RunError, match="the update of awaited-slower does something else"):
+        train(replace(plain, strategy=AwaitedSlower()), TASK, tmp_path / "slower")
+
+
 def test_the_baseline_of_a_study_takes_exact_adapters(base: Path, tmp_path: Path) -> None:
     """One worker has no mean to correct."""
     plain = specify("single", workers=1, pretrained=str(base), lora=Lora(rank=2))
