@@ -4,6 +4,7 @@
 """
 
 import json
+import os
 import shlex
 import sys
 from collections.abc import Iterator
@@ -48,6 +49,16 @@ def test_files_of_one_name_in_two_folders(tmp_path: Path) -> None:
         path.write_text(f"value = {number}\n")
         values.append(run_file(path, "").value)
     assert values == [1, 2, 1]
+
+
+def test_files_with_one_name_and_date_are_told_apart_by_their_folders(tmp_path, monkeypatch):
+    for student in ("first", "second"):
+        (tmp_path / student).mkdir()
+        monkeypatch.chdir(tmp_path / student)
+        file = Path("mine_too.py")
+        file.write_text(f"STUDENT = {student!r}")
+        os.utime(file, (1e9, 1e9))  # as after unpacking an archive
+        assert student == run_file(file, "a test").STUDENT
 
 
 def test_what_is_imported_already_is_taken_as_it_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

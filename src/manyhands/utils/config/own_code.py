@@ -137,7 +137,7 @@ def run_file(path: Path, purpose: str) -> ModuleType:
     except OSError as error:
         raise UserError(f"cannot read {path} ({error.strerror}): {purpose}") from None
     known = sys.modules.get(name)
-    at = getattr(known, "__file__", None)
+    at = getattr(known, _PLACE, None) or getattr(known, "__file__", None)
     if known and at and Path(at).resolve() == file and getattr(known, _CHANGED, changed) == changed:
         return known  # a module that was imported the usual way has no such attribute
     if name in sys.stdlib_module_names or (known and not hasattr(known, _CHANGED)):
