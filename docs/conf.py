@@ -68,7 +68,8 @@ def directive(head: str, *lines: str) -> str:
 def home(contents: str) -> str:
     """The README, with the lists of ``index.md`` as the menu."""
     readme = DOCS.parent / "README.md"
-    text = relinked(readme.read_text(encoding="utf-8").partition("All pages")[0], readme, DOCS / "index.md")
+    text = readme.read_text(encoding="utf-8").replace("[The manual](docs/index.md)", "The menu")
+    text = relinked(text, readme, DOCS / "index.md")
     for section in contents.split("\n## ")[1:]:
         pages = [f"{title} <{page}>" for title, page in re.findall(r"\[(.*?)\]\((.*?)\.md\)", section)]
         text += directive("{toctree}", f":caption: {section.splitlines()[0]}", ":hidden:", "", *pages)

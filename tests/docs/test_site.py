@@ -26,6 +26,7 @@ def test_the_site(tmp_path: Path) -> None:
     assert "gossip" in index
     assert not list(tmp_path.glob("_downloads/**/*.md")), "give this page a file in docs/notes"
     assert 'href="../notes/speed.html#time-of-coding"' in (tmp_path / "evidence/speed.html").read_text()
+    assert "The menu lists all pages" in (tmp_path / "index.html").read_text(encoding="utf-8")
     assert "anchor‖" in (tmp_path / "reference/api.html").read_text(encoding="utf-8")
 
 
