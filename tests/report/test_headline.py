@@ -277,7 +277,7 @@ def test_nobody_reaches_the_target(run: Write, said: Said) -> None:
     run("local-sgd", 4, reached=0.6)
     assert said() == (
         "no strategy reached 90 % accuracy: gossip came closest, with 70.00 % after 4.00 s. "
-        "Per epoch, 8 workers with gossip are 3.0 times as fast as one."
+        "One worker reaches it in 12.0 s. Per epoch, 8 workers with gossip are 3.0 times as fast as one."
     )
     run("push-sum", 4, reached=0.699999)
     assert said().startswith("no strategy reached 90 % accuracy: gossip and push-sum came closest, with 70.00 %.")

@@ -72,7 +72,8 @@ def _about_target(rows: Sequence[Row], every: Sequence[Row], at: str, *, is_swee
     verdict = _sweep(rows, at) if is_sweep else None
     verdict = verdict or _ranked(sorted(rows, key=order), alone, at, has_near_misses=bool(near))
     doubts = map(claim, [doubt_from_settings(first.series), doubt_from_last_batch(first.series)])
-    return [*verdict.lead, _near_misses(near), *doubts, *verdict.reasons]
+    only_alone = f"One worker reaches it in {_time(alone)}." if alone and alone.time and not first.time else ""
+    return [*verdict.lead, claim(only_alone), _near_misses(near), *doubts, *verdict.reasons]
 
 
 def _opening(at: str, words: str) -> str:
