@@ -59,6 +59,7 @@ CASES = (
     *(Case(hosts, link, way) for hosts in (2, 4) for link in (10, 50) for way in ("auto", "diloco")),
     *(Case(2, link, way, ("accumulating",)) for link, way in ((FREE, "ddp"), (10, "auto"), (10, "diloco"))),
     *(Case(2, 10, way, ("gpt", "cnn")) for way in ("unchanged", "powersgd", "accelerate", "torchft", "ddp")),
+    Case(2, 10, "eden:2", ("gpt",)),
     Case(2, FREE, "eden:2", tuple(JOBS)),
     Case(4, FREE, "eden:2", ("gpt", "cnn", "minilm", "lora", "accumulating")),
     *(Case(2, FREE, way, ("gpt", "cnn")) for way in ("eden:1", "eden:4")),

@@ -1,0 +1,89 @@
+"""What ``launch --balance`` gains if one of two hosts is 2.5 times slower. The limit is 1.4 times the fast host.
+
+An unchanged DDP script trains a small network with "auto" on two emulated hosts at 60 Mbit/s (Linux and root). The
+hosts sleep for each sample, as if they waited for a GPU. The times include the trials of "auto" and of --balance.
+"""
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+
+import torch
+import torch.distributed as dist
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+from manyhands import load_task
+
+SECONDS_PER_SAMPLE = (0.0006, 0.0015)
+"""by rank"""
+EPOCHS, TOTAL_BATCH = 12, 240
+TWO_HOSTS = ["--hosts", "2", "--emulate", "60Mbit/s", "--strategy", "auto"]
+WAYS = {"the fast host alone": ["--hosts", "1"], "equal batches": TWO_HOSTS, "--balance": [*TWO_HOSTS, "--balance"]}
+
+
+def train(result: Path, seed: int) -> None:
+    """The plain DDP script. Rank 0 writes its time and its final test loss."""
+    dist.init_process_group("gloo")
+    rank, digits = dist.get_rank(), load_task("mnist-mini/mlp")
+    dataset = TensorDataset(digits.train.inputs / 255, digits.train.targets)
+    sampler = DistributedSampler(dataset, seed=seed)
+    loader = DataLoader(dataset, TOTAL_BATCH // dist.get_world_size(), sampler=sampler)
+    torch.manual_seed(seed)
+    model = nn.Sequential(nn.Flatten(), nn.Linear(784, 96), nn.ReLU(), nn.Linear(96, 10))
+    parallel = nn.parallel.DistributedDataParallel(model)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, EPOCHS * len(loader))
+
+    start = time.perf_counter()
+    for epoch in range(EPOCHS):
+        sampler.set_epoch(epoch)
+        for images, labels in loader:
+            optimizer.zero_grad()
+            loss = F.cross_entropy(parallel(images), labels)
+            time.sleep(len(images) * SECONDS_PER_SAMPLE[rank])
+            loss.backward()
+            optimizer.step()
+            scheduler.step()
+    seconds = time.perf_counter() - start
+
+    if rank == 0:
+        with torch.no_grad():
+            test_loss = F.cross_entropy(model(digits.test.inputs / 255), digits.test.targets)
+        result.write_text(json.dumps({"seconds": seconds, "loss": test_loss.item()}))
+    dist.destroy_process_group()
+
+
+def launch(options: list[str], seed: int) -> dict[str, float]:
+    with TemporaryDirectory() as folder:
+        result = Path(folder, "result.json")
+        script = [str(Path(__file__).resolve()), "--result", str(result), "--seed", str(seed)]
+        subprocess.run([sys.executable, "-m", "manyhands", "launch", *options, *script], cwd=folder, check=True)
+        return json.loads(result.read_text())
+
+
+def main(seeds: list[int]) -> None:
+    rounds = [{way: launch(options, seed) for way, options in WAYS.items()} for seed in seeds]
+    for way in WAYS:
+        speeds = [runs["the fast host alone"]["seconds"] / runs[way]["seconds"] for runs in rounds]
+        loss = median(runs[way]["loss"] for runs in rounds)
+        print(f"{way}: speed {median(speeds):.2f} ({min(speeds):.2f}–{max(speeds):.2f}), test loss {loss:.3f}")
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seed", type=int, nargs="+", default=[0, 1, 2])
+    parser.add_argument("--result", type=Path, help=argparse.SUPPRESS)  # for the ranks
+    given = parser.parse_args()
+    if given.result:
+        train(given.result, *given.seed)
+    else:
+        os.environ.update(OMP_NUM_THREADS="1", MANYHANDS_STATUS="0")
+        main(given.seed)
