@@ -277,10 +277,20 @@ def test_nobody_reaches_the_target(run: Write, said: Said) -> None:
     run("local-sgd", 4, reached=0.6)
     assert said() == (
         "no strategy reached 90 % accuracy: gossip came closest, with 70.00 % after 4.00 s. "
-        "One worker reaches it in 12.0 s. Per epoch, 8 workers with gossip are 3.0 times as fast as one."
+        "One worker reached the target in 12.0 s. Per epoch, 8 workers with gossip are 3.0 times as fast as one."
     )
     run("push-sum", 4, reached=0.699999)
     assert said().startswith("no strategy reached 90 % accuracy: gossip and push-sum came closest, with 70.00 %.")
+
+
+def test_only_one_worker_of_a_sweep_reaches_the_target(run: Write, said: Said) -> None:
+    run("single", 12)
+    run("gossip", 7, workers=2, reached=0.8)
+    run("gossip", 4, workers=4, reached=0.7)
+    assert said().endswith(
+        "One worker reached the target in 12.0 s. "
+        "2 and 4 workers with gossip process samples 1.71 and 3.0 times as fast as one."
+    )
 
 
 def test_some_seeds_reach_the_target(run: Write, said: Said) -> None:

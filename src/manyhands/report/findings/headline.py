@@ -69,11 +69,10 @@ def _about_target(rows: Sequence[Row], every: Sequence[Row], at: str, *, is_swee
     first = min(rows, key=order)
     alone = next((row for row in every if row.series.runs == rows[0].series.baselines), None)
     near = [row for row in every if misses_narrowly(row.series, row.target)] if first.time else []
-    verdict = _sweep(rows, at) if is_sweep else None
+    verdict = _sweep(rows, alone, at) if is_sweep else None
     verdict = verdict or _ranked(sorted(rows, key=order), alone, at, has_near_misses=bool(near))
     doubts = map(claim, [doubt_from_settings(first.series), doubt_from_last_batch(first.series)])
-    only_alone = f"One worker reaches it in {_time(alone)}." if alone and alone.time and not first.time else ""
-    return [*verdict.lead, claim(only_alone), _near_misses(near), *doubts, *verdict.reasons]
+    return [*verdict.lead, _near_misses(near), *doubts, *verdict.reasons]
 
 
 def _opening(at: str, words: str) -> str:
@@ -107,7 +106,7 @@ def _nothing_learned(rows: Sequence[Row], who_has: str) -> str:
     return f"{who_has} learned nothing: a test {measure.name} of {score} is no better than {than}."
 
 
-def _sweep(rows: Sequence[Row], at: str) -> _Verdict | None:
+def _sweep(rows: Sequence[Row], alone: Row | None, at: str) -> _Verdict | None:
     """What more workers gain with the strategy of the best row; None if there is no baseline to tell."""
     rows = [row for row in rows if row.series.workers > 1 and row.epoch_speedup]
     if not rows:
@@ -125,7 +124,7 @@ def _sweep(rows: Sequence[Row], at: str) -> _Verdict | None:
         rate = f"{_numbers_of_workers(own)} workers with {name} {what} {rates} times as fast as one{missing}."
         if best.time:
             return _Verdict([claim(at + rate, *own)])
-        lead, reasons = _without_target(rows, at, with_speed=False)
+        lead, reasons = _without_target(rows, alone, at, with_speed=False)
         return _Verdict(lead, [*reasons, remark(rate, *own)])
     known = [row for row in own if row.speedups]
     gains = numbers.listed([numbers.factor(numbers.mean(row.speedup)) for row in known])
@@ -140,7 +139,7 @@ def _ranked(rows: Sequence[Row], alone: Row | None, at: str, *, has_near_misses:
     """The first, together with those that may be as fast. ``alone`` is their baseline."""
     reached = [row for row in rows if row.time]
     if not reached:
-        return _without_target(rows, at)
+        return _without_target(rows, alone, at)
     first = reached[0]
     last = max(place for place, row in enumerate(reached) if row is first or may_be_as_fast(row, first))
     best = reached[: last + 1]  # a gap would make a row look worse than one below it
@@ -372,8 +371,8 @@ def _spend(rows: Sequence[Row], *, one: bool) -> str:
     return f"{spend} {share} of {whose} time on communication and waiting{slow}"
 
 
-def _without_target(rows: Sequence[Row], at: str, *, with_speed: bool = True) -> _Verdict:
-    """Who came closest if nobody has reached the target, and the speedup per epoch of the fastest."""
+def _without_target(rows: Sequence[Row], alone: Row | None, at: str, *, with_speed: bool = True) -> _Verdict:
+    """Who came closest if no row has reached the target, whether one worker has, and the best speedup per epoch."""
     known, headline = [row for row in rows if how_far(row.series)], rows[0].series.headline
     if not known:
         name = in_text(rows[0].series.variant)
@@ -397,7 +396,10 @@ def _without_target(rows: Sequence[Row], at: str, *, with_speed: bool = True) ->
         said = f": {in_text(best.series.subject)} came closest, with {how_far(best.series)}"
         untimed = [row for row in known if row is not best]
     near = _near_misses([row for row in untimed if misses_narrowly(row.series, row.target)])
-    return _Verdict([claim(f"{_opening(at, 'no strategy')} reached {best.aim}{said}.", best)], [near, *speed])
+    lead = [claim(f"{_opening(at, 'no strategy')} reached {best.aim}{said}.", best)]
+    if alone and alone.time:
+        lead.append(claim(f"One worker reached the target in {_time(alone)}."))
+    return _Verdict(lead, [near, *speed])
 
 
 def _last(row: Row) -> str:

@@ -148,7 +148,7 @@ def run_file(path: Path, purpose: str) -> ModuleType:
     sys.path.insert(0, folder)
     module = ModuleType(name)
     module.__file__ = str(path)
-    setattr(module, _PLACE, str(path.absolute()))
+    setattr(module, _PLACE, str(file))
     setattr(module, _CHANGED, changed)
     sys.modules[name] = module
     try:
