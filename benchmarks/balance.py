@@ -64,8 +64,9 @@ def train(result: Path, seed: int) -> None:
 def launch(options: list[str], seed: int) -> dict[str, float]:
     with TemporaryDirectory() as folder:
         result = Path(folder, "result.json")
+        launcher = [sys.executable, "-m", "manyhands", "launch", "--per-host", "1", *options]
         script = [str(Path(__file__).resolve()), "--result", str(result), "--seed", str(seed)]
-        subprocess.run([sys.executable, "-m", "manyhands", "launch", *options, *script], cwd=folder, check=True)
+        subprocess.run([*launcher, *script], cwd=folder, check=True)
         return json.loads(result.read_text())
 
 
