@@ -215,6 +215,26 @@ def test_a_run_from_another_device_can_be_evaluated(chosen: str, tmp_path: Path)
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("endings", [("", ", bias=True"), (", bias=True", "")], ids=["upgrade", "downgrade"])
+def test_a_run_goes_on_if_another_torch_prints_its_norms_differently(endings, tmp_path, monkeypatch):
+    class Normed(nn.Sequential):
+        def __init__(self) -> None:
+            super().__init__(nn.Linear(4, 6), nn.LayerNorm(6), nn.Linear(6, 2))
+
+    def print_norms(ending, eps=1e-5):
+        monkeypatch.setattr(nn.LayerNorm, "extra_repr", lambda _: f"(6,), eps={eps}, elementwise_affine=True{ending}")
+
+    print_norms(endings[0])
+    with pytest.raises(KeyboardInterrupt):
+        lab.train(specify(), task=make_task(Normed), out=tmp_path / "run", observer=stop_at(2))
+    print_norms(endings[1], eps=0.1)
+    with pytest.raises(UserError, match="the model changed"):
+        lab.resume(tmp_path / "run", task=make_task(Normed))
+    print_norms(endings[1])
+    assert RunFolder(lab.resume(tmp_path / "run", task=make_task(Normed))).is_finished()
+
+
+@pytest.mark.slow
 def test_a_run_with_another_model_cannot_go_on(tmp_path: Path) -> None:
     class Wider(nn.Sequential):
         def __init__(self) -> None:

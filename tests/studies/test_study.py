@@ -368,6 +368,16 @@ def test_other_data_or_another_model_repeat_the_runs_and_say_so(tmp_path: Path) 
     assert shown.labels == [], "the first version is still there"
 
 
+@pytest.mark.slow
+def test_an_upgrade_of_torch_that_prints_norms_differently_repeats_no_run(tmp_path, monkeypatch):
+    normed = replace(task(), model=torch.nn.Sequential(torch.nn.LayerNorm(3), torch.nn.Linear(3, 2)))
+    for printed, trained in [("affine=True", ["all-reduce"]), ("affine=True, bias=True", [])]:
+        monkeypatch.setattr(torch.nn.LayerNorm, "extra_repr", lambda _, text=printed: text)
+        shown = Shown()
+        carry_out(PLANNED[:1], tmp_path / "study", shown, normed)
+        assert shown.labels == trained
+
+
 def interrupted(after: int, rows: int) -> Shown:
     """Stops the study at so many rows of the run after so many others."""
 

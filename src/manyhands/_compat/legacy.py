@@ -142,9 +142,14 @@ class Legacy:
             stored = stored | {"evaluate_untrained": today["evaluate_untrained"]}
         return stored
 
-    def fingerprint(self, today: Json, task: Task) -> Json | None:
-        """The stored fingerprint, with the digest of the data from ``today`` if the data are the same."""
+    def fingerprint(self, today: Json, task: Task, model_in_other_torch: str | None) -> Json | None:
+        """The stored fingerprint, with the digests of the data and the model from ``today`` if they are the same.
+
+        ``model_in_other_torch``: see `model_digest_of_other_torch`.
+        """
         stored: Json | None = self.record.get("source")
+        if stored and stored["model"] == model_in_other_torch:
+            stored = stored | {"model": today["model"]}
         if stored and stored["data"] != today["data"] and _has_earlier_digest(stored, task):
             return stored | {"data": today["data"]}
         return stored

@@ -26,7 +26,7 @@ from manyhands.trainer.callback import Observer
 from manyhands.trainer.checks import check_compared
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.fingerprint import fingerprint_of, own_changes
+from manyhands.trainer.fingerprint import fingerprint_of, model_digest_of_other_torch, own_changes
 from manyhands.trainer.preparation import Preparations
 from manyhands.trainer.specification import Specification, with_defaults
 from manyhands.trainer.trainer import Trainer
@@ -231,6 +231,7 @@ class _Planned:
     content: dict[str, Any]
     """the specification as ``run.json`` has it"""
     source: dict[str, Any]
+    model_in_other_torch: str | None
     task: Task
     """as the run uses it"""
     preparations: Preparations
@@ -245,10 +246,16 @@ class _Planned:
                 specification = with_clipping(specification)
             specification = specification.resolved()  # the other defaults for a table would favour some strategies
         experiment = preparations.prepare(specification)
-        source = fingerprint_of(experiment)
         content = json.loads(json.dumps(experiment.specification.to_json()))
         used = replace(experiment.task, model=task.model)  # a model that was loaded need not stay in memory
-        return cls(specification=specification, content=content, source=source, task=used, preparations=preparations)
+        return cls(
+            specification=specification,
+            content=content,
+            source=fingerprint_of(experiment),
+            model_in_other_torch=model_digest_of_other_torch(experiment),
+            task=used,
+            preparations=preparations,
+        )
 
     @cached_property
     def identity(self) -> str:
@@ -265,7 +272,7 @@ class _Planned:
     def why_not(self, record: dict[str, Any]) -> str:
         """Why a stored run with the same options is not this one: ``mine.py changed``; empty if it is."""
         legacy = Legacy(record)
-        stored = legacy.fingerprint(self.source, self.task)
+        stored = legacy.fingerprint(self.source, self.task, self.model_in_other_torch)
         return (stored and own_changes(stored, self.source)) or legacy.correction(self.source)
 
     @property

@@ -13,6 +13,7 @@ import dataclasses
 import dis
 import hashlib
 import inspect
+import re
 import reprlib
 import sys
 import textwrap
@@ -49,6 +50,8 @@ _WRAPPED = ("__wrapped__", "__func__", "fget", "fset")
 """where static methods, properties and cached functions have the function itself"""
 _OF_DATACLASSES = ("<string>", dataclasses.__file__, reprlib.__file__)
 """files of the methods that ``dataclass`` makes; since Python 3.13, ``reprlib`` wraps one of them"""
+_BIAS_OF_NORM = re.compile(r"(affine=\w+), bias=\w+")
+_AFFINE_OF_NORM = re.compile(r"(affine=)(\w+)")
 
 
 def fingerprint_of(experiment: "Experiment") -> Json:
@@ -72,10 +75,8 @@ def make_fingerprint(specification: Specification, task: "Task", model: "nn.Modu
     if not isinstance(task.augmentation, Augmentation):  # that has its settings in the digest of the data
         given["augmentation"] = getattr(task.augmentation, "function", task.augmentation)
     functions += filter(callable, given.values())
-    texts = [str(model), *_weights(specification, task)]
     if isinstance(model, AdaptedModel):
         functions += model.own_code()
-        texts.append(model.settings())
     codes += [_code(function) for function in functions if function is not None]
     codes = [code for code in codes if code.__module__.partition(".")[0] not in NEVER_YOURS]
     fingerprint = {
@@ -85,12 +86,29 @@ def make_fingerprint(specification: Specification, task: "Task", model: "nn.Modu
         "arguments": _arguments(specification, task, model, given),
         "data": data_digest(task, task.train.digest, task.test.digest),
         "sampling": task.loader.digest if task.loader else "",
-        "model": _digest(*texts),
+        "model": _model_digest(str(model), specification, task, model),
         "own": [name for part in parts if (name := _own_name(part))],
     }
     if commit := hub_revision(task):
         fingerprint["hub_revision"] = commit
     return fingerprint
+
+
+def _model_digest(layers: str, specification: Specification, task: "Task", model: "nn.Module") -> str:
+    """``layers``: the model as PyTorch prints it."""
+    from manyhands.tasks.keras_models import AdaptedModel
+
+    settings = [model.settings()] if isinstance(model, AdaptedModel) else []
+    return _digest(layers, *_weights(specification, task), *settings)
+
+
+def model_digest_of_other_torch(experiment: "Experiment") -> str | None:
+    """Older versions of PyTorch print a norm layer without its ``bias``. None if the model has no such layer."""
+    model = experiment.architecture.meta_module
+    layers, norms = _BIAS_OF_NORM.subn(r"\1", str(model))
+    if not norms:  # this may be an older version
+        layers, norms = _AFFINE_OF_NORM.subn(r"\1\2, bias=\2", layers)
+    return _model_digest(layers, experiment.specification, experiment.task, model) if norms else None
 
 
 def _arguments(specification: Specification, task: "Task", model: "nn.Module", given: Json) -> dict[str, str]:

@@ -18,7 +18,7 @@ from manyhands.trainer.callback import Observer, as_callback, check_observer
 from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.display import RunBar, SummaryCallback
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.fingerprint import fingerprint_of, own_changes
+from manyhands.trainer.fingerprint import fingerprint_of, model_digest_of_other_torch, own_changes
 from manyhands.trainer.own_strategy import privacy_warnings
 from manyhands.trainer.preparation import Preparations, prepare
 from manyhands.trainer.run_record import changed_options, describe_run, with_chosen_hardware
@@ -246,7 +246,7 @@ def _check_fingerprint(folder: RunFolder, legacy: Legacy, experiment: Experiment
     """Raise UserError if the run in the folder has begun with other data, or with other code of the user."""
     experiment = backend_of(experiment.specification.cluster).as_stored(experiment, folder)
     today = fingerprint_of(experiment)
-    stored = legacy.fingerprint(today, experiment.task)
+    stored = legacy.fingerprint(today, experiment.task, model_digest_of_other_torch(experiment))
     if stored and (changes := own_changes(stored, today)):
         advice = "start again with another --out"
         if legacy.record.get("command"):
