@@ -107,12 +107,12 @@ def test_a_dataset_is_known_again_although_a_release_read_it_whole(tmp_path: Pat
     stored = run.read_run()["source"]
     now = make_fingerprint(specification, lab.prepare(specification, lazy).task, Dense())
     assert stored["data"] != now["data"]
-    assert Legacy({"source": stored}).fingerprint(now, lab.prepare(specification, lazy).task) == stored | {
+    assert Legacy({"source": stored}).fingerprint(now, lab.prepare(specification, lazy).task, None) == stored | {
         "data": now["data"]
     }
     samples[0][40] = 0
     assert (
-        Legacy({"source": stored}).fingerprint(now, lab.prepare(specification, replace(lazy, train=Items())).task)
+        Legacy({"source": stored}).fingerprint(now, lab.prepare(specification, replace(lazy, train=Items())).task, None)
         == stored
     )
 
