@@ -356,6 +356,11 @@ def require_task(record: Mapping[str, Any], place: Path) -> None:
         )
 
 
+def weights_file(path: Path) -> Path:
+    """Return the file with the weights of ``--pretrained``, which names a file or the folder of a run."""
+    return path if path.is_file() else path / "model.safetensors"
+
+
 def _compact(data: dict[str, Any]) -> bytes:
     return json.dumps(data, separators=(",", ":")).encode()  # it can have thousands of nodes
 

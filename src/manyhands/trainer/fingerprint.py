@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any
 
 from manyhands import __version__
 from manyhands._compat.revisions import revisions_of
+from manyhands.runs.folder import weights_file
 from manyhands.tasks.registry import hub_revision
 from manyhands.trainer import arguments
 from manyhands.trainer.specification import Specification
@@ -173,7 +174,7 @@ def _weights(specification: Specification, task: "Task") -> Iterator[str]:
 
         yield digest_of([tensor for tensor in given.state_dict().values() if not is_lazy(tensor)])
     if specification.pretrained:
-        with (Path(specification.pretrained) / "model.safetensors").open("rb") as file:
+        with weights_file(Path(specification.pretrained)).open("rb") as file:
             yield hashlib.file_digest(file, "sha256").hexdigest()
 
 
