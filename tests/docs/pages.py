@@ -146,10 +146,17 @@ def agree(said: str, printed: str) -> bool:
     return True
 
 
+def wrapped(text: str) -> str:
+    """Break the lines that are too long for a page. An excerpt keeps its lines, because `excerpt` counts them."""
+    if text.endswith("…\n"):
+        return text
+    return "".join(textwrap.fill(line, 100, break_on_hyphens=False) + "\n" for line in text.splitlines())
+
+
 def write(page: Path) -> None:
     """Put what the commands print now into the page."""
     with tempfile.TemporaryDirectory() as folder:
-        found = [(one.block, tidy(one.text)) for one in run(page, runnable(page), Path(folder))]
+        found = [(one.block, wrapped(tidy(one.text))) for one in run(page, runnable(page), Path(folder))]
     text = page.read_text()
     for block, printed in reversed(found):
         text = text[: block.start] + printed + text[block.end :]
