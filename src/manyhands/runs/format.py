@@ -361,6 +361,16 @@ class TrialRecord(TypedDict):
     score: Finite | None
     seconds_to_target: NotNegative | None
     chosen: bool
+    outcome: NotRequired[str]
+    """``diverged`` or ``failed``, if it did not finish"""
+
+
+class SeriesRecord(TypedDict):
+    """The planned runs of a study that differ only in their seed, whether or not they have begun."""
+
+    specification: SpecificationRecord
+    seeds: dict[str, Whole]
+    """by the name of the run's folder"""
 
 
 class StudyRecord(Formatted):
@@ -370,6 +380,7 @@ class StudyRecord(Formatted):
     factors: NotRequired[list[str]]
     target: NotRequired[float | None]
     trials: NotRequired[list[TrialRecord]]
+    series: NotRequired[list[SeriesRecord]]
     runs: list[str]
 
 

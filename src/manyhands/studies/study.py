@@ -164,14 +164,19 @@ def _warn_of_namesakes(planned: "Sequence[_Planned]") -> None:
     )
 
 
+def _in_series(runs: "Sequence[_Run]") -> "list[list[_Run]]":
+    """Group the runs that differ only in their seed."""
+    groups: defaultdict[str, list[_Run]] = defaultdict(list)
+    for run in runs:
+        groups[identity(run.planned.content | {"seed": 0}, run.planned.source)].append(run)
+    return list(groups.values())
+
+
 def _find_twins(runs: "Sequence[_Run]") -> None:
     """Tell each run the folders of those that differ from it only in their seed."""
-    folders: defaultdict[str, list[RunFolder]] = defaultdict(list)
-    methods = [identity(run.planned.content | {"seed": 0}, run.planned.source) for run in runs]
-    for run, method in zip(runs, methods, strict=True):
-        folders[method].append(run.folder)
-    for run, method in zip(runs, methods, strict=True):
-        run.twins = [folder for folder in folders[method] if folder is not run.folder]
+    for series in _in_series(runs):
+        for run in series:
+            run.twins = [other.folder for other in series if other is not run]
 
 
 def _write_record(folder: RunFolder, study: StudyPlan, command: str, runs: "Sequence[_Run]") -> None:
@@ -186,6 +191,13 @@ def _write_record(folder: RunFolder, study: StudyPlan, command: str, runs: "Sequ
         "trials": study.trials,
         "planned": len(runs),
         "runs": [run.folder.path.name for run in runs],
+        "series": [
+            {
+                "specification": series[0].planned.content,
+                "seeds": {run.folder.path.name: run.planned.content["seed"] for run in series},
+            }
+            for series in _in_series(runs)
+        ],
     }
     new = not folder.path.exists()
     with disk_errors(folder.path):
