@@ -12,7 +12,8 @@ from manyhands._compat.legacy import Legacy
 from manyhands._compat.stored_tables import stored_table
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.registry import load_task
-from manyhands.trainer.preparation import check_pretrained, with_task_defaults
+from manyhands.trainer.preparation import with_task_defaults
+from manyhands.trainer.pretrained import check_pretrained
 from manyhands.utils.errors import UserError
 
 NAME = "a.csv/logistic:missing=mean"

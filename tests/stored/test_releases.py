@@ -156,6 +156,19 @@ def test_a_stopped_run_ends_as_it_would_have_or_says_why_not(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("release", ARCHIVES)
+@pytest.mark.parametrize("case", ["gossip", "scaffold"])
+def test_a_stopped_run_can_grow(release: str, case: str, stored: Stored) -> None:
+    run, whole = stored(release, f"{case}/stopped"), RunView.read(stored(release, f"{case}/whole")).history
+    specification = read_specification(RunFolder(run))
+    longer = replace(specification, **{"epochs": None, f"{specification.strategy.unit}s": specification.total + 2})
+    history = RunView.read(lab.train(longer, out=run, quiet=True)).history
+    assert len(history) == len(whole) + 2
+    for key in ("completed", "samples", "bytes", "test_loss"):
+        assert [row[key] for row in history[:-2]] == pytest.approx([row[key] for row in whole], rel=1e-4)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("release", BEGIN_AGAIN)
 def test_a_run_whose_model_changes_a_buffer_after_the_stop_begins_again_as_in_its_release(
     release, stored, enter, capsys

@@ -117,6 +117,7 @@ class Legacy:
             dense_evaluation=evaluations["dense"],
             eager_evaluation=evaluations["eager"],
             untimed_kernels=self.record.get("kernels", {}).get("chosen") == "winograd",
+            generation=self.record.get("generation", 0),
         )
         restored = experiment.with_overrides(overrides)
         buffers = self.record.get("model", {}).get("buffers")

@@ -370,6 +370,12 @@ def _scaled_for_augmentation(specification: Specification, task: "Task", model: 
     return bool(task.step and task.augmentation and keeps_bytes)
 
 
+def _repeated_its_draws(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    from manyhands.trainer.earlier_runs import generation_of
+
+    return generation_of(specification, task) > 0
+
+
 def _kept_derived_values(specification: Specification, task: "Task", model: "nn.Module") -> bool:
     from manyhands.tasks.keras_models import AdaptedModel
 
@@ -451,6 +457,7 @@ REVISIONS: dict[int, Revision] = {
     37: Revision("lets Keras' Normalization use the weights of --pretrained", _kept_derived_values),
     KERAS_BYTES: Revision("does not divide the augmented inputs of a Keras model by 255", _scaled_for_augmentation),
     39: Revision("checks the options of your own strategies, and counts the time of their computing", _own_strategy),
+    40: Revision("draws new clients, batches and noise after --pretrained on the same data", _repeated_its_draws),
 }
 
 

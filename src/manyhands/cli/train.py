@@ -30,7 +30,7 @@ PROG = "manyhands train"
 DESCRIPTION = """Train one model with one strategy, on simulated workers, on real processes, or at sites.
 
 Writes a folder of results. If --out has this run already, the command continues it, so you can repeat it until it
-succeeds.
+succeeds. With more --epochs or --rounds, a finished run goes on.
 
 A strategy, cluster or optimizer takes its options after its name, as in --strategy gossip:topology=complete, or as
 flags, as in --strategy.topology complete. This help shows those of the chosen ones; try --strategy gossip --help."""
@@ -86,9 +86,11 @@ def run(argv: Sequence[str]) -> int:
     if resume := training.resume:
         only_memory = Specification(cluster=Simulated(memory=_memory(training)))
         if training.specification != only_memory or training.output.out or saved:
+            has_length = training.specification.epochs or training.specification.rounds
+            longer = f". To make this run longer, also add --out {resume}" if has_length else ""
             raise UserError(
                 "--resume continues a run as it was: remove the options of a new run, or start one with them and "
-                f"--from {resume}"
+                f"--from {resume}{longer}"
             )
         return _train(read_specification(RunFolder(resume), trust=trust), training, resume=resume)
     if replay := training.replay:
@@ -135,7 +137,7 @@ def _train(
 
     output, trust = training.output, training.trust
     out = resume or output.out or new_run_path(Path("runs"), specification.strategy.name)
-    if RunFolder(out).is_finished() and not (output.quiet or output.json):
+    if _has_finished(RunFolder(out), specification) and not (output.quiet or output.json):
         print(f"{out} is finished already")
     if launcher.is_launched() and specification.cluster.clock == "simulated":
         terminal.warn(["each process of the launcher simulates a whole run: add --cluster processes to share one"])
@@ -168,6 +170,14 @@ def _train(
             _warn_if_revised(repeated, folder)
         _show(folder, output, export([folder], training.export, folder.parent))
     return 0
+
+
+def _has_finished(run: RunFolder, specification: Specification) -> bool:
+    """Whether the folder has a finished run, and the command states no other length for it."""
+    if not run.is_finished():
+        return False
+    stored = run.read_run()["specification"]
+    return specification.epochs in (None, stored.get("epochs")) and specification.rounds in (None, stored.get("rounds"))
 
 
 def _warn_if_revised(original: Path, folder: Path) -> None:
@@ -298,6 +308,7 @@ def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
         if overflows := (last.get("figures") or {}).get("overflows"):
             print(f"steps skipped because a gradient overflowed in fp16, summed over all workers: {overflows:,.0f}")
         if "epsilon" in (facts := record["facts"]):
-            print(f"{facts.get('privacy_unit', 'client')}-level differential privacy with {guarantee(facts)}")
+            earlier = f", with {facts['earlier_rounds']} rounds of --pretrained" if "earlier_rounds" in facts else ""
+            print(f"{facts.get('privacy_unit', 'client')}-level differential privacy with {guarantee(facts)}{earlier}")
         show_viewers(viewers)
     print(folder)

@@ -87,6 +87,7 @@ class Learner:
         self.fallbacks = fallbacks or Fallbacks()
         """why its run has given up faster ways to compute, if it has"""
         self.task, self.loss, self.precision, self.device, self.seed = task, loss, precision, device, seed
+        self._test_seed = seed
         with seeds.seeded(seeds.of_weights(seed)):
             module = task.model()
             self.home = self._home_of(module)
@@ -195,6 +196,10 @@ class Learner:
         data = self.loader.inputs(batch, rank)
         with self._seeded(batch, rank), self.precision.autocast(self.device):
             return self.step(self.module, data, look=False).loss
+
+    def draw_from(self, seed: int) -> None:
+        """Give the training its own seed. The initial weights and the evaluations keep theirs."""
+        self.seed = self.loader.seed = seed
 
     def _seeded(self, batch: Batch, rank: int) -> AbstractContextManager[None]:
         """The context in which a batch has random numbers of its own."""
@@ -466,7 +471,7 @@ class Learner:
         self.state.bind(weights, protect=has_own_code and self.buffers > 0)
         if self._trainer:
             self._trainer.move_to(None)
-        seed = seeds.entropy(self.seed, "test", first or 0) % 2**63
+        seed = seeds.entropy(self._test_seed, "test", first or 0) % 2**63
         may_draw = self.stochastic and (has_own_code or self.traits.draws_in_evaluation)
         with seeds.seeded(seed, self.device) if may_draw else nullcontext(), self._evaluating():
             return evaluate(

@@ -70,6 +70,17 @@ class SchedulerValues:
             return own
         return self.at(min(position, self._epochs * self.steps - 1))
 
+    def agrees_with(self, other: "SchedulerValues", epochs: int, scores: list[float]) -> bool:
+        """Whether both have the same settings in the first epochs or rounds, which had these validation ``scores``."""
+        if not self._task.scheduler:
+            return self.at(0) == other.at(0)
+        positions = range(len(scores) + 1 if self.follows else epochs * self.steps)
+        if any(self._table.at(position, scores) != other._table.at(position, scores) for position in positions):
+            return False
+        small_clients = range(1, min(self.steps, SHORT // self._epochs + 1)) if self._table.takes_total else ()
+        ticks = (Tick(epoch, 0.5, steps) for steps in small_clients for epoch in range(epochs))
+        return all(self.when(tick) == other.when(tick) for tick in ticks)
+
     def _of_shorter(self, tick: Tick) -> Settings | None:
         """The settings of a scheduler that is made for the steps of a small client, as in that client's own loop.
 

@@ -15,7 +15,7 @@ from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import fsum, inf, isfinite
-from typing import Any, Literal, get_args, overload
+from typing import Any, Literal, cast, get_args, overload
 
 import numpy as np
 import torch
@@ -42,6 +42,7 @@ from manyhands.nodes.message import NOTHING, Message, Tensors
 from manyhands.nodes.pending_all_reduce import PendingAllReduce
 from manyhands.nodes.pending_swap import PendingSwap
 from manyhands.nodes.trace import Kind
+from manyhands.nodes.watched_plan import READ_LENGTH, WatchedPlan, WatchedProgress
 from manyhands.optim.loss_scaling import LossScaler, is_skipped, skipped
 from manyhands.optim.optimizers import Optimizer
 from manyhands.optim.schedule import Tick, TrainingPlan
@@ -246,7 +247,7 @@ class Node:
     """the length of the training, and the learning rate during it"""
     completed: int = 0
     """epochs or rounds done"""
-    progress: float = 0.0
+    progress: float = cast(float, WatchedProgress())
     """fraction of the whole training that is done, 0 to 1; messages carry it from servers to workers"""
 
     async def epochs(self) -> AsyncIterator[int]:
@@ -351,7 +352,7 @@ class Node:
     # ---- batches and random choices
 
     seed: int
-    """the seed of the run"""
+    """the seed of the run, or one that follows from it if the run goes on from ``--pretrained``"""
     accumulated: int = 1
     """batches whose gradients are accumulated for one step"""
 
@@ -1655,6 +1656,8 @@ class Node:
             numbers["residuals"] = sorted(self._residuals)
         if self.has_own_code and not self.keeps_weights and (self._has_forgotten or self.holds_weights):
             numbers["forgotten"] = True
+        if isinstance(self.plan, WatchedPlan):
+            numbers[READ_LENGTH] = self.plan.was_read
         return numbers
 
     def saved_tensors(self) -> dict[str, Tensor]:
@@ -1677,6 +1680,8 @@ class Node:
         self.begun = numbers.get("begun", 0)
         self._residuals = frozenset(numbers.get("residuals", ()))
         self._has_forgotten = numbers.get("forgotten", False)
+        if isinstance(self.plan, WatchedPlan):
+            self.plan.was_read |= numbers.get(READ_LENGTH, True)  # earlier releases did not watch
         self.keeps_weights |= self.has_own_code and "weights" in tensors
         self.account = replace(NodeAccount.from_state(numbers), trace=self.account.trace)
         if self.sampler:

@@ -100,9 +100,13 @@ class RunFolder:
 
     def forget_checkpoints(self) -> None:
         """Delete them, so that the run can begin again with `fill`."""
+        self.remove(self.checkpoints())
+
+    def remove(self, paths: Iterable[Path]) -> None:
+        """Delete files and folders of this folder."""
         with self._changing():
-            for path in self.checkpoints():
-                when_closed(shutil.rmtree, path)
+            for path in paths:
+                when_closed(shutil.rmtree if path.is_dir() else os.unlink, path)
 
     def clear(self) -> None:
         """Delete what is in the folder, ``run.json`` last: whatever a crash leaves is still known as a run."""
@@ -279,6 +283,12 @@ class RunFolder:
                 if other.name not in kept and re.fullmatch(r"\d+|\.\d+(\.\w+)?\.new", other.name):
                     self._require_lock()
                     when_closed(shutil.rmtree, other)
+
+    def replace_state(self, checkpoint: Path, state: dict[str, Any]) -> None:
+        """Give a checkpoint another ``state.json``, in the format that it has. Its tensors stay."""
+        with self._changing():
+            checksum = {} if had_no_checksum(state) else {"checksum": _checksum(state, checkpoint / TENSORS)}
+            RunFolder(checkpoint).write_bytes("state.json", _compact(state | checksum))
 
     def checkpoints(self) -> list[Path]:
         """The complete checkpoints, the newest last."""

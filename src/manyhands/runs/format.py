@@ -272,6 +272,31 @@ class AutoRecord(TypedDict):
     reason: str
 
 
+class NoisyRoundsRecord(TypedDict):
+    noise: Positive
+    rate: WithinOne
+    rounds: Count
+
+
+class EarlierRunRecord(TypedDict):
+    """A training that has made the weights of ``--pretrained``. Of a file from elsewhere, only the path is known."""
+
+    path: str
+    task: NotRequired[str]
+    epoch_length: NotRequired[Whole]
+    clients: NotRequired[str]
+    """a digest of the data and their split"""
+    noisy_rounds: NotRequired[NoisyRoundsRecord]
+
+
+class GrowingRecord(TypedDict):
+    """The lengths of a run whose files do not fit its new length yet, and the checkpoint from which it goes on."""
+
+    before: Count
+    after: Count
+    checkpoint: Whole | None
+
+
 class RunRecord(Formatted):
     """``run.json``."""
 
@@ -303,6 +328,10 @@ class RunRecord(Formatted):
     networks: NotRequired[list[ElsewhereRecord]]
     host: NotRequired[str]
     kept: NotRequired[Whole]
+    earlier_runs: NotRequired[list[EarlierRunRecord]]
+    generation: NotRequired[Whole]
+    grown_from: NotRequired[list[Whole]]
+    growing: NotRequired[GrowingRecord]
     spilled: NotRequired[Whole]
     script: NotRequired[ScriptRecord]
     auto: NotRequired[AutoRecord]

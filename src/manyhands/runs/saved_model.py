@@ -31,6 +31,11 @@ BASE = "base"
 """the folder in a run with the model under the adapters of peft, if no checkpoint has it"""
 PREPARING = ("tokenizer*", "vocab.*", "merges.txt", "*_tokens*.json", "*.model", "*processor_config.json", "chat_*")
 """the files of tokenizers and processors"""
+BESIDE_THE_WEIGHTS = (
+    *(*CONFIGS, *PREPARING, "generation_config.json", "*/*config.json", "**/adapter_model.*", f"{BASE}/*"),
+    *("model.keras", "model.weights.h5", SCHEMA, DESCRIPTION),
+)
+"""the files that `save_model` may write beside ``model.safetensors``"""
 
 
 def save_model(learner: Learner, weights: Tensor, folder: RunFolder) -> None:
@@ -57,9 +62,7 @@ def save_model(learner: Learner, weights: Tensor, folder: RunFolder) -> None:
 
 def copy_pretrained(run: Path, folder: RunFolder) -> None:
     """Copy the files that `save_model` has written beside ``model.safetensors``, if there are any."""
-    patterns = [*CONFIGS, *PREPARING, "generation_config.json", "*/*config.json", "**/adapter_model.*", f"{BASE}/*"]
-    patterns += ("model.keras", "model.weights.h5")
-    if files := {file for pattern in (*patterns, SCHEMA, DESCRIPTION) for file in run.glob(pattern) if file.is_file()}:
+    if files := {file for pattern in BESIDE_THE_WEIGHTS for file in run.glob(pattern) if file.is_file()}:
         with _staged(folder) as scratch:
             for file in files:
                 (target := scratch / file.relative_to(run)).parent.mkdir(exist_ok=True)

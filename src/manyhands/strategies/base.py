@@ -264,6 +264,13 @@ class Strategy(Component):
         """
         return None
 
+    def settled_steps(self, plan: "TrainingPlan") -> int:
+        """The number of first steps that are the same in every longer run. A run that grows repeats the others.
+
+        This is for built-in strategies. If your own code reads the length, the run notices that, and cannot grow.
+        """
+        return plan.steps
+
     def cycle(self, workers: int) -> int:
         """The number of steps after which the nodes repeat what they do, apart from what they do once per epoch."""
         return 1

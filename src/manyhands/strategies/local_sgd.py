@@ -82,6 +82,10 @@ class Periodic(Strategy):
         period = plan.steps_per_epoch if self.period == "epoch" else self.period
         return range(period, plan.steps + 1, period)
 
+    def settled_steps(self, plan: "TrainingPlan") -> int:
+        is_cut_short = self.period != "epoch" and plan.steps % self.period != 0
+        return plan.steps - 1 if is_cut_short else plan.steps
+
     def cycle(self, workers: int) -> int:
         return 1 if self.period == "epoch" else self.period
 

@@ -59,6 +59,11 @@ class PostLocalSGD(Periodic):
             later = range(switch + self.period, plan.steps + 1, self.period)
         return [*range(1, switch + 1), *later]
 
+    def settled_steps(self, plan: "TrainingPlan") -> int:
+        if not self.switch:
+            return super().settled_steps(plan)
+        return max(0, round(self.switch * plan.steps) - 1)
+
     def cycle(self, workers: int) -> int:
         """Each further step in an epoch moves the switch by ``switch`` steps.
 

@@ -10,6 +10,7 @@ from manyhands.utils.errors import OptionName, UserError
 if TYPE_CHECKING:
     from manyhands.nodes.layout import Layout
     from manyhands.nodes.node import Node
+    from manyhands.optim.schedule import TrainingPlan
 
 
 @register("streaming-diloco")
@@ -37,7 +38,7 @@ class StreamingDiLoCo(OuterNesterov):
     capabilities = MEAN_OF_WEIGHTS
 
     async def worker(self, node: "Node") -> None:
-        overlap = min(self.overlap, max(1, self.length(node) // self.fragments))
+        overlap = self._overlap_in(self.length(node))
         async for batch in node.batches():
             await node.learn(batch)
             step = batch.step + 1
@@ -66,6 +67,14 @@ class StreamingDiLoCo(OuterNesterov):
         node.sliced_parameters[fragment] = own.lerp_(anchor, 1 - self.own_share if self.overlap else 1.0)
         if fragment.start == 0:
             await self.average_statistics(node)
+
+    def _overlap_in(self, period: int) -> int:
+        """The steps for which a fragment travels. It must arrive before the next one leaves."""
+        return min(self.overlap, max(1, period // self.fragments))
+
+    def settled_steps(self, plan: "TrainingPlan") -> int:
+        period = plan.steps_per_epoch if self.period == "epoch" else self.period
+        return max(0, plan.steps - self._overlap_in(period))
 
     def __post_init__(self) -> None:
         super().__post_init__()

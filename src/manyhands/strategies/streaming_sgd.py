@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from manyhands.nodes.layout import Layout
     from manyhands.nodes.node import Node
     from manyhands.nodes.progress_stream import ProgressStream
+    from manyhands.optim.schedule import TrainingPlan
 
 
 @register("streaming-sgd")
@@ -65,6 +66,9 @@ class StreamingSGD(Strategy):
 
     def symbols(self, layout: "Layout", workers: int, steps: int) -> dict[str, float]:
         return {"k": self.period}
+
+    def settled_steps(self, plan: "TrainingPlan") -> int:
+        return plan.steps - 1
 
     def cycle(self, workers: int) -> int:
         return self.period

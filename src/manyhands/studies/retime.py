@@ -83,6 +83,7 @@ def retime(
         lab.warn_of_dry_run(specification)
     early = original.read_rows(EARLY, EarlyRow)
     experiment, model, result = _dry_run_elsewhere(
+        original,
         _as_computed(there, original),
         last["completed"],
         task,
@@ -213,7 +214,7 @@ class _Timer:
         key = f"{replace(there, seed=0).to_json()} {[row['seconds'] for row in history]} {steps}"
         if key not in self._known:
             ends = history[-1]["completed"]
-            *_, self._known[key] = _dry_run_elsewhere(there, ends, self._task, self._data_dir, steps=steps)
+            *_, self._known[key] = _dry_run_elsewhere(run, there, ends, self._task, self._data_dir, steps=steps)
         result = self._known[key]
         times = {row.completed: row.seconds for row in result.rows}
         early = [result.steps[step] for step in steps if step in result.steps]
@@ -238,7 +239,7 @@ def _dry_run_repeats(run: RunFolder, specification: Specification, task: Task | 
     history, is_simulated = run.read_history(), isinstance(specification.cluster, Simulated)
     here = specification if is_simulated else replace(specification, cluster=Simulated())
     try:
-        *_, result = _dry_run_elsewhere(_as_computed(here, run), history[-1]["completed"], task, data_dir)
+        *_, result = _dry_run_elsewhere(run, _as_computed(here, run), history[-1]["completed"], task, data_dir)
     except Exception:  # your code can fail in any way on tensors without values
         return False
     nodes, ledgers = run.read_json("ledger.json")["nodes"], [one for _, one in sorted(result.ledgers.items())]
@@ -259,6 +260,7 @@ def _as_computed(specification: Specification, run: RunFolder) -> Specification:
 
 
 def _dry_run_elsewhere(
+    run: RunFolder,
     there: Specification,
     ends: int,
     task: Task | None = None,
@@ -268,9 +270,10 @@ def _dry_run_elsewhere(
     follow: Follow = lambda progress: None,
     steps: Sequence[int] = (),
 ) -> tuple[Outline, ModelInfo, DryRun]:
-    """A dry run of a specification whose training ended after so many epochs or rounds, and what it needed."""
+    """A dry run of a run that ended after so many epochs or rounds, on the cluster ``there``; and what it needed."""
     task = task or task_to_time(there.task, there.partition, data_dir)
     experiment = prepare_as(Outline, replace(there, device="cpu"), task, None, is_dry_run=True)
+    experiment = experiment.in_generation(run.read_run().get("generation", 0))
     model = ModelInfo.of(experiment)
     return experiment, model, dry_run(experiment, model=model, traced=traced, ends=ends, follow=follow, steps=steps)
 

@@ -16,6 +16,7 @@ from manyhands.plugins.tabular.model import TableModel
 from manyhands.runs.folder import RunFolder, disk_errors, free_path, read_record
 from manyhands.runs.format import StudyRecord, identity, timestamp, without_memory
 from manyhands.runs.migrations import NewerFormatError, stamped
+from manyhands.runs.shorter import copy_state
 from manyhands.studies.grid import StudyPlan, factors, labels
 from manyhands.studies.jobs import count_jobs, side_by_side
 from manyhands.tasks.names import is_fine_tuning, plain_name
@@ -27,7 +28,9 @@ from manyhands.trainer.checks import check_compared
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.fingerprint import fingerprint_of, model_digest_of_other_torch, own_changes
+from manyhands.trainer.growth import Growth, with_stored_length
 from manyhands.trainer.preparation import Preparations
+from manyhands.trainer.run_record import describe_copy
 from manyhands.trainer.specification import Specification, with_defaults
 from manyhands.trainer.trainer import Trainer
 from manyhands.utils.errors import BusyError, RunError, UserError
@@ -92,6 +95,8 @@ def run_study(
 
     ``watching`` shows the progress of so many runs; ``tell`` gets a line for each run that is repeated, and why.
 
+    If the folder has a run with fewer epochs or rounds, a copy of it goes on (`manyhands.trainer.growth`).
+
     With ``retime``, a run is not trained if the folder has it on another network, where it learns the same.
 
     If a run fails, its folder says so, and the next run starts.
@@ -112,6 +117,9 @@ def run_study(
     for run in runs:
         if retime and not run.folder.path.exists() and (other := kept.on_other_network(run.planned)):
             run.take_over(other, retime)
+    for run in runs:
+        if not run.folder.path.exists() and (shorter := kept.shorter(run.planned)):
+            run.grow_from(shorter)
     for line in kept.news(runs):
         tell(line)
     while left := [run for run in runs if run.is_free()]:
@@ -240,8 +248,10 @@ class _Planned:
     """A run that belongs to the study."""
 
     specification: Specification
+    as_stored: Specification
+    """with the defaults of its task"""
     content: dict[str, Any]
-    """the specification as ``run.json`` has it"""
+    """that specification as ``run.json`` has it"""
     source: dict[str, Any]
     model_in_other_torch: str | None
     task: Task
@@ -262,6 +272,7 @@ class _Planned:
         used = replace(experiment.task, model=task.model)  # a model that was loaded need not stay in memory
         return cls(
             specification=specification,
+            as_stored=experiment.specification,
             content=content,
             source=fingerprint_of(experiment),
             model_in_other_torch=model_digest_of_other_torch(experiment),
@@ -304,6 +315,9 @@ class _Run:
     label: str
     tried: bool = False
     twins: Sequence[RunFolder] = ()
+    has_grown: bool = False
+    """whether it continues from a shorter run"""
+    why_not_grown: str = ""
 
     def is_free(self) -> bool:
         """Whether the run is missing, and no command has tried it or is working on it."""
@@ -324,6 +338,23 @@ class _Run:
         with suppress(UserError, OSError), TemporaryDirectory(prefix=".", dir=path.parent) as scratch:
             retime(other, cluster, self.planned.preparations.task, Path(scratch, path.name))
             Path(scratch, path.name).rename(path)  # commands that share the study must not see half of it
+
+    def grow_from(self, shorter: RunFolder) -> None:
+        """Make this run a stopped one, from a copy of a shorter run. If that is impossible, note why."""
+        path, shared = self.folder.path, self.planned.preparations
+        try:
+            prepared = Trainer(shorter.path).prepare(self.planned.specification, shared.task, shared=shared)
+            if not (growth := Growth.of(shorter, prepared)):
+                return
+            with disk_errors(path), TemporaryDirectory(prefix=".", dir=path.parent) as scratch:
+                copy = Path(scratch, path.name)
+                copy_state(shorter, copy, describe_copy(shorter.read_run(), path))
+                growth.apply(RunFolder(copy))
+                with suppress(OSError):  # another command that shares the study was faster
+                    copy.rename(path)
+            self.has_grown = bool(growth.checkpoint)
+        except UserError as error:
+            self.why_not_grown = error.problem
 
     @contextmanager
     def shown(self, display: Display) -> Iterator[Observer | None]:
@@ -383,6 +414,8 @@ class _Kept:
         """The folder of a run, or a new one. All commands that share the study choose the same."""
 
         def is_free(path: Path) -> bool:
+            if path in self.records and not planned.has_options_of(self.records[path]):  # it has grown there
+                return False
             try:
                 RunFolder(path).is_begun()
             except UserError:  # what is left of a run without its run.json
@@ -404,14 +437,28 @@ class _Kept:
                 return RunFolder(path)
         return None
 
+    def shorter(self, planned: _Planned) -> RunFolder | None:
+        """The run that has come furthest of those that differ only in having fewer epochs or rounds."""
+        longer, progress = planned.as_stored, {}
+        for path, record in self.records.items():
+            stored, run = with_stored_length(longer, record), RunFolder(path)
+            is_shorter = stored is not None and stored.total < longer.total and not planned.why_not(record)
+            if is_shorter and not run.is_busy() and (history := run.read_history()):
+                progress[path] = history[-1]["completed"]
+        return RunFolder(max(progress, key=progress.__getitem__)) if progress else None
+
     def news(self, runs: Sequence[_Run]) -> Iterator[str]:
         """Lines about what is there already, what is trained again, and what the report leaves out."""
         missing = [run for run in runs if not run.folder.is_finished()]
         if finished := len(runs) - len(missing):
             yield f"{finished} of {len(runs)} runs are already in {self.out}"
+        if grown := sum(run.has_grown for run in runs):
+            yield f"{grown} of {len(runs)} runs continue from shorter ones in {self.out}"
         yield from self.damaged.values()
         for run in missing:
-            if reason := self.why_again(run.planned):
+            if run.why_not_grown:
+                yield f"{run.label}: from the start; {run.why_not_grown}"
+            elif not run.has_grown and (reason := self.why_again(run.planned)):
                 yield f"{run.label}: again, because {reason}"
         known = {run.folder.path for run in runs} | self.damaged.keys()
         if others := len({file.parent for file in self.out.glob("*/run.json")} - known):

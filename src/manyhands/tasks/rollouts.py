@@ -86,6 +86,11 @@ class Acting(ABC):
     copies: int = COPIES
     """environments of each worker, which take their steps side by side"""
 
+    @property
+    def saves_environments(self) -> bool:
+        """Whether a checkpoint has the state of the environments, so that their episodes go on after it."""
+        return True
+
     @abstractmethod
     def actor(self, batch_size: int, seed: int, rank: int) -> "Actor":
         """A new actor for one worker."""

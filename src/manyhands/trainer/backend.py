@@ -32,6 +32,8 @@ class Backend(ABC):
     """whether it sends the task to a process for each node on this machine, where each needs memory of its own"""
     begins_again: ClassVar[bool] = False
     """whether it can `run` a second time, from the start, after a `LateChange`"""
+    why_runs_cannot_grow: ClassVar[str] = ""
+    """why a run cannot go on to more epochs or rounds, to follow the word "because"; empty if it can"""
 
     def experiment_without_data(self, specification: Specification, task: Task | None) -> Experiment | None:
         """The checked experiment, for a cluster whose data are elsewhere. With None, this process loads the data."""

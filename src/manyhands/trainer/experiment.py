@@ -30,6 +30,7 @@ from manyhands.trainer.overrides import ResumeOverrides
 from manyhands.trainer.placement import Architecture, Placement, holds_shares, place_model
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.split import DataSplit, split_data
+from manyhands.utils import seeds
 
 
 @dataclass(frozen=True, eq=False)
@@ -57,6 +58,21 @@ class Experiment:
         if overrides == self.beginning:
             return self
         return replace(self, task=overrides.applied_to(self.task), beginning=overrides)
+
+    def in_generation(self, generation: int) -> Self:
+        """The experiment with this `ResumeOverrides.generation`."""
+        if generation == self.beginning.generation:
+            return self
+        return replace(self, beginning=replace(self.beginning, generation=generation))
+
+    @property
+    def training_seed(self) -> int:
+        """The seed of what the training draws: clients, batches, dropout and noise. It is new in each generation.
+
+        The partition, the initial weights, the devices and the faulty workers follow from the run's seed alone.
+        """
+        seed, generation = self.specification.seed, self.beginning.generation
+        return seeds.entropy(seed, "generation", generation) % 2**63 if generation else seed
 
     # ---- the data and the model
 

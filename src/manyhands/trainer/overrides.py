@@ -15,7 +15,8 @@ from manyhands.utils.system.tensors import CALLED, MARKS
 class ResumeOverrides:
     """Overrides that a run keeps to its end, because its weights, checkpoints and history depend on them.
 
-    A new run has none, unless it is compared with others or begins again with more ``statistics``.
+    A new run has none, unless it is compared with others, follows earlier runs, or begins again with more
+    ``statistics``.
     `manyhands._compat.legacy` sets the others.
     """
 
@@ -37,6 +38,8 @@ class ResumeOverrides:
     """whether PyTorch evaluates, although native kernels compute the gradients"""
     untimed_kernels: bool = False
     """whether ``auto`` must not time the kernels against PyTorch, because the run has chosen them already"""
+    generation: int = 0
+    """the number of earlier runs whose random numbers it does not repeat: see `earlier_runs.generation_of`"""
 
     def applied_to(self, task: Task) -> Task:
         """The task as the run trains it."""

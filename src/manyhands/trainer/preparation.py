@@ -1,6 +1,6 @@
 """From a specification and a task to an experiment: the data that it uses, its model, and the task's defaults."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -8,9 +8,6 @@ from pkgutil import resolve_name
 from typing import NamedTuple
 
 import torch
-from torch import Tensor
-from torch.nn import Module
-from torch.nn.parameter import is_lazy
 
 from manyhands.learner.inspection.model_factory import ModelFactory, made_once, model_factory_of
 from manyhands.learner.inspection.models import structure
@@ -19,22 +16,20 @@ from manyhands.learner.parallel.recomputation import blocks_to_recompute
 from manyhands.learner.reader import holds_open_files
 from manyhands.nodes.faults import Crash, LabelFlip
 from manyhands.optim.optimizers import FromTask
-from manyhands.runs.client_models import has_own_models, only_shared
-from manyhands.runs.folder import RunFolder
-from manyhands.runs.tensor_file import TensorFile
 from manyhands.strategies.auto import AutoStrategy
 from manyhands.strategies.base import DividedModel
 from manyhands.tasks.partition import Groups, Iid
 from manyhands.tasks.recipes import recipe_of
 from manyhands.tasks.registry import load_task, with_usual_augmentation
-from manyhands.tasks.schema import SCHEMA, Schema
 from manyhands.tasks.sources import Items, is_read_lazily
 from manyhands.tasks.task import Metric, Task, learning_by
 from manyhands.trainer import checks, equivalence_checks
 from manyhands.trainer.backend import backend_of
+from manyhands.trainer.earlier_runs import generation_of
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.overrides import ResumeOverrides
 from manyhands.trainer.placement import holds_shares
+from manyhands.trainer.pretrained import with_pretrained_weights
 from manyhands.trainer.record_privacy import record_privacy
 from manyhands.trainer.specification import QUICKLY_TESTED, Specification
 from manyhands.trainer.split import with_classes_of_data
@@ -176,7 +171,7 @@ def _checked(
     task = replace(task, notes=(*task.notes, *_notes(specification, task)))
     if len(task.test) <= QUICKLY_TESTED or any(isinstance(fault, Crash) for fault in specification.faults):
         specification = replace(specification, evaluate_untrained=True)  # so there is a checkpoint from the start
-    experiment = kind(specification, task)
+    experiment = kind(specification, task).in_generation(generation_of(specification, task))
     checks.check_task(experiment)
     members = experiment.members  # they need the split of the samples, whose errors come first
     equivalence_checks.check_sampling(experiment)
@@ -236,7 +231,7 @@ def with_trained_model(factory: ModelFactory, specification: Specification) -> T
     """The task with the model that the run trains: pretrained or with LoRA adapters, if the run asks for that."""
     task = factory.task
     if specification.pretrained:
-        task = _pretrained(factory, RunFolder(Path(specification.pretrained)))
+        task = with_pretrained_weights(factory, Path(specification.pretrained))
     if specification.lora:
         task = specification.lora.adapt(task, exact=specification.strategy.averages_gradients)
     return made_once(task, specification.seed) if factory.loads else task
@@ -286,46 +281,6 @@ def _notes(specification: Specification, task: Task) -> Iterator[str]:
     flips = any(isinstance(fault, LabelFlip) for fault in specification.faults)
     if isinstance(task.train, Items) and (specification.partition.skews or flips):
         yield "the run changes samples of the Dataset, so it reads them once and keeps them in memory"
-
-
-def _pretrained(factory: ModelFactory, run: RunFolder) -> Task:
-    """The task with a model that starts with the final weights of a run."""
-    record, task, state = run.read_run(), factory.task, run.read_model()
-    if has_own_models(record):
-        task = replace(task, notes=(*task.notes, f"--pretrained: {only_shared(run.path)}"))
-
-    check_pretrained(run.path, task)
-    expected = factory.outline.state_dict(keep_vars=True)
-    if expected.keys() != state.keys() or any(
-        not is_lazy(tensor) and tensor.shape != state[name].shape for name, tensor in expected.items()
-    ):
-        raise UserError(
-            f"--pretrained {run.path} has a different model from {task.name}: choose a run of the same model"
-        )
-    stored = TensorFile(run.path.resolve() / "model.safetensors") if is_paging() else state  # each process reads it
-    return task.with_model(partial(_load, state=stored))
-
-
-def check_pretrained(run: Path, task: Task) -> None:
-    """Raise UserError if the inputs and outputs of a run's model would mean something else in a table's task."""
-    if not (task.schema and task.encoding and (run / SCHEMA).exists()):
-        return
-
-    def meaning(schema: Schema) -> list[object]:
-        return [schema.classes, *((column.name, column.categories) for column in schema.inputs)]
-
-    stored = Schema.read(run)
-    has_other_scaling = task.encoding.scaled and stored.scaling != task.schema.scaling
-    if has_other_scaling or meaning(stored) != meaning(task.schema):
-        raise UserError(
-            f"--pretrained {run} has other columns, categories or scaling: give the task schema={run / SCHEMA}"
-        )
-
-
-def _load(model: Module, state: Mapping[str, Tensor]) -> Module:
-    if not any(tensor.is_meta for tensor in model.state_dict().values()):
-        model.load_state_dict(state)
-    return model
 
 
 def _check_memory(experiment: Experiment) -> None:

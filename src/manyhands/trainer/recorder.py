@@ -131,6 +131,10 @@ class Recorder:
         self.rows, self.best = checkpoint.rows, checkpoint.tensors.get(BEST)
         keys = [key for key in checkpoint.tensors if key.startswith(BEST_PERSONAL)]
         self.best_personal = {int(key.removeprefix(BEST_PERSONAL)): checkpoint.tensors[key] for key in keys}
+        self.read_validations()
+
+    def read_validations(self) -> None:
+        """Take on the validations in the folder's history."""
         self._validated = [row for row in self.folder.read_history() if row["completed"] and "validation_loss" in row]
         self._primary_metric = primary_metric_of(self.folder.read_run())
 
@@ -251,11 +255,15 @@ class Recorder:
     def _over(self, completed: int, evaluation: Evaluation, *, paid: bool) -> bool:
         if self.repeated is not None:
             return completed == self.repeated
-        if (patience := self.specification.patience) and self._validated:
-            since = sum(row["completed"] > self._best_row()["completed"] for row in self._validated[-patience:])
-            if since == patience:
-                return True
+        if self.has_lost_patience():
+            return True
         return completed == self.specification.total or (completed > 0 and paid and self._reached(evaluation))
+
+    def has_lost_patience(self) -> bool:
+        """Whether the last ``--patience`` validations have brought no improvement."""
+        if not ((patience := self.specification.patience) and self._validated):
+            return False
+        return sum(row["completed"] > self._best_row()["completed"] for row in self._validated[-patience:]) == patience
 
     def _reached(self, evaluation: Evaluation) -> bool:
         """Whether the first metric is what the run trains for, or better."""

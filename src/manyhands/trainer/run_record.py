@@ -15,6 +15,8 @@ from manyhands.runs.reading import OWN_MODELS
 from manyhands.strategies.auto import AUTO, short_run_warning
 from manyhands.strategies.single import Single
 from manyhands.tasks.keras_models import AdaptedModel
+from manyhands.trainer.baselines import POOR_RESULT
+from manyhands.trainer.earlier_runs import earlier_runs, uncounted_runs_warnings, with_earlier_rounds
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.own_strategy import must_earn_epsilon, privacy_warnings
 from manyhands.trainer.runtime import Runtime
@@ -35,7 +37,7 @@ def describe_run(runtime: Runtime, fingerprint: Json, backend_entries: Json, pat
     servers = [{"rank": rank, "role": "server", "samples": 0} for rank in experiment.servers]
     with runtime.hardware.in_use(), paged(experiment.architecture.pages):
         stability_warnings = warnings(runtime)
-    record = {
+    record: Json = {
         "name": path.name,
         "status": "running",
         "error": None,
@@ -66,12 +68,43 @@ def describe_run(runtime: Runtime, fingerprint: Json, backend_entries: Json, pat
             *_constraint_warnings(experiment),
         ],
     }
+    if specification.pretrained:
+        record |= {"earlier_runs": earlier_runs(specification), "generation": beginning.generation}
+        record["facts"] = _with_earlier_privacy(record, specification)
+        record["warnings"] += uncounted_runs_warnings(record)
     if late_statistics := beginning.statistics:
         record["late_statistics"] = list(late_statistics)
     is_in_files = all(name.endswith(".py") or " " in name for name in fingerprint["files"])  # and not in a notebook
     if is_in_files and not specification.task.startswith("custom/"):
         record["command"] = command_for(record, "--from", path / "run.json")
     return record
+
+
+def describe_longer_run(record: Json, shorter: Experiment, longer: Experiment) -> Json:
+    """The ``run.json`` of a run that grows, without what it has said about its end."""
+    outdated = (POOR_RESULT, *_length_warnings(shorter))
+    warnings = [warning for warning in record.get("warnings", ()) if not warning.startswith(outdated)]
+    return {key: value for key, value in record.items() if key not in ("kept", "networks")} | {
+        "status": "stopped",
+        "error": None,
+        "reached": None,
+        "specification": longer.specification.to_json(),
+        "grown_from": [*record.get("grown_from", ()), shorter.plan.total],
+        "understood": understood(longer),
+        "facts": _with_earlier_privacy(record | {"facts": _facts(longer)}, longer.specification),
+        "warnings": [*warnings, *_length_warnings(longer)],
+    }
+
+
+def describe_copy(record: Json, path: Path) -> Json:
+    """The ``run.json`` of a run's copy in the folder ``path``."""
+    command = record.get("command") and command_for(record, "--from", path / "run.json")
+    return record | {"name": path.name, "command": command}
+
+
+def _with_earlier_privacy(record: Json, specification: Specification) -> Json:
+    """The facts of a record, for a run that takes all its rounds."""
+    return with_earlier_rounds(record, [(record["facts"].get("sampling_rate", 0.0), specification.total)])
 
 
 def _length_warnings(experiment: Experiment) -> list[str]:

@@ -30,6 +30,7 @@ from manyhands.nodes.layout import Layout
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.node import Node
 from manyhands.nodes.trace import NodeTrace, limit_for
+from manyhands.nodes.watched_plan import WatchedPlan
 from manyhands.optim.optimizers import decay_mask
 from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.next_token import next_token_of_shares
@@ -39,7 +40,7 @@ from manyhands.tasks.task import Task
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.hardware import PLAIN_CPU, Hardware
 from manyhands.trainer.kernel_choice import learner_class
-from manyhands.trainer.own_strategy import duties_of
+from manyhands.trainer.own_strategy import duties_of, runs_own_code
 from manyhands.trainer.record_privacy import mechanism_of, record_privacy
 from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.system import terminal
@@ -113,6 +114,7 @@ class Runtime:
             micro_batch=self.experiment.specification.batch_size,
             fallbacks=self.fallbacks,
         )
+        learner.draw_from(self.experiment.training_seed)
         learner.evaluates_eagerly = self.experiment.beginning.eager_evaluation
         return learner
 
@@ -241,8 +243,8 @@ class Runtime:
         return {
             "layout": Layout.of(learner.module),
             "initial_weights": initial_weights,
-            "plan": experiment.plan,
-            "seed": spec.seed,
+            "plan": WatchedPlan.of(experiment.plan) if runs_own_code(spec.strategy) else experiment.plan,
+            "seed": experiment.training_seed,
             "accumulated": min(experiment.placement.accumulated, *filter(None, samples)),
             "optimizer": experiment.optimizer,
             "compression": spec.strategy.compression,
@@ -337,10 +339,11 @@ class Runtime:
             return None
         samples, place = self.experiment.split.train[rank], rank // self.experiment.mesh.holders
         size = min(spec.samples_per_step * self.experiment.draws_for, len(samples))
+        seed = self.experiment.training_seed
         if self.experiment.task.acting:
-            return TurnSampler(samples, self.experiment.task.acting.actor(size, spec.seed, place))
+            return TurnSampler(samples, self.experiment.task.acting.actor(size, seed, place))
         config = self.experiment.sampler_configs[rank]
-        return Sampler(samples, config.batch_size * spec.accumulate, spec.seed, place, config)
+        return Sampler(samples, config.batch_size * spec.accumulate, seed, place, config)
 
     def _shard(self, rank: int, layout: Layout) -> slice:
         """The parameters that a node is responsible for: all of them, unless several servers share them."""

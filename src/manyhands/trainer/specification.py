@@ -126,7 +126,7 @@ class Training:
     """how to average the workers' gradients. With "workers", every worker counts the same, as in DDP. With "global",
     each worker counts in proportion to the tokens or class weights in its batch"""
     pretrained: str = ""
-    """start with the final weights of the run in this folder, instead of random weights"""
+    """start with the final weights of the run in this folder, or with those in this .safetensors or .pth file"""
     samples: Count | None = None
     """train on the first N samples of the dataset; default: all"""
     test_samples: Count | None = None

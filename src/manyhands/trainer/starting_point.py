@@ -81,7 +81,7 @@ class StartingPoint:
     def _load(self, batch: Batch, worker: int) -> Any:
         if batch.actor:
             return batch.actor.data(self._copy(), batch)
-        task, seed = self._runtime.task, self.specification.seed
+        task, seed = self._runtime.task, self._experiment.training_seed
         generator = torch.Generator().manual_seed(batch.seed(seed, worker, "augmentation"))
         return task.unpack(task.train.read(batch.indices, batch.seed(seed, worker, "data")), generator)
 

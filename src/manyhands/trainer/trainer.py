@@ -10,6 +10,7 @@ from manyhands._compat.legacy import Legacy
 from manyhands.runs.folder import RunFolder, Stage, new_run_path, require_task
 from manyhands.runs.reading import RunPath
 from manyhands.runs.run_summary import RunSummary
+from manyhands.runs.shorter import SHORTER, forget_shorter_checkpoints, keep_shorter
 from manyhands.tasks.task import Task
 from manyhands.trainer import checks
 from manyhands.trainer.backend import Backend, backend_of
@@ -17,11 +18,13 @@ from manyhands.trainer.baselines import POOR_RESULT
 from manyhands.trainer.callback import Observer, as_callback, check_observer
 from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.display import RunBar, SummaryCallback
+from manyhands.trainer.earlier_runs import uncounted_runs_warnings
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.fingerprint import fingerprint_of, model_digest_of_other_torch, own_changes
+from manyhands.trainer.growth import Growth, complete_growth, length_in_words, refusal, with_stored_length
 from manyhands.trainer.own_strategy import privacy_warnings
 from manyhands.trainer.preparation import Preparations, prepare
-from manyhands.trainer.run_record import changed_options, describe_run, with_chosen_hardware
+from manyhands.trainer.run_record import changed_options, describe_copy, describe_run, with_chosen_hardware
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification, own_code
 from manyhands.trainer.understood import understood
@@ -37,7 +40,8 @@ class Trainer:
     """Takes one run through its four phases.
 
     1. `prepare` loads and profiles the task, and checks that the run is possible. It writes nothing.
-    2. `run` opens the folder: it locks it, and finds out whether the run is new, stopped or finished.
+    2. `run` opens the folder: it locks it, and finds out whether the run is new, stopped or finished. A run that
+       is asked for more epochs or rounds than it has becomes a stopped one of that length (`Growth`).
     3. It has the cluster's `Backend` train what is left. The backend reports each epoch or round to a `RunWriter`,
        which evaluates the model, writes a checkpoint, and saves the results after the last one.
     4. It finishes the run: ``run.json`` says how it has ended, also after an error or an interrupt.
@@ -74,7 +78,7 @@ class Trainer:
         is_stored: bool = False,
         shared: Preparations | None = None,
     ) -> Experiment:
-        """Make the experiment. If the folder has a run, it must be this one.
+        """Make the experiment. If the folder has a run, it must be this one, or this one with a smaller length.
 
         ``is_stored``: whether the specification was read from that folder, so that its options need no check.
         ``shared``: those of the ``task``, if the run is compared with others. Raises UserError if the specification is
@@ -121,6 +125,7 @@ class Trainer:
             else:
                 run = Run(folder, observer, resume=stage == "stopped", repeated=repeated, twins=twins)
                 self._train(backend, run, experiment, prepared)
+                forget_shorter_checkpoints(folder)
             for warning in folder.read_run().get("warnings", ()):
                 if warning.startswith(POOR_RESULT):
                     as_callback(observer).on_poor_result(warning)
@@ -133,6 +138,9 @@ class Trainer:
 
         Raises UserError, and changes nothing, if the run has made progress but cannot go on.
         """
+        if folder.is_begun():
+            complete_growth(folder)
+            self._grow(folder, prepared)
         if not (folder.is_begun() and (folder.is_finished() or folder.has_progress())):
             return "new", prepared
 
@@ -143,6 +151,20 @@ class Trainer:
             _warn_of_correction(folder, stage, correction)
         return stage, experiment
 
+    def _grow(self, folder: RunFolder, prepared: Experiment) -> None:
+        """Give a shorter run in the folder the length of the experiment. Its results move to a folder of their own."""
+        if not (growth := Growth.of(folder, prepared)):
+            return
+        news = f"{folder.path} {growth}"
+        if folder.is_finished():
+            length = length_in_words(growth.shorter.specification)
+            kept = folder.path / SHORTER / length.replace(" ", "-")
+            keep_shorter(folder, kept, describe_copy(folder.read_run(), kept))
+            news += f"; its results after {length} are in {kept}"
+        growth.apply(folder)
+        if not self._quiet:
+            terminal.tell(news)
+
     # ---- 3. train
 
     def _train(self, backend: Backend, run: Run, experiment: Experiment, prepared: Experiment) -> None:
@@ -151,11 +173,14 @@ class Trainer:
         ``prepared`` is the ``experiment`` without its overrides.
         """
         was_begun = run.folder.is_begun()
-        if not run.resume and self._observer is None and not self._shows_bar:  # those find them in the record
+        warns = not run.resume and self._observer is None and not self._shows_bar  # those find them in the record
+        if warns:
             terminal.warn([*experiment.task.notes, *privacy_warnings(experiment.specification.strategy)])
         while True:
             try:
                 runtime = self._start(backend, run, experiment, prepared)
+                if warns:
+                    terminal.warn(uncounted_runs_warnings(run.folder.read_run()))
                 with self._finishing(run.folder, keeps_folder=was_begun), runtime.hardware.in_use():
                     run.callback.on_start(run.folder.read_run(), resumed=run.resume)
                     backend.run(runtime, run)
@@ -232,14 +257,27 @@ class Trainer:
 
 
 def _check_options(folder: RunFolder, legacy: Legacy, experiment: Experiment) -> None:
-    """Raise UserError if the run in the folder has other options."""
+    """Raise UserError if the run in the folder has other options, apart from a length that can grow."""
     require_task(legacy.record, folder.path)
-    wanted = experiment.specification.to_json()
-    if changed := changed_options(legacy.options(wanted), wanted):
-        advice = "choose another --out"
-        if not folder.is_finished():
-            advice += f", or continue that run with --resume {folder.path}"
-        raise UserError(f"{folder.path} has a run with other options ({', '.join(changed[:3])}): {advice}")
+    specification, wanted = experiment.specification, experiment.specification.to_json()
+    if not (changed := changed_options(legacy.options(wanted), wanted)):
+        return
+    stored = with_stored_length(specification, legacy.record)
+    if stored and stored.total < specification.total:
+        if reason := backend_of(specification.cluster).why_runs_cannot_grow:  # before the cluster is opened
+            raise refusal(folder, specification, reason)
+        return
+
+    problem, advice = f"has a run with other options ({', '.join(changed[:3])})", "choose another --out"
+    if stored:
+        problem += f", which has {length_in_words(stored)} already"
+    elif experiment.choice and any(option.startswith("--strategy") for option in changed):
+        problem += f", because auto now chooses {specification.strategy}"
+    if not folder.is_finished():
+        advice += f", or continue that run with --resume {folder.path}"
+    elif not stored:
+        advice += f", and add --pretrained {folder.path} to start from its weights"
+    raise UserError(f"{folder.path} {problem}: {advice}")
 
 
 def _check_fingerprint(folder: RunFolder, legacy: Legacy, experiment: Experiment) -> None:

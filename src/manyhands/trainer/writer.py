@@ -21,6 +21,7 @@ from manyhands.strategies.federated import Federated
 from manyhands.trainer import baselines
 from manyhands.trainer.callback import Callback, Observer, as_callback
 from manyhands.trainer.checkpoint import Checkpoint
+from manyhands.trainer.earlier_runs import with_earlier_rounds
 from manyhands.trainer.early import EarlyRows, Snapshot, position
 from manyhands.trainer.evaluator import PERSONAL, AtClient, Compute, Evaluator, Job
 from manyhands.trainer.kernel_choice import Kernels
@@ -265,8 +266,9 @@ class RunWriter:
         if not (isinstance(strategy, Federated) and strategy.privacy.private and self.experiment.task.has_data):
             return  # a server of sites has its own account
         if (phases := self.experiment.members.phases(rounds)) != self._accounted:
-            facts = strategy.privacy.spent([(strategy.selected(there) / there, count) for there, count in phases])
-            folder.update_run(facts=folder.read_run()["facts"] | facts)
+            rates, record = [(strategy.selected(there) / there, count) for there, count in phases], folder.read_run()
+            record["facts"] |= strategy.privacy.spent(rates)
+            folder.update_run(facts=with_earlier_rounds(record, rates))
             self._accounted = phases
 
     def _finish(

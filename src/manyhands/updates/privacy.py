@@ -130,15 +130,25 @@ class DifferentialPrivacy(Privacy):
 
     def spent(self, phases: Sequence[tuple[float, int]]) -> dict[str, float | str]:
         rate = max(rate for rate, _ in phases)
-        return {"epsilon": _composed(self.noise, phases, self.delta), "delta": self.delta, "sampling_rate": rate}
+        spent = epsilon_of_rounds([NoisyRounds(self.noise, *phase) for phase in phases], self.delta)
+        return {"epsilon": spent, "delta": self.delta, "sampling_rate": rate}
+
+
+class NoisyRounds(NamedTuple):
+    """Rounds of the Gaussian mechanism, with their noise multiplier and Poisson sampling rate."""
+
+    noise: float
+    rate: float
+    rounds: int
 
 
 def epsilon(noise: float, rate: float, rounds: int, delta: float) -> float:
     """The ε after ``rounds`` rounds of the Gaussian mechanism with this noise multiplier and Poisson sampling rate."""
-    return _composed(noise, [(rate, rounds)], delta)
+    return epsilon_of_rounds([NoisyRounds(noise, rate, rounds)], delta)
 
 
-def _composed(noise: float, phases: Sequence[tuple[float, int]], delta: float) -> float:
+def epsilon_of_rounds(phases: Sequence[NoisyRounds], delta: float) -> float:
+    """The ε after all these rounds."""
     import dp_accounting
     from dp_accounting.rdp import RdpAccountant
 
@@ -146,7 +156,7 @@ def _composed(noise: float, phases: Sequence[tuple[float, int]], delta: float) -
     logger = logging.getLogger("absl")
     before, logger.disabled = logger.disabled, True  # it warns of Rényi orders that it skips; ε is valid without them
     try:
-        for rate, rounds in phases:
+        for noise, rate, rounds in phases:
             one = dp_accounting.PoissonSampledDpEvent(rate, dp_accounting.GaussianDpEvent(noise))
             accountant.compose(dp_accounting.SelfComposedDpEvent(one, rounds))
         return float(accountant.get_epsilon(delta))

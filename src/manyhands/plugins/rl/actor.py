@@ -35,6 +35,10 @@ class EnvironmentActing(rollouts.Acting):
     environment: Environment | GymEnvironment
     algorithm: Algorithm
 
+    @property
+    def saves_environments(self) -> bool:
+        return isinstance(self.environment, Environment)
+
     def actor(self, batch_size: int, seed: int, rank: int) -> "EnvironmentActor":
         return EnvironmentActor(self, batch_size, seed, rank)
 

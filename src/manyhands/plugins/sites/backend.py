@@ -23,6 +23,7 @@ from manyhands.tasks.schema import stored_schema
 from manyhands.tasks.task import Task
 from manyhands.trainer.backend import Backend
 from manyhands.trainer.cluster import Sites
+from manyhands.trainer.earlier_runs import generation_of
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.hardware import PLAIN_CPU, Hardware
 from manyhands.trainer.records import ALL_SAMPLES
@@ -46,6 +47,8 @@ def transport_of(options: Sites) -> Transport:
 
 class SitesBackend(Backend):
     """Waits for the sites, and trains with them. ``transport``: another one than the built-in."""
+
+    why_runs_cannot_grow = "the sites have agreed to its length, and delete their state at its end"
 
     def __init__(self, transport: Transport | None = None) -> None:
         self._transport = transport
@@ -83,6 +86,9 @@ class SitesBackend(Backend):
         options = specification.cluster.require(Sites)
         is_new = not (folder.is_begun() and folder.has_progress())
         self._eager_evaluation = not is_new and folder.read_run().get("evaluations", {}).get("eager", True)
+        self._generation = generation_of(specification, experiment.task)
+        if not is_new:
+            self._generation = folder.read_run().get("generation", 0)
         if not isinstance(experiment, TableExperiment):
             self._settle(experiment)
         elif folder.is_finished() or not is_new:
@@ -211,6 +217,8 @@ class SitesBackend(Backend):
             "before_schemas": before_schemas,
             "eager_evaluation": self._eager_evaluation,
         }
+        if self._generation:
+            self._job["generation"] = self._generation
 
     def _welcome(self, member: Member, ready: Ready) -> None:
         """Raise BadMessageError unless the site fits the others, and what it has said before."""

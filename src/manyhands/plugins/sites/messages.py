@@ -12,7 +12,7 @@ receiver checks the head before it reserves any memory. Nothing is unpickled.
 import json
 from collections.abc import Callable, Mapping, Sequence
 from math import prod
-from typing import Annotated, Any, Literal, NamedTuple, TypeAlias, TypedDict, get_args, is_typeddict
+from typing import Annotated, Any, Literal, NamedTuple, NotRequired, TypeAlias, TypedDict, get_args, is_typeddict
 
 import numpy as np
 import torch
@@ -92,6 +92,8 @@ class Job(Terms):
     """whether a release without schemas has begun this run on a table"""
     eager_evaluation: bool
     """whether PyTorch must evaluate, because an earlier release has begun this run so"""
+    generation: NotRequired[Whole]
+    """see `ResumeOverrides.generation`; 0 if it is missing"""
 
 
 class Ready(TypedDict):

@@ -17,6 +17,7 @@ from manyhands.tasks.schema import SCHEMA, Column, Schema, stored_schema
 from manyhands.tasks.task import Task
 from manyhands.trainer import checks, equivalence_checks
 from manyhands.trainer.backend import backend_of
+from manyhands.trainer.earlier_runs import generation_of, run_of
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.preparation import with_task_defaults, with_trained_model
 from manyhands.trainer.specification import Specification
@@ -56,8 +57,8 @@ def server_experiment(specification: Specification, task: Task | None) -> Experi
         raise UserError(f"only a site can choose {chosen}: move that from the server's --task to each join")
     given = given_schema(name)
     if not given and specification.pretrained:  # its weights mean something only with its own schema
-        file = Path(specification.pretrained) / SCHEMA
-        given = Schema.read(file) if file.exists() else outline_task(name).schema
+        run = run_of(Path(specification.pretrained))
+        given = Schema.read(run.path) if run and (run.path / SCHEMA).exists() else outline_task(name).schema
     stand_in = Schema(
         target=Column(name="target", type="category", categories=("a", "b"), shares={"a": 0.5, "b": 0.5}),
         inputs=(Column(name="input"),),
@@ -76,6 +77,7 @@ def _prepare(specification: Specification, given: Task) -> Experiment:
     task = replace(task, traits=Traits(lr=lr))
     specification = replace(with_task_defaults(specification, task), evaluate_untrained=True)
     experiment = SitesExperiment(specification, task, clients=given.clients)
+    experiment = experiment.in_generation(generation_of(specification, task))
     checks.check_server(experiment)
     backend_of(specification.cluster).check(experiment)
     return experiment

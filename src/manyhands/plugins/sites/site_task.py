@@ -96,6 +96,7 @@ class SiteTask:
             task = replace(task, augmentation=load_task(self._given, self._data_dir, augment=True).augmentation)
         kind: Callable[..., Experiment] = Experiment if self._part else partial(SitesExperiment, rank=rank)
         experiment = prepare_as(kind, specification, task, self._data_dir, trains=False)
-        experiment = experiment.with_overrides(ResumeOverrides(eager_evaluation=job["eager_evaluation"]))
+        overrides = ResumeOverrides(eager_evaluation=job["eager_evaluation"], generation=job.get("generation", 0))
+        experiment = experiment.with_overrides(overrides)
         named = with_names(experiment.task, task)
         return experiment if named is experiment.task else replace(experiment, task=named)  # a copy builds models again

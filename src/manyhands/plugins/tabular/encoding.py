@@ -118,11 +118,16 @@ def _encoded(column: Column, values: NDArray[Any], scaled: bool) -> NDArray[Any]
     return (values - column.mean) / column.std if scaled else values
 
 
-def targets_of(table: DataTable, schema: Schema, rows: Places) -> tuple[NDArray[Any], NDArray[np.bool_]]:
-    """The classes of these rows, int64 [n], or their amounts, float64 [n, 1]; and which rows have one."""
+def targets_of(
+    table: DataTable, schema: Schema, rows: Places, advice: str = ""
+) -> tuple[NDArray[Any], NDArray[np.bool_]]:
+    """The classes of these rows, int64 [n], or their amounts, float64 [n, 1]; and which rows have one.
+
+    ``advice`` ends the warning of a class that the schema lacks.
+    """
     name = table.rows.column("targets", [schema.target.name])
     if schema.classes:
-        classes = _categories(table, name, schema.target, rows, "so its row does not count")[0][rows]
+        classes = _categories(table, name, schema.target, rows, "so its row does not count", advice)[0][rows]
         return classes, classes >= 0
     amounts = _checked(table, name, schema.target)[rows]
     return amounts[:, None], ~np.isnan(amounts)
@@ -148,7 +153,7 @@ def _own_names(rows: Rows, schema: Schema) -> list[str]:
 
 
 def _categories(
-    table: DataTable, name: str, column: Column, rows: Places, result: str
+    table: DataTable, name: str, column: Column, rows: Places, result: str, advice: str = ""
 ) -> tuple[Places, NDArray[np.bool_]]:
     """The place of each cell among the categories, or -1; and which cells are missing. Warns of the other ``rows``."""
     names = table.names(name)
@@ -156,7 +161,7 @@ def _categories(
     missing = names.missing & (places < 0)
     if len(unknown := rows[((places < 0) & ~missing)[names.places[rows]]]):
         known = f"is not one of {listed(column.categories, 4)}"
-        warn([f"{table.cell(name, unknown.min())} {known}, {result} ({len(unknown):,} in all)"])
+        warn([f"{table.cell(name, unknown.min())} {known}, {result} ({len(unknown):,} in all){advice}"])
     for text, place in zip(names.texts, places, strict=True):
         known = column.categories[place]
         if place >= 0 and None not in (whole(text), whole(known)) and without_decimals(text) != without_decimals(known):

@@ -296,6 +296,13 @@ class TableFiles:
         except UserError as error:
             raise UserError(f"{file}: {error}{self._advice_for_text()}") from None
 
+    def _advice_on_rare_classes(self) -> str:
+        """The end of the warning of a class that the schema lacks, unless the user has chosen the classes."""
+        if {"classes", "schema"} & self._options.keys():
+            return ""
+        withheld = f"a client withholds a class that fewer than {self._options.get('least', LEAST)} people have"
+        return f"; {withheld}: to keep it, list all with classes=A+B, or lower that number with least="
+
     def _advice_for_text(self) -> str:
         """The end of an error, with the task that fine-tunes a model if there is nothing but text to learn from."""
         rows, inputs = self._files[0], self._roles.inputs
@@ -327,10 +334,11 @@ class TableFiles:
         else:
             self._warn_of_other_columns(schema)
         train, test, tested = self._split(schema.target.name, schema.classes)
+        samples = partial(_samples, schema=schema, advice=self._advice_on_rare_classes())
         if tested:
-            parts = [*_samples(tables[0], schema, [train]), *_samples(tables[1], schema, [test])]
+            parts = [*samples(tables[0], [train]), *samples(tables[1], [test])]
         else:
-            parts = _samples(tables[0], schema, [train, test])
+            parts = samples(tables[0], [train, test])
         (trained, train), (held, test) = parts
         places = [train, test + tested * len(self._files[0])]
         groups = groups_of(self._files[: tested + 1], self._options, places, ignores_zeros=self._is_earlier)
@@ -516,10 +524,10 @@ def groups_of(
     return [np.array([names[row] for row in part.tolist()]) for part in parts]
 
 
-def _samples(table: DataTable, schema: Schema, parts: Sequence[Places]) -> list[tuple[Samples, Places]]:
+def _samples(table: DataTable, parts: Sequence[Places], *, schema: Schema, advice: str) -> list[tuple[Samples, Places]]:
     """For each part, the samples and their rows: those whose class the schema has."""
     rows = np.concatenate(parts)
-    targets, known = targets_of(table, schema, rows)
+    targets, known = targets_of(table, schema, rows, advice)
     sizes = [int(own.sum()) for own in np.split(known, np.cumsum(list(map(len, parts)))[:-1])]
     if not all(sizes):
         raise UserError(f"{table.rows.file} has too few rows with one of the classes {listed(schema.classes)}")
