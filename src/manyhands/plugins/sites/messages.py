@@ -292,7 +292,7 @@ def _known(kind: Any, value: Any) -> Any:
     """A value without the entries that its type does not have, since parts of it are stored."""
     for choice in (kind, *get_args(kind)):
         if is_typeddict(choice) and isinstance(value, dict):
-            return {key: _known(part, value[key]) for key, part in field_types(choice).items()}
+            return {key: _known(part, value[key]) for key, part in field_types(choice).items() if key in value}
     return value
 
 
