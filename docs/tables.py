@@ -93,7 +93,7 @@ GUIDES = {
     "report": "how-to/reports.md",
     "ui": "how-to/reports.md#the-live-page",
     "evaluate": "how-to/use-the-model.md#predict-from-files",
-    "generate": "reference/cli.md#language-models",
+    "generate": "reference/task.md#language-models",
     "export": "how-to/reports.md#tensorboard-mlflow-and-wb",
     "predict": "how-to/advise.md#predict-without-training",
     "retime": "reference/cli.md#retime-a-run",

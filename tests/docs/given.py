@@ -36,7 +36,7 @@ BEFORE = {
     },
     "resume": {"--replay": ["manyhands train --strategy ad-psgd --cluster processes --out runs/real"]},
     "sites": {
-        "join .* mine.py": ["manyhands join south.invite --task mine.py:task"],
+        "join .* ours.py": ["manyhands join south.invite --task ours.py:task"],
         "join .*person=": [SERVER, SOUTH],
         "--min-sites 3": [
             "manyhands invite west --host localhost",
@@ -44,16 +44,8 @@ BEFORE = {
             SOUTH,
             SOUTH.replace("south", "west"),
         ],
-        "nvflare": ["manyhands train --task mine.py:task --strategy fedavg --workers 2 --out runs/simulated"],
+        "nvflare": ["manyhands train --task ours.py:task --strategy fedavg --workers 2 --out runs/sites/simulated"],
     },
-    "trainers": {
-        "report one two": [
-            "python with_trainer.py single one",
-            "manyhands advise --run one --hosts 2 --network 100Mbit/s --steps 50000",
-            "torchrun --nproc-per-node 2 with_trainer.py local-sgd:period=25 two",
-        ],
-    },
-    "troubleshooting": {"--run": ["python examples/own_loop.py --strategy single --out runs/mine"]},
 }
 """by page, and by a pattern in one of its commands: what the reader or another site has started before"""
 
@@ -71,18 +63,6 @@ class Drift(FedAvg):
         reply = await super().client(node, received)
         node.log(drift=reply[0].norm())
         return reply
-"""
-WITH_TRAINER = """
-import sys, torch, transformers
-from manyhands.integrations.transformers import Trainer
-class Classifier(torch.nn.Linear):
-    def forward(self, x, labels):
-        return {"loss": torch.nn.functional.cross_entropy(super().forward(x), labels)}
-data = 50 * [{"x": x, "labels": label} for label, x in enumerate(torch.eye(8))]
-args = transformers.TrainingArguments(sys.argv[2], learning_rate=0.1, use_cpu=True, report_to=[], eval_strategy="epoch")
-model = Classifier(8, 8)
-Trainer(model, args, train_dataset=data, eval_dataset=data, strategy=sys.argv[1]).train()
-assert ((model.weight.T + model.bias).argmax(1) == torch.arange(8)).all()
 """
 LLAMA = {
     "model_type": "llama",
@@ -109,16 +89,14 @@ REVIEWS = ("A fine film.,good", "Far too long and dull.,bad")
 ANSWERS = ("2,3100,yes", "99,1800,no", "0,-1,no", "unknown,2500,yes", "1,4000,yes")
 SPEECH = "My lord, the hour is late, and we have far to ride. " * 10
 TEXTS = {
-    "mine.py": TASK.format(data="train=train, test=test"),
+    "ours.py": TASK.format(data="train=train, test=test"),
     "model.py": TASK.format(data=""),
     "all.py": TASK.format(data="train=dict(north=train, south=train), test=dict(north=test, south=test)"),
     "drift.py": DRIFT,
-    "with_trainer.py": WITH_TRAINER,
     "config.json": json.dumps(LLAMA),
     "notes.md": "## Discussion\n\nEight workers are *not* eight times as fast.\n",
     "patients.csv": PATIENTS,
     "visits.csv": PATIENTS,
-    "new.csv": PATIENTS,
     "reviews.csv": _table("text,label", lambda row: f"{row} {REVIEWS[row % 2]}"),
     "survey.csv": _table("children,income,vote", lambda row: ANSWERS[row % 5]),
     "sales.csv": _table("day;price;amount", lambda row: f"{row % 12 + 1}/3/2024;{row % 7},250;{row},500"),

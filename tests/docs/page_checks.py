@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from folders import unnamed_run_folders
 from pages import GUIDES, ROOT, Block, agree, blocks, run, runnable
 
 PAGES = sorted((ROOT / "docs").rglob("*.md"))
@@ -43,5 +44,8 @@ def check_page(page: Path, chosen: list[Block], folder: Path) -> None:
     for one in run(page, possible, folder):
         said = f"{page} says below\n{one.command}\n{one.block.content}\nbut printed was\n{one.text}"
         assert agree(one.block.content, one.text), said
+    assert not unnamed_run_folders(page, folder), (
+        "give these commands an --out, so that no other page uses their folder"
+    )
     if missing := {module for block in chosen for module in missing_modules(block)}:
         pytest.skip(f"all blocks have run, except those that need {', '.join(sorted(missing))}")

@@ -79,5 +79,5 @@ def test_a_poor_result(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_every_message_of_the_page_is_tested() -> None:
     tests = Path(__file__).read_text(encoding="utf-8")
-    assert len(MESSAGES) == PAGE.count("```text")
+    assert len(MESSAGES) == PAGE.partition("\n## ")[2].count("```text")
     assert [heading for heading in MESSAGES if f'"{heading}"' not in tests] == []

@@ -5,11 +5,21 @@ from pathlib import Path
 
 import pytest
 from page_checks import RUN, name
-from pages import HOW_TOS, run, runnable
+from pages import HOW_TOS, blocks, run, runnable
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_a_reader")]
+WITHOUT_OUTPUT = {"fine-tune", "multi-node", "privacy", "reports", "resume", "studies", "two-machines"}
+"""the how-tos that do not show yet what their first command prints"""
 
 
+@pytest.mark.parametrize("page", [page for page in HOW_TOS if page.stem not in WITHOUT_OUTPUT], ids=name)
+def test_a_how_to_begins_with_a_command_and_its_output(page: Path) -> None:
+    command, output, *_ = (block for block in blocks(page) if not block.file)
+    assert command.commands
+    assert output.language in ("output", "text")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("as_a_reader")
 @pytest.mark.parametrize("page", [page for page in HOW_TOS if page in RUN], ids=name)
 def test_the_first_command_of_a_how_to_succeeds(page: Path, tmp_path: Path) -> None:
     first = next(block for block in runnable(page) if block.commands)

@@ -38,8 +38,16 @@ def linked(page: Path) -> set[Path]:
 
 def test_the_contents_list_every_page() -> None:
     contents = ROOT / "docs/index.md"
-    pages = set(ROOT.glob("docs/**/*.md")) - set(ROOT.glob("docs/notes/*.md"))
+    pages = set(ROOT.glob("docs/**/*.md"))
     assert pages - linked(contents) - linked(ROOT / "docs/reference/strategies/index.md") == {contents}
+
+
+def test_the_contents_call_each_page_by_its_title() -> None:
+    contents = (ROOT / "docs/index.md").read_text(encoding="utf-8")
+    labels = {link: label for label, link in re.findall(r"^ *- \[(.*?)\]\((.*?)\)", contents, re.MULTILINE)}
+    titles = {link: (ROOT / "docs" / link).read_text(encoding="utf-8").splitlines()[0] for link in labels}
+    assert len(labels) > 40
+    assert labels == {link: title.removeprefix("# ") for link, title in titles.items()}
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ import pytest
 from page_checks import cases, check_page
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_a_reader")]
-PAGES = ["how-to/multi-node", "how-to/own-loop", "how-to/gpus"]
+PAGES = ["how-to/multi-node", "how-to/own-loop", "how-to/checkpoints", "how-to/elastic", "how-to/gpus"]
 
 
 @pytest.mark.parametrize(("page", "chosen"), list(cases(PAGES)))

@@ -9,6 +9,11 @@ import pytest
 from pages import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("sphinx")]
+NOTES = (
+    "fields mnist-mini nvflare published-runs results search speed step studies upgrading-from-0-1 upgrading-from-0-2"
+)
+PUBLISHED = ["changelog", "contributing", *(f"notes/{name}" for name in NOTES.split())]
+"""addresses of earlier releases that have no file in ``docs/``"""
 
 
 def test_the_site(tmp_path: Path) -> None:
@@ -24,9 +29,15 @@ def test_the_site(tmp_path: Path) -> None:
     index = (tmp_path / "searchindex.js").read_text()
     assert "tutorials/first-comparison" in index
     assert "gossip" in index
-    assert not list(tmp_path.glob("_downloads/**/*.md")), "give this page a file in docs/notes"
+    assert {file.suffix for file in tmp_path.glob("_downloads/*/*")} == {".ipynb"}
+    assert 'href="../source/examples/ddp_digits.py.html"' in (tmp_path / "how-to/two-machines.html").read_text()
+    assert "DistributedDataParallel" in (tmp_path / "source/examples/ddp_digits.py.html").read_text()
+    assert [name for name in PUBLISHED if not (tmp_path / f"{name}.html").exists()] == []
     assert 'href="../notes/speed.html#time-of-coding"' in (tmp_path / "evidence/speed.html").read_text()
-    assert "The menu lists all pages" in (tmp_path / "index.html").read_text(encoding="utf-8")
+    menu = re.findall(r'<li class="toctree-l(\d).*?href="(.*?)"', (tmp_path / "index.html").read_text())
+    assert 20 < [level for level, _ in menu].count("1") <= 31
+    assert ("2", "how-to/elastic.html") in menu
+    assert not [link for _, link in menu if link.startswith(("notes/", "source/"))]
     assert "anchor‖" in (tmp_path / "reference/api.html").read_text(encoding="utf-8")
 
 
