@@ -36,6 +36,9 @@ class Handler(BaseHTTPRequestHandler):
         if kind == "login":
             self.send_header("Content-Type", "text/html")
         self.end_headers()
+        if kind == "stalling":
+            self.rfile.read()  # until the client hangs up
+            return
         with suppress(OSError):
             self.wfile.write(body[:8192] if kind in ("breaking", "dying") else body)
 
@@ -117,6 +120,13 @@ def test_an_error_names_its_cause_and_the_address(fetch_from, monkeypatch, error
     monkeypatch.setattr("requests.get", Mock(side_effect=error))
     with pytest.raises(UserError, match=rf"{cause}.* save http://\S+/good/tiny.tar.gz in"):
         fetch_from("good")
+
+
+@pytest.mark.slow
+def test_a_server_that_stalls_within_a_file_is_not_a_missing_network(fetch_from, monkeypatch):
+    monkeypatch.setattr(download, "TIMEOUT", (None, 2))
+    with pytest.raises(UserError, match=r"the server stopped sending.*: wait a while"):
+        fetch_from("stalling")
 
 
 def test_a_full_disk(fetch_from, monkeypatch):

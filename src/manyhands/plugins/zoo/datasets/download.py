@@ -7,6 +7,7 @@ from time import monotonic
 from urllib.parse import urlsplit
 
 import requests
+from urllib3.exceptions import ReadTimeoutError
 
 from manyhands.plugins.zoo.datasets.catalogue import Source
 from manyhands.plugins.zoo.datasets.checksums import fault
@@ -143,6 +144,8 @@ def _reason(error: OSError) -> str:
             return "the TLS connection failed"
         case errors.Timeout():
             return "no answer"
+        case errors.ConnectionError(args=[ReadTimeoutError(), *_]):  # what requests raises within a file
+            return "the server stopped sending"
         case errors.ConnectionError():
             return "no connection"
         case errors.ChunkedEncodingError():
