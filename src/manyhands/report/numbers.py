@@ -2,8 +2,9 @@
 
 import math
 from collections.abc import Callable, Sequence
+from decimal import Decimal
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 from manyhands.report.cells import Cell
 from manyhands.runs.statistics import Estimate, Interval, TwoSeeds
@@ -17,6 +18,8 @@ _RAISED = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 _SPACE = "\u00a0"  # keeps a number and its unit on one line
 _BYTES = (("B", 1.0), ("kB", 1e3), ("MB", 1e6), ("GB", 1e9), ("TB", 1e12), ("PB", 1e15))
 _SECONDS = (("µs", 1e-6), ("ms", 1e-3), ("s", 1.0), ("min", 60.0), ("h", 3600.0))
+
+_POSITIONAL = (1e-4, 1e9)  # numbers outside this range get an exponent
 
 Number = float | Estimate | None
 
@@ -37,7 +40,7 @@ def points(value: Number, unit: str = "percentage points") -> Cell:
 
 
 def plain(value: Number, decimals: int | None = None) -> Cell:
-    """Three significant digits, unless ``decimals`` says how many follow the point: ``0.0912 ± 0.0103``."""
+    """Three significant digits, or so many ``decimals``: ``0.0912 ± 0.0103``, ``3.20e-07``."""
     return _write(value, 1.0, "", decimals)
 
 
@@ -178,28 +181,48 @@ def _scaled(value: Number, units: tuple[tuple[str, float], ...], limits: dict[st
 
 def _write(value: Number, scale: float, unit: str, decimals: int | None = None) -> Cell:
     """Mean, interval and unit, without an interval that rounds to zero. Of two seeds: ``2.5 s (2.0 and 3.0)``."""
-    if value is None:
-        return Cell(NONE)
     middle, half = (value.mean, value.half) if isinstance(value, Estimate) else (value, None)
-    middle /= scale
-    if decimals is None:
-        decimals = 0 if middle == 0 else min(6, max(0, 2 - math.floor(math.log10(abs(middle)))))
-    written = _fixed(middle, decimals)
+    if middle is None or not math.isfinite(middle / scale):
+        return Cell(NONE)
+    notation = _Notation.of(middle / scale, decimals)
+    written = notation.write(middle / scale)
     lines = [written + unit]
     if isinstance(value, TwoSeeds):
-        low, high = (_fixed(seed / scale, decimals) for seed in value.values)
+        low, high = (notation.write(seed / scale) for seed in value.values)
         if low != high:
             lines += [f"({low}", f"and{_SPACE}{high})"]
-    elif half is not None and round(half / scale, decimals):
-        lines = [written, f"±{_SPACE}{_fixed(half / scale, decimals)}{unit}"]
+    elif half is not None and not notation.is_zero(half / scale):
+        lines = [written, f"±{_SPACE}{notation.write(half / scale)}{unit}"]
     cell = Cell(" ".join(lines), value, brief=written + unit, lines=lines)
-    cell.digits, cell.unit, cell.rounds_to_zero = written, unit, round(middle, decimals) == 0
+    cell.digits, cell.unit, cell.rounds_to_zero = written, unit, notation.is_zero(middle / scale)
     return cell
 
 
-def _fixed(value: float, decimals: int) -> str:
-    """With commas between thousands, and without the sign of what rounds to zero."""
-    return f"{value:z,.{decimals}f}"
+class _Notation(NamedTuple):
+    """How a mean and its interval are written: with the same decimals, and the same exponent if they need one."""
+
+    decimals: int
+    exponent: int = 0
+
+    @classmethod
+    def of(cls, value: float, decimals: int | None) -> "_Notation":
+        """Choose the notation with so many decimals, or else with three significant digits."""
+        if decimals is not None:
+            return cls(decimals)
+        if value == 0:
+            return cls(0)
+        if _POSITIONAL[0] <= abs(value) < _POSITIONAL[1]:
+            return cls(max(0, 2 - math.floor(math.log10(abs(value)))))
+        return cls(2, int(f"{value:.2e}".partition("e")[2]))
+
+    def write(self, value: float) -> str:
+        """Write a number with commas between thousands, and without the sign of what rounds to zero."""
+        if not self.exponent:
+            return f"{value:z,.{self.decimals}f}"
+        return f"{Decimal(value).scaleb(-self.exponent):z,.{self.decimals}f}e{self.exponent:+03d}"
+
+    def is_zero(self, value: float) -> bool:
+        return self.write(value) == self.write(0.0)
 
 
 # ---- cells in the tables of benchmarks and predictions

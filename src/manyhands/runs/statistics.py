@@ -3,7 +3,7 @@
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from statistics import fmean, variance
+from statistics import fmean, stdev
 
 from manyhands.utils.errors import UserError
 
@@ -39,7 +39,7 @@ def estimate(values: Iterable[float | None]) -> Estimate | None:
     if not known:
         return None
     n = len(known)
-    half = student_t(n - 1) * math.sqrt(variance(known) / n) if n > 1 else None
+    half = student_t(n - 1) * stdev(known) / math.sqrt(n) if n > 1 else None
     kind = TwoSeeds if n == 2 else Estimate
     return kind(fmean(known), half, n)
 
@@ -99,11 +99,12 @@ def welch(first: Sequence[float], second: Sequence[float]) -> tuple[float, float
     See Welch (1947, https://doi.org/10.1093/biomet/34.1-2.28). Needs two values or more in each sample. If all values
     of each sample are equal, the error is 0 and the degrees of freedom are infinite.
     """
-    parts = [variance(values) / len(values) for values in (first, second)]
-    if sum(parts) == 0:
+    errors = [stdev(values) / math.sqrt(len(values)) for values in (first, second)]
+    if (total := math.hypot(*errors)) == 0:
         return 0.0, math.inf
-    below = sum(part**2 / (len(values) - 1) for part, values in zip(parts, (first, second), strict=True))
-    return math.sqrt(sum(parts)), sum(parts) ** 2 / below
+    # Only shares of the total are squared, because the squares of tiny or huge scores would leave the range of floats.
+    below = sum((error / total) ** 4 / (len(own) - 1) for error, own in zip(errors, (first, second), strict=True))
+    return total, round(1 / below, 9)
 
 
 @dataclass(frozen=True, kw_only=True)
