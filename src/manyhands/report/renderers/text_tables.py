@@ -53,7 +53,7 @@ def _plain(text: str) -> str:
 
 def _markdown(text: str) -> str:
     """Escape a text for Markdown, so that no column, HTML or link can start in it."""
-    for mark in "\\`*_[]|$":
+    for mark in "\\`*_[]|$~":
         text = text.replace(mark, f"\\{mark}")
     return re.sub(r"\s+", " ", text).replace("&", "&amp;").replace("<", "&lt;")
 
@@ -62,9 +62,20 @@ _LATEX = {
     "\\": r"\textbackslash{}", "{": r"\{", "}": r"\}", "$": r"\$", "&": r"\&", "#": r"\#", "%": r"\%", "_": r"\_",
     "~": r"\textasciitilde{}", "^": r"\textasciicircum{}", "<": r"\textless{}", ">": r"\textgreater{}",
     "±": r"$\pm$", "×": r"$\times$", "−": "$-$", "·": r"$\cdot$", "–": "--", "µ": r"$\mu$", "≥": r"$\ge$",
-    "≤": r"$\le$", "α": r"$\alpha$", "τ": r"$\tau$", "ε": r"$\varepsilon$", "δ": r"$\delta$", "₁": "$_1$",
-    "ₙ": "$_n$", "†": r"$^\dagger$", "|": r"\textbar{}", "\u00a0": "~",
+    "≤": r"$\le$", "≈": r"$\approx$", "→": r"$\to$", "∞": r"$\infty$", "√": r"$\surd$", "⁻": "$^-$",
+    "ₙ": "$_n$", "ᵢ": "$_i$", "†": r"$^\dagger$", "|": r"\textbar{}", "\u00a0": "~",
 }  # fmt: skip
+_GREEK = r"""
+    \alpha \beta \gamma \delta \varepsilon \zeta \eta \theta \iota \kappa \lambda \mu \nu \xi o \pi \rho \varsigma
+    \sigma \tau \upsilon \varphi \chi \psi \omega \epsilon \vartheta \phi
+    A B \Gamma \Delta E Z H \Theta I K \Lambda M N \Xi O \Pi P \Sigma T \Upsilon \Phi X \Psi \Omega
+"""
+_LATEX |= {
+    letter: f"${command}$"
+    for letter, command in zip("αβγδεζηθικλμνξοπρςστυφχψωϵϑϕΑΒΓΔΕΖΗΘΙΚΛΜΝΞΟΠΡΣΤΥΦΧΨΩ", _GREEK.split(), strict=True)
+}
+_LATEX |= {lowered: f"$_{digit}$" for digit, lowered in enumerate("₀₁₂₃₄₅₆₇₈₉")}
+_LATEX |= {raised: f"$^{digit}$" for digit, raised in enumerate("⁰¹²³⁴⁵⁶⁷⁸⁹")}
 
 
 def _latex_row(cells: Sequence[str]) -> str:
