@@ -16,7 +16,7 @@ from manyhands._compat.legacy import Legacy
 from manyhands._compat.revisions import REVISIONS, Revision, revised
 from manyhands.learner.adapters import adapt
 from manyhands.plugins.zoo.models import build
-from manyhands.report.contents import read_run
+from manyhands.report.folders import read_run
 from manyhands.report.results.series import collect_series
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import Gossip

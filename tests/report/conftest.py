@@ -1,17 +1,27 @@
 """Fake runs for every test of the report; and a cache of its own for the page's scripts."""
 
 import importlib.util
+import json
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import ModuleType
 
 import pytest
 
+from manyhands.report.builders.comparison import comparison
 from manyhands.report.charts.figure import THEME
-from manyhands.report.document import Figure
+from manyhands.report.contents import Contents
+from manyhands.report.document import Figure, Priority
+from manyhands.report.export import texts_of
+from manyhands.report.paper import captions, figures_of
+from manyhands.report.renderers.live import render_live
+from manyhands.report.renderers.notebook import render_notebook
+from manyhands.report.renderers.page import renderer
 from manyhands.report.results.rows import Row, summary_rows
 from manyhands.report.results.series import Series
+from manyhands.report.views import render, screen
 from manyhands.runs.reading import RunView, find_runs
+from manyhands.studies.comparison import Study
 
 
 @pytest.fixture(scope="session")
@@ -75,3 +85,38 @@ def rows(study: Path, rows_of: Callable[[Path], list[Row]]) -> list[Row]:
 @pytest.fixture
 def series(rows: list[Row]) -> list[Series]:
     return [row.series for row in rows]
+
+
+@pytest.fixture(scope="session")
+def views() -> Callable[..., dict[str, str]]:
+    """Writes every view of a folder that needs no drawing, as text with ordinary spaces."""
+
+    def write(folder: Path, target: float | None = None) -> dict[str, str]:
+        contents = Contents.read([folder], target)
+        study = Study(folder=folder, report=folder / "report.html", contents=contents)
+        table, overview = study.table(bold=True), comparison(contents, Priority.OVERVIEW)
+        texts = {
+            "summary": study.summary,
+            "page": render(contents).replace(renderer(), ""),
+            "terminal": "\n".join(screen(contents, 22)),
+            "notebook": render_notebook(overview),
+            "live page": json.dumps(render_live(overview), ensure_ascii=False, allow_nan=False),
+            "Markdown": table.to_markdown(),
+            "LaTeX": table.to_latex(),
+            "table in a notebook": table._repr_html_(),
+            "to_frame": table.to_frame().to_csv(),
+            "by partition": study.table(by="partition", bold=True).to_markdown(),
+            "frame by partition": study.table(by="partition").to_frame().to_csv(),
+            "frame": study.frame().to_csv(),
+            "captions": captions(figures_of(contents, ["usual", "all"])),
+            **texts_of(contents, every=True),
+        }
+        return {name: text.replace("\u00a0", " ") for name, text in texts.items()}
+
+    return write
+
+
+@pytest.fixture(autouse=True)
+def _failing_charts_raise(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a report they become notes, which would hide a defect from the tests."""
+    monkeypatch.setattr("manyhands.report.charts.failures.FAULTS", ())

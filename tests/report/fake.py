@@ -1,6 +1,8 @@
 """Run and study folders as a training would leave them, made of formulas: nothing is trained."""
 
 import json
+import shutil
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -314,6 +316,46 @@ def without_accuracy(folder: Path) -> Path:
     (folder / "history.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
     (folder / "evaluation.json").unlink()
     return folder
+
+
+def planned_study(folder: Path, strategies: tuple[str, ...], seeds: int = 3, **specification: Any) -> Path:
+    """A study that has recorded its series, with runs in folders such as ``gossip-0``."""
+    series = []
+    for strategy in strategies:
+        options = {"partition": "iid"} | specification
+        runs = [write_run(folder / f"{strategy}-{seed}", strategy, seed=seed, **options) for seed in range(seeds)]
+        given = read_json(runs[0] / "run.json")["specification"]
+        series.append({"specification": given, "seeds": {run.name: seed for seed, run in enumerate(runs)}})
+    write_study(folder, [folder / name for one in series for name in one["seeds"]])
+    write_json(folder / "study.json", read_json(folder / "study.json") | {"series": series})
+    return folder
+
+
+def end_as(folder: Path, outcome: str, evaluations: int = 9) -> None:
+    """Make a finished run one with another outcome. It keeps its other files, as a run does that was continued."""
+    if outcome == "not begun":
+        shutil.rmtree(folder)
+    elif outcome == "damaged":
+        (folder / "run.json").write_text("{", encoding="utf-8")
+    else:
+        errors = {"diverged": "the loss is nan at step 7 of worker 0: the training diverged", "failed": "no memory"}
+        ending = {"status": "failed" if outcome in errors else outcome, "error": errors.get(outcome)}
+        write_json(folder / "run.json", read_json(folder / "run.json") | ending)
+        rows = (folder / "history.jsonl").read_text(encoding="utf-8").splitlines(keepends=True)
+        (folder / "history.jsonl").write_text("".join(rows[:evaluations]), encoding="utf-8")
+
+
+def as_regression(folder: Path, change: Callable[[float, float], float]) -> None:
+    """Make a run one that is judged by its loss, and ``change`` each loss, given its epoch."""
+    rows = [json.loads(line) for line in (folder / "history.jsonl").read_text().splitlines()]
+    for row in rows:
+        del row["test_accuracy"]
+        row["completed"] = int(row["epoch"])
+        row |= {key: change(row[key], row["epoch"]) for key in ("train_loss", "test_loss") if row[key] is not None}
+    (folder / "history.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
+    (folder / "evaluation.json").unlink()
+    metrics = [{"name": "loss", "higher_is_better": False, "share": False}]
+    write_json(folder / "run.json", read_json(folder / "run.json") | {"metrics": metrics})
 
 
 def write_json(file: Path, content: Any) -> None:

@@ -140,7 +140,7 @@ def test_unfinished_runs_and_runs_without_history_do_not_compete(
     (fake.write_run(tmp_path / "b", "fedavg") / "history.jsonl").write_text("")
     (found,) = find_answers(rows_of(tmp_path))
     assert found.rows == ()
-    assert found.sentence == "No run is finished yet."
+    assert found.sentence == "gossip is running. No method has results with all its seeds, so there is no ranking."
     assert [reason for reason, _ in found.apart] == ["not finished", "not measured"]
 
 

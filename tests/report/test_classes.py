@@ -88,3 +88,14 @@ def test_damaged_pairs_are_named(fake: ModuleType, tmp_path: Path, change: dict[
     evaluation["confused"][0] |= change
     fake.write_json(run / "evaluation.json", evaluation)
     assert "evaluation.json is damaged and ignored" in RunView.read(run).problems
+
+
+@pytest.mark.slow
+def test_cells_without_room_for_numbers_have_a_scale(
+    fake: ModuleType, tmp_path: Path, rows_of: RowsOf, draw: Draw
+) -> None:
+    run = fake.write_run(tmp_path / "a", classes=tuple("abcdefghijklmnop"))
+    (figure,) = class_figures([row.series for row in rows_of(run)])
+    lowest = min(fake.read_json(run / "evaluation.json")["per_class_accuracy"])
+    svg = draw(figure)
+    assert all(f">{100 * end:.1f}\u00a0%<" in svg for end in (lowest, 1))

@@ -8,6 +8,7 @@ from types import ModuleType
 import pytest
 
 from documents import ranking
+from manyhands import Study
 from manyhands.report.findings.answers import find_answers
 from manyhands.report.results.columns import first_columns
 from manyhands.report.results.rows import FALLS_WORDS, Row, summary_rows
@@ -365,3 +366,12 @@ def test_a_time_between_two_epochs_shows_both(run: Write, said: Said, tmp_path: 
     assert first_columns(found.shown)[0].text(found.rows[0]).replace("\u00a0", " ") == "116 s (97.0–146)"
     assert said(0.6) == "gossip reaches 60 % accuracy in 97.0–146 s (simulated)."
     assert found.notes[0].startswith("A time with brackets is estimated")
+
+
+@pytest.mark.parametrize(("accuracy", "has_learned"), [(0.0, False), (0.00002, False), (0.02, True)])
+def test_a_model_without_classes_that_stays_at_zero_has_learned_nothing(
+    fake: ModuleType, tmp_path: Path, accuracy: float, has_learned: bool
+) -> None:
+    run = fake.reaches(fake.write_run(tmp_path / "a"), accuracy, epoch=1)
+    (run / "evaluation.json").unlink()
+    assert ("learned nothing" not in Study.read(run).summary) == has_learned

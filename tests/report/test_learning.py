@@ -156,7 +156,7 @@ def test_numbers_that_are_none_leave_gaps(fake: ModuleType, tmp_path: Path, rows
         history.write('{"seconds": 9, "epoch": 7, "test_loss": 0, "test_accuracy": 0.1, "bytes": 1e400}\n')
     figures = {figure.key: figure for figure in learning_figures([rows_of(tmp_path)[0].series])}
     (line,) = figures["loss_by_epoch"].chart.spec["datasets"]["lines"]
-    assert line["y"][-2:] == [None, None]
+    assert line["y"][-2:] == [None, 0]
     assert figures["loss_by_epoch"].chart.rows[-2][-1] == "–"
 
 

@@ -162,9 +162,9 @@ def test_damaged_and_unfinished_runs_break_nothing_else(fake: ModuleType, tmp_pa
     fake.write_study(runs, [runs / name for name in ("whole", "under-way", "failed", "bare", "broken", "gone")])
     text = written([runs], tmp_path / "report.html").text
     assert f"{broken / 'run.json'} is damaged: it must hold one JSON object" in text
-    assert "gone" not in text, "it has not begun"
+    assert "gone has not begun" in text
     assert "under-way (running), failed (failed)" in text
-    assert "running at epoch 5" in text
+    assert "last evaluated at epoch 5" in text
     assert "failed: loss is not a number at step 412" in text
     assert "history.jsonl is missing or cannot be read" in text
     assert "93.84" in text

@@ -9,6 +9,7 @@ from types import ModuleType
 import pytest
 
 from manyhands import Study
+from manyhands.report.contents import Contents
 from manyhands.report.results_table import results_table
 from manyhands.utils.errors import UserError
 
@@ -101,3 +102,23 @@ def test_the_baseline_is_only_in_the_column_of_one_worker(fake, rows_of, tmp_pat
     assert "| Method | 1 worker | 2 workers | 4 workers |" in lines
     assert "| single | 10.0 | – | – |" in lines
     assert "| gossip | – | 10.0 | 10.0 |" in lines
+
+
+@pytest.mark.parametrize(("target", "ranked_by"), [(None, "seconds"), (0.8, "seconds_to_target")])
+def test_the_default_has_what_the_headline_ranks_by(
+    fake: ModuleType, tmp_path: Path, target: float | None, ranked_by: str
+) -> None:
+    fake.planned_study(tmp_path, ("single", "all-reduce", "local-sgd", "fedavg"), seeds=1)
+    fake.with_clients(tmp_path / "fedavg-0")
+    contents = Contents.read([tmp_path], target)
+    frame = results_table(contents.rows, [], {}).to_frame()
+    assert list(frame.columns[:6:2]) == ["accuracy", ranked_by, "epochs_to_target"]
+    assert results_table(contents.rows, [], {}, by="partition").to_frame().columns[2][0] == ranked_by
+    if target is None:
+        assert frame[ranked_by].idxmin() == contents.answers[0].rows[0].series.label
+
+
+def test_tildes_and_greek_letters_stay_text(fake: ModuleType, tmp_path: Path) -> None:
+    table = study_with(fake, 1, tmp_path).table(labels={"fedavg": "~~old~~", "fedprox": "μ β₂ Ω"})
+    assert r"| \~\~old\~\~ |" in table.to_markdown()
+    assert r"$\mu$ $\beta$$_2$ $\Omega$ &" in table.to_latex()

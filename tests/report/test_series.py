@@ -147,7 +147,7 @@ def test_unfinished_runs_are_in_no_mean(fake: ModuleType, tmp_path: Path, rows_o
     fake.write_run(tmp_path / "b", "gossip", seed=1, status="running")
     (row,) = rows_of(tmp_path)
     assert [run.seed for run in row.series.runs] == [0]
-    assert row.status == ""
+    assert row.series.label == "gossip (running with 1 of 2 seeds)"
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ from manyhands.cli.main import main
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.learner.loss import CrossEntropy
 from manyhands.optim.optimizers import SGD, AdamW
-from manyhands.report.contents import read_run
+from manyhands.report.folders import read_run
 from manyhands.report.results.series import collect_series
 from manyhands.report.results.settings import DEVICES, command, settings
 from manyhands.strategies import parse_strategy

@@ -6,8 +6,8 @@ from types import ModuleType
 import pytest
 
 from manyhands import Specification, train
-from manyhands.report.contents import read_run
 from manyhands.report.findings.speed import speed_table
+from manyhands.report.folders import read_run
 from manyhands.report.results.series import collect_series
 from manyhands.report.results.settings import learning_rate, settings
 from manyhands.strategies import parse_strategy

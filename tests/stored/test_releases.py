@@ -19,7 +19,7 @@ from manyhands.cli.main import main
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.report.builders.bench import BenchView
 from manyhands.report.builders.prediction import read_prediction
-from manyhands.report.contents import read_run
+from manyhands.report.folders import read_run
 from manyhands.report.results.series import collect_series
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.format import FORMAT

@@ -1,5 +1,6 @@
 """Comparing runs from Python."""
 
+import shutil
 import sys
 from pathlib import Path
 
@@ -7,7 +8,7 @@ import pytest
 import torch
 
 from briefed import without_summary
-from manyhands import Simulated, Specification, Task, compare
+from manyhands import Simulated, Specification, Study, Task, compare, write_report
 from manyhands.strategies import Gossip, LocalSGD
 from manyhands.utils.errors import UserError
 
@@ -95,3 +96,16 @@ def test_nothing_to_compare(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="there is nothing to compare"):
         compare([], out=tmp_path / "none")
     assert not (tmp_path / "none").exists()
+
+
+@pytest.mark.slow
+def test_planned_runs_stay_in_their_series(tmp_path: Path) -> None:
+    study = compare(SWEEP[:2], seeds=[0, 1], out=tmp_path, task=make_task(), quiet=True, jobs=1)
+    for run in study.runs:
+        if run.seed == 1 or run.specification["lr"] == 0.5:
+            shutil.rmtree(run.folder)
+    assert list(Study.read(tmp_path).table().to_frame().index) == [
+        "local-sgd · lr 0.1 (not begun with 1 of 2 seeds)",
+        "local-sgd · lr 0.5 (not begun with 2 of 2 seeds)",
+    ]
+    assert "not begun with 2 of 2 seeds" in write_report(tmp_path, tmp_path / "again.html").read_text(encoding="utf-8")

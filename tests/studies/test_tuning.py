@@ -64,7 +64,7 @@ def test_the_best_trial_on_other_data_with_another_seed_is_compared(tmp_path: Pa
     rows = study.tuning.rows
     assert len(rows) == len(trials) == 8
     assert [row[:2] for row in rows if row[-1]] == [["all-reduce", "lr 0.04"], ["gossip", "lr 0.04"]]
-    assert rows[0][2] == "failed"
+    assert rows[0][2] == "diverged"
     assert 'id="tuning"' in (tmp_path / "out" / "report.html").read_text()
 
     models = {file: file.stat().st_mtime_ns for file in tmp_path.rglob("model.safetensors")}

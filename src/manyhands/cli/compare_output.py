@@ -83,13 +83,14 @@ def _as_json(row: "Row") -> dict[str, Any]:
     series = row.series
     return {
         "strategy": series.strategy,
-        "name": series.name,
+        "name": series.name.bare,
+        "status": series.status or "finished",
         "clock": series.clock,
         "workers": series.workers,
         "network": series.network.replace("\u00a0", " "),
         "partition": series.runs[0].partition_text,
         "stragglers": series.runs[0].stragglers,
         "target": row.target,
-        "runs": [str(run.folder) for run in series.runs],
+        "runs": [str(run.folder) for run in series.planned],
         "warnings": list(dict.fromkeys(warning for run in series.runs for warning in run.warnings)),
     } | of_series(row)

@@ -29,6 +29,9 @@ captions.txt says what each figure shows.
 tables.md and tables.tex. performance_comparison.csv has one row per strategy, with plain numbers and half of each 95 %
 interval. test_summary.json has the final evaluation of each run, and which strategy won and by how much."""
 
+MOST_SKIPPED = 10
+"""runs that the terminal names"""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Report:
@@ -79,7 +82,7 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.report.contents import Contents
     from manyhands.report.export import texts_of
     from manyhands.report.files import write_texts
-    from manyhands.report.findings.uncompared import why_not_ranked
+    from manyhands.report.findings.uncompared import about_skipped, why_not_ranked
     from manyhands.report.findings.worth import WORTH
     from manyhands.report.paper import captions, figures_of, write_charts
     from manyhands.report.renderers.own_text import read_own_text
@@ -118,7 +121,8 @@ def run(argv: Sequence[str]) -> int:
     problems = [*contents.problems, *(f"{run.folder}: {text}" for run in contents.runs for text in run.ignored)]
     if problems:
         terminal.warn([problems[0] + (f"; the page names {len(problems) - 1:,} more" if problems[1:] else "")])
-    for reason in (*contents.uncompared, *why_not_ranked(contents.answers)):
+    skipped = about_skipped(contents.skipped, MOST_SKIPPED)
+    for reason in filter(None, [*contents.uncompared, *why_not_ranked(contents.answers), skipped]):
         terminal.tell(terminal.wrapped(reason))
     if not (options.json or options.quiet):
         for table in contents.scripts:
@@ -132,12 +136,15 @@ def run(argv: Sequence[str]) -> int:
         terminal.tell(missing.command)
     if options.tables and not options.all_tables and contents.runs:
         terminal.tell("--all-tables also writes a file for each table and figure")
-    return _show(page, files, options)
+    return _show(page, files, contents.skipped, options)
 
 
-def _show(page: Path, files: dict[str, list[Path]], options: Report) -> int:
+def _show(page: Path, files: dict[str, list[Path]], skipped: Sequence[Path], options: Report) -> int:
     if options.json:
-        print(json.dumps({"report": str(page)} | {name: list(map(str, group)) for name, group in files.items()}))
+        paths = {name: list(map(str, group)) for name, group in files.items()}
+        if skipped:
+            paths["skipped"] = list(map(str, skipped))
+        print(json.dumps({"report": str(page), **paths}))
         return 0
     if not options.quiet:
         for file in chain(*files.values()):

@@ -87,12 +87,20 @@ class Option(str):
 
 
 class Label(str):
-    """The name of a series, such as ``gossip · ring · 4 workers``. Its first part is usually the strategy."""
+    """The name of a series, such as ``gossip · ring · 4 workers``. Its first part is usually the strategy.
+
+    The ``status`` is part of the text, as in ``gossip (diverged with 2 of 3 seeds)``. So whatever writes the name of a
+    series also says that it has not finished.
+    """
 
     parts: tuple[Option, ...]
+    status: str
+    """empty if all runs have finished"""
 
-    def __new__(cls, *parts: str) -> Self:
-        label = super().__new__(cls, " · ".join(parts))
+    def __new__(cls, *parts: str, status: str = "") -> Self:
+        name = " · ".join(parts)
+        label = super().__new__(cls, f"{name} ({status})" if status else name)
+        label.status = status
         label.parts = tuple(part if isinstance(part, Option) else Option(part) for part in parts)
         return label
 
@@ -100,12 +108,27 @@ class Label(str):
     def of(cls, text: str) -> "Label":
         return text if isinstance(text, Label) else cls(text)
 
+    @property
+    def bare(self) -> "Label":
+        """The name without the status: for keys, and for a view that writes the status apart from it."""
+        return self.with_status("")
+
+    @property
+    def in_text(self) -> str:
+        """The name for a sentence: ``gossip (ring, 4 workers; stopped)``."""
+        strategy, *options = self.parts
+        remarks = "; ".join(filter(None, [", ".join(options), self.status]))
+        return f"{strategy} ({remarks})" if remarks else strategy
+
+    def with_status(self, status: str) -> "Label":
+        return Label(*self.parts, status=status)
+
     def only(self, keep: Callable[[Option], bool]) -> "Label":
-        return Label(*filter(keep, self.parts))
+        return Label(*filter(keep, self.parts), status=self.status)
 
     def with_remark(self, remark: object) -> "Label":
         *most, last = self.parts
-        return Label(*most, Option(f"{last} ({remark})", word=last.word))
+        return Label(*most, Option(f"{last} ({remark})", word=last.word), status=self.status)
 
     def numbered(self, number: int) -> "Label":
         """The second or a later series with this name gets its number."""

@@ -1,10 +1,10 @@
 """Everything that a report says about some runs and benchmarks, before it becomes a page or files."""
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import chain, count
+from itertools import chain
 from pathlib import Path
 from typing import TypeVar, get_args
 
@@ -12,8 +12,9 @@ from manyhands.report import numbers
 from manyhands.report.builders.advice import ADVICE, advice_sheet, read_advice
 from manyhands.report.builders.bench import RESULT, bench_sheet
 from manyhands.report.builders.plan import PLAN, plan_sheet, read_plan
-from manyhands.report.builders.prediction import PREDICTION, prediction_sheet, read_prediction
+from manyhands.report.builders.prediction import prediction_sheet, read_prediction
 from manyhands.report.builders.sheets import kept_apart
+from manyhands.report.cells import Label
 from manyhands.report.charts import asked_figures, divided, placed, run_figures, study_figures, times_figures
 from manyhands.report.charts.coursework import coursework_figures
 from manyhands.report.charts.deciding import on_the_way
@@ -28,21 +29,20 @@ from manyhands.report.findings.overheads import overhead_tables
 from manyhands.report.findings.sites import site_tables
 from manyhands.report.findings.uncompared import why_not_compared
 from manyhands.report.findings.worth import worth_tables
+from manyhands.report.folders import absent_runs, find_folders, named_apart, read_run, skipped_runs, studies_at
 from manyhands.report.results.labels import labelled
-from manyhands.report.results.rows import Row, by_condition, summary_rows
+from manyhands.report.results.rows import Row, by_condition, labels_of, summary_rows
 from manyhands.report.results.series import Bands, prefixes
+from manyhands.report.results.status import naming_absent, with_empty_rows
 from manyhands.report.results.tidy import summary_table
 from manyhands.report.results.time_to_accuracy import RoundsTable, Times, rounds_tables, times_tables
 from manyhands.runs import commands
-from manyhands.runs.reading import RunView, StudyView, find_runs
-from manyhands.trainer.specification import Specification, with_defaults
+from manyhands.runs.reading import RunView, StudyView
+from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import shell
 
 T = TypeVar("T")
-_OF_RUNS = ("run.json", "study.json")
-_OWN_RUNS = ("runs", "study")
-"""the folders in which a benchmark and an advice keep the runs that they have made"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,48 +52,6 @@ class SweepPart:
     task: str
     table: Table
     figures: Sequence[Figure]
-
-
-def read_run(folder: Path) -> RunView:
-    """A run as reports need it, see `with_later_options`."""
-    return with_later_options(RunView.read(folder))
-
-
-def with_later_options(run: RunView) -> RunView:
-    """A run with the defaults of options that were added since it was stored, so that it compares with new runs."""
-    if run.is_script:  # our defaults say nothing about it
-        return run
-    return replace(run, record=run.record | {"specification": with_defaults(run.specification)})
-
-
-def _named_apart(runs: Sequence[RunView]) -> tuple[RunView, ...]:
-    """Runs that share a name get the end of their path instead, as long as it takes to tell them apart."""
-    namesakes = defaultdict(list)
-    for run in runs:
-        namesakes[run.name].append(run)
-    renamed = {}
-    for group in namesakes.values():
-        if len(group) > 1:
-            for run, name in zip(group, _distinct_ends([run.folder for run in group]), strict=True):
-                renamed[run.folder] = replace(run, record=run.record | {"name": name})
-    return tuple(renamed.get(run.folder, run) for run in runs)
-
-
-def _distinct_ends(folders: Sequence[Path]) -> list[str]:
-    """``one/run`` and ``two/run`` for ``runs/one/run`` and ``runs/two/run``."""
-    paths = [folder.resolve().parts for folder in folders]
-    length = next(length for length in count(1) if len({parts[-length:] for parts in paths}) == len(paths))
-    return [Path(*parts[-length:]).as_posix() for parts in paths]
-
-
-def _find(path: Path) -> tuple[list[Path], list[Path]]:
-    """The folders of runs, and of benchmarks or predictions, at a path or below, without the latter's own runs."""
-    folders = {file.parent for file in path.rglob("*.json") if file.name in (RESULT, PREDICTION, PLAN, ADVICE)}
-    sheets = sorted(folder for folder in folders if not any((folder / name).exists() for name in _OF_RUNS))
-    has_runs = (path / "study.json").exists() or any(path.rglob("run.json"))
-    runs = find_runs(path) if has_runs or not sheets else []
-    theirs = {sheet / name for sheet in sheets for name in _OWN_RUNS}
-    return [run for run in runs if theirs.isdisjoint(run.parents)], sheets
 
 
 def read_sheet(folder: Path) -> Section:
@@ -140,6 +98,12 @@ class Contents:
     bands: Bands = "range"
     labels: Mapping[str, str] | None = None
     """other names for series, see `labelled`"""
+    absent: Sequence[RunView] = ()
+    """the planned runs of studies that have not begun, or cannot be read"""
+    unplaced: Sequence[Label] = ()
+    """the names of such runs if their series is not known, as in a study of an earlier release"""
+    skipped: Sequence[Path] = ()
+    """the runs in the folder of a study or a run that are not part of it"""
 
     def __post_init__(self) -> None:
         if self.bands not in get_args(Bands):
@@ -151,19 +115,37 @@ class Contents:
 
         The default target is that of the study. Raises UserError if a path has none of them, or if none can be read.
         """
-        found = [_find(Path(path)) for path in paths]
+        paths = list(map(Path, paths))
+        found = list(map(find_folders, paths))
+        run_folders = [folder for own, _ in found for folder in own]
+        sheet_folders = [folder for _, own in found for folder in own]
         problems: list[str] = []
-        runs = _read_all(chain(*(own for own, _ in found)), read_run, problems)
-        sheets = _read_all(chain(*(own for _, own in found)), _named_sheet, problems)
+        runs = _read_all(run_folders, read_run, problems)
+        sheets = _read_all(sheet_folders, _named_sheet, problems)
         if not runs and not sheets:
             raise UserError(problems[0] if problems else "no run to report: name the folder of a run or a study")
         for run in runs:
             run.headline.check_target(target, "--target")
-        with_runs = [Path(path) for path, (own, _) in zip(paths, found, strict=True) if own]
+        with_runs = [path for path, (own, _) in zip(paths, found, strict=True) if own]
         is_study = len(with_runs) == 1 and (with_runs[0] / "study.json").exists()
         study = StudyView.read(with_runs[0]) if is_study else None
         target = study.target if target is None and study else target
-        return cls(_named_apart(runs), study, tuple(problems), target, kept_apart(sheets))
+        absent, unplaced = absent_runs(studies_at(paths, runs), runs)
+        return cls(
+            named_apart(runs),
+            study,
+            tuple(problems),
+            target,
+            kept_apart(sheets),
+            absent=absent,
+            unplaced=unplaced,
+            skipped=skipped_runs(paths, run_folders, sheet_folders),
+        )
+
+    @property
+    def planned(self) -> tuple[RunView, ...]:
+        """The ``runs``, and those that are ``absent``."""
+        return (*self.runs, *self.absent)
 
     @property
     def title(self) -> str:
@@ -181,7 +163,7 @@ class Contents:
 
     @cached_property
     def rows(self) -> list[Row]:
-        rows = summary_rows(self.runs, self.target)
+        rows = summary_rows(self.planned, self.target)
         series = labelled([replace(row.series, bands=self.bands) for row in rows], self.labels or {})
         return [replace(row, series=one) for row, one in zip(rows, series, strict=True)]
 
@@ -192,13 +174,14 @@ class Contents:
         for prefix, where, rows in divided(self.rows):
             if sweep := Sweep.of(rows):
                 table = replace(sweep.table, key=f"{prefix}sweep", title=": ".join(filter(None, [sweep.title, where])))
-                figures = placed(sweep.figures, prefix, where)
+                table = with_empty_rows(table, labels_of(rows))
+                figures = placed(naming_absent(sweep.figures, labels_of(rows)), prefix, where)
                 parts.append(SweepPart(task=sweep.rows[0].series.task, table=table, figures=figures))
         return parts
 
     @cached_property
     def answers(self) -> list[Answers]:
-        return find_answers(self.rows, self.study.about if self.study else "")
+        return find_answers(self.rows, self.study.about if self.study else "", self.unplaced)
 
     @cached_property
     def uncompared(self) -> list[str]:
@@ -242,7 +225,8 @@ class Contents:
     def crashes(self) -> list[Table]:
         tables = crash_tables(self.rows)
         names = prefixes([one.title for one in tables])
-        return [replace(one, key=f"{name}crashes") for one, name in zip(tables, names, strict=True)]
+        tables = [replace(one, key=f"{name}crashes") for one, name in zip(tables, names, strict=True)]
+        return [with_empty_rows(table, labels_of(self.rows)) for table in tables]
 
     @cached_property
     def sites(self) -> list[Table]:
@@ -275,6 +259,11 @@ class Contents:
     def networks(self) -> ByNetwork | None:
         """The answer by network, if all runs have the same task and were timed on other networks."""
         return ByNetwork.of(self.rows) if len(self.answers) == 1 else None
+
+    @property
+    def networks_table(self) -> Table | None:
+        """The table of the `networks`, which also names the series that cannot compete."""
+        return self.networks and with_empty_rows(self.networks.table, labels_of(self.rows))
 
     @property
     def leading_networks(self) -> ByNetwork | None:
@@ -310,7 +299,9 @@ class Contents:
             header.append("Time to target")
         rows = []
         for trial in trials:
-            score = "failed" if trial["score"] is None else numbers.measured(headline, trial["score"])
+            score = numbers.measured(headline, trial["score"])
+            if trial["score"] is None:
+                score = trial.get("outcome", "failed")
             cells = [trial["method"], trial["settings"], score]
             if is_timed:
                 cells.append(numbers.duration(trial["seconds_to_target"]))
@@ -320,7 +311,7 @@ class Contents:
     @cached_property
     def _keys(self) -> list[str]:
         """The beginning of the keys of each run: what its series is called, with the seed if there are several."""
-        labels = {run.folder: row.series.label for row in self.rows for run in row.series.runs}
+        labels = {run.folder: row.series.label.bare for row in self.rows for run in row.series.planned}
         names = [labels.get(run.folder, run.name) for run in self.runs]
         if len({run.seed for run in self.runs}) > 1:
             names = [f"{name} seed {run.seed}" for name, run in zip(names, self.runs, strict=True)]
@@ -329,7 +320,8 @@ class Contents:
     @cached_property
     def of_runs(self) -> list[list[Figure]]:
         """The figures of each run."""
-        labels = {run.folder: row.series.label for row in self.rows for run in row.series.runs if len(self.rows) > 1}
+        series = [row.series for row in self.rows if len(self.rows) > 1]
+        labels = {run.folder: one.label for one in series for run in one.planned}
         return [
             [replace(figure, where=labels.get(run.folder, "")) for figure in run_figures(run, key)]
             for run, key in zip(self.runs, self._keys, strict=True)
@@ -376,12 +368,12 @@ class Contents:
             return []
         tables = [summary_table(self.rows), *self.second_views, *(part.table for part in self.sweeps)]
         tables += [*self.comparisons, *self.crashes]
-        tables += filter(None, [self.networks.table if self.networks else None, self.tuning])
+        tables += filter(None, [self.networks_table, self.tuning])
         names = prefixes([f"{one.task} {one.clock}" for one in self.times])
         tables += [one.as_table(f"{name}time_to_accuracy") for one, name in zip(self.times, names, strict=True)]
         names = prefixes([f"{one.task} {one.clock}" for one in self.rounds])
         tables += [one.as_table(f"{name}rounds_to_accuracy") for one, name in zip(self.rounds, names, strict=True)]
-        return tables
+        return [with_empty_rows(table, self.unplaced) for table in tables]
 
     @property
     def tables(self) -> list[Table]:
@@ -397,11 +389,13 @@ def first_curves(answers: Answers, key: str) -> list[Figure]:
     rows = _charted(answers)
     if rows[0].target_leads:
         return []
-    return [replace(one, key=f"{key}_{one.key}") for one in whole_curves([row.series for row in rows])]
+    figures = naming_absent(whole_curves([row.series for row in rows]), labels_of(rows))
+    return [replace(one, key=f"{key}_{one.key}") for one in figures]
 
 
 def first_by_time(answers: Answers, key: str) -> list[Figure]:
-    return [replace(one, key=key) for one in on_the_way(_charted(answers))]
+    rows = _charted(answers)
+    return [replace(one, key=key) for one in naming_absent(on_the_way(rows), labels_of(rows))]
 
 
 def _charted(answers: Answers) -> list[Row]:

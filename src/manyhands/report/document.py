@@ -62,9 +62,7 @@ class RowMarks:
     """if room is short, the rows with the highest go first. A negative one outlasts those that a sentence names"""
     colour: str = ""
     state: str = ""
-    """such as ``running``; empty if it is finished"""
-    status: str = ""
-    """the ``state``, with how far it has come"""
+    """for programs: such as ``running``, or empty if it is finished. Readers see it in the row's `Label`"""
     details: Sequence[str] = ()
     footnote: str = ""
     """what keeps one of its numbers from misleading"""
@@ -161,6 +159,7 @@ class Figure:
     remarks: Sequence[str] = ()  # the sentences of its caption that other figures may have too
     target_remark: str = ""  # the sentence of its caption about the line of the target
     where: str = ""  # the task, the condition or the run that it shows, if neither its title nor its caption says so
+    has_failed: bool = False  # whether its chart is empty, and its caption says why
 
     def to_json(self) -> Json:
         """For the live page."""

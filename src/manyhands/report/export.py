@@ -34,7 +34,7 @@ def texts_of(contents: Contents, *, every: bool = False, folder: Path | None = N
         return texts
     runs, results = contents.runs, contents.results
     rows = {
-        "runs": tidy.with_options(runs, lambda run: [{"run": run.name} | tidy.results(run, contents.rows)]),
+        "runs": tidy.with_options(contents.planned, lambda run: [{"run": run.name} | tidy.results(run, contents.rows)]),
         "evaluations": tidy.with_options(runs, tidy.evaluations),
         "nodes": tidy.with_options(runs, tidy.nodes),
     }
@@ -58,7 +58,7 @@ def summary(contents: Contents) -> dict[str, Any]:
     """The final evaluation of each run, and the winners of each task with their leads; null if unknown."""
     return {
         "title": contents.title,
-        "runs": [_run(run) for run in contents.runs],
+        "runs": [_run(run) for run in contents.planned],
         "comparison": [answers.to_json() for answers in contents.answers],
         "time_to_accuracy": [table.to_json() for table in contents.times],
         "problems": list(contents.problems),
@@ -73,6 +73,7 @@ def _run(run: RunView) -> dict[str, Any]:
         "name": run.name,
         "folder": str(run.folder),
         "status": run.status,
+        "outcome": run.outcome,
         "strategy": run.strategy,
         "workers": run.workers,
         "seed": run.seed,

@@ -146,6 +146,9 @@ def choose(groups: Sequence[Sequence[Figure]], names: Sequence[str], quantities:
 def _no_figure(name: str, groups: Sequence[Sequence[Figure]], quantities: Sequence[str]) -> str:
     """Why there is no figure with this name, and which there are."""
     what, _, scale = name.replace("-", "_").rpartition("_by_")
+    notes = [figure for group in groups for figure in group if figure.has_failed]
+    if notes and (name.replace("-", "_") in NAMES or what in quantities):
+        return f"there is no figure '{name}'. {notes[0].title}: {notes[0].caption}"
     if what == "consensus" and scale == "epoch":
         return f"there are no numbers for the figure '{name}': in these runs, all nodes have the same parameters"
     if what in quantities and scale in SCALES:

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import product
 from textwrap import wrap
 
 from manyhands.report.cells import Label
@@ -9,15 +10,16 @@ from manyhands.report.charts import divided, placed, run_figures
 from manyhands.report.charts.adjusting import on_one_scale
 from manyhands.report.charts.coursework import class_results
 from manyhands.report.charts.deciding import on_the_way
+from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.learning import BYTES, curves, in_rounds, judged, logged, progress, training, whole_curves
-from manyhands.report.charts.networks import network_figures
 from manyhands.report.charts.partition import partition_figures
 from manyhands.report.charts.sweeps import Sweep
 from manyhands.report.charts.time import speedup_figures, time_figures, training_time_figures
 from manyhands.report.contents import Contents
 from manyhands.report.document import Figure, Section
-from manyhands.report.results.rows import Row
+from manyhands.report.results.rows import Row, labels_of
 from manyhands.report.results.series import UNDISTURBED, Series
+from manyhands.report.results.status import naming_absent
 
 MOST_PANELS = 4  # runs in a figure that has a line for each worker
 TITLE = 50  # characters in a line above one of its charts
@@ -36,9 +38,11 @@ def usual_figures(contents: Contents) -> list[Figure]:
     kinds = [_learning, _time, _of_training_set]
     if len(groups) == 1:
         kinds = [_learning, _time, _scaling, _of_workers, _partition]
-    figures = [one for kind in kinds for prefix, where, rows in groups for one in placed(kind(rows), prefix, where)]
+    figures = []
+    for kind, (prefix, where, rows) in product(kinds, groups):
+        figures += placed(naming_absent(kind(rows), labels_of(rows)), prefix, where)
     if contents.networks:
-        figures += [one for one in network_figures(contents.rows) if one.key == "time_by_network"]
+        figures += naming_absent(contents.networks.figures, labels_of(contents.rows))
     figures += class_results(contents.rows)
     return figures + [one for sheet in contents.sheets for one in _of_sheet(sheet)]
 
@@ -97,6 +101,7 @@ def _has_rivals(rows: Sequence[Row]) -> bool:
     return len({row.series.strategy for row in rows if not row.series.is_baseline}) > 1
 
 
+@or_note("Results of each worker")
 def _of_workers(rows: Sequence[Row]) -> list[Figure]:
     """The loss and the accuracy of each worker or client, with a chart for the largest run of each strategy."""
     last = {row.series.strategy: row.series for row in rows if _workers_matter(row)}

@@ -25,8 +25,10 @@ from manyhands.report.results.quantities import (
     logged_quantity,
     mean_of_last,
 )
+from manyhands.report.results.ranking import ranked_by
 from manyhands.report.results.rows import Row, stop_at_target
 from manyhands.report.results.series import written_options
+from manyhands.report.results.status import UNFINISHED_WORDS
 from manyhands.report.results.target import data_of, goal
 from manyhands.runs import reading
 from manyhands.runs.quantities import noted
@@ -86,7 +88,8 @@ class ResultsTable:
 
         The column ``NAME`` has the mean over the seeds, ``NAME_std`` their sample standard deviation, and ``seeds``
         their number. Unknown values are NaN, such as the rounds to a target that a seed has not reached. With ``by``,
-        the columns have the setting as their second level.
+        the columns have the setting as their second level. If a method has not finished with all its seeds, there is
+        also a column ``status``.
         """
         pandas = optional("pandas", "to_frame() needs pandas", install="pandas")
         records = []
@@ -96,7 +99,10 @@ class ResultsTable:
                 values = _values(quantity, row)
                 record[quantity.key] = fmean(values) if values else nan
                 record[f"{quantity.key}_std"] = stdev(values) if len(values) > 1 else nan
-            records.append(record | {"seeds": len(row.series.runs)})
+            record["seeds"] = len(row.series.runs)
+            if self._has_unfinished:
+                record["status"] = row.series.status or "finished"
+            records.append(record)
         frame = pandas.DataFrame(records)
         if self._rows[0].setting:
             wide = frame.pivot(index="method", columns="setting").reindex(frame["method"].unique())
@@ -152,8 +158,10 @@ class ResultsTable:
             cell = _cell(quantity, row)
             if _is_chosen_on_test_data(quantity, row) and _values(quantity, row):
                 cell = cell.framed(after=ON_TEST_DATA)
-            if setting and (remarks := _remarks(row, with_target=quantity.needs_target and self._has_several_targets)):
-                cell = cell.framed(after=remarks)
+            if setting and quantity.needs_target and self._has_several_targets:
+                cell = cell.framed(after=_about_target(row))
+            if setting and (status := row.series.status):  # the method's name is that of all settings
+                cell = cell.with_remark(status) if _values(quantity, row) else Cell(status)
             cells[method] = cell.as_best() if row in winners else cell
         return cells
 
@@ -161,17 +169,25 @@ class ResultsTable:
     def _has_several_targets(self) -> bool:
         return len({entry.row.target for entry in self._rows}) > 1
 
+    @property
+    def _has_unfinished(self) -> bool:
+        return not all(entry.row.series.finished for entry in self._rows)
+
     def _explanation(self) -> Iterator[str]:
         rows, quantities = [entry.row for entry in self._rows], self._columns
         series = [row.series for row in rows]
-        counts = sorted({len(one.runs) for one in series})
+        counts = sorted({len(one.runs) for one in series if one.has_results})
         seeds = " or ".join(map(str, counts))
-        if counts == [1]:
-            yield "Each method has one seed."
+        if not counts:
+            yield "No method has results."
+        elif counts == [1]:
+            yield "Each result is that of one seed." if self._has_unfinished else "Each method has one seed."
         elif counts[-1] == 2:
             yield f"Mean over {seeds} seeds, with both values in parentheses."
         else:
             yield f"Mean ± standard deviation over {seeds} seeds."
+        if self._has_unfinished:
+            yield UNFINISHED_WORDS
         if any(quantity.needs_target for quantity in quantities):
             yield f"The target is measured on the {data_of(series)} data."
         if any(quantity.is_timed for quantity in quantities):
@@ -207,13 +223,13 @@ def results_table(
     if is_retimed and (lacking := [quantity.key for quantity in quantities if quantity.needs_own_network]):
         raise UserError(f"{lacking[0]} is known only for the network of the training: choose a time, or omit by")
     places = list(_places_by(by, rows)) if by else [(row.series.label, "", row) for row in rows]
-    methods = dict.fromkeys(name for label, _, row in places for name in (row.series.strategy, label))
+    methods = dict.fromkeys(name for label, _, row in places for name in (row.series.strategy, label.bare))
     others = {*offered, *names, *(setting for _, setting, _ in places)}
     for argument, given in (("labels", labels.keys() - others), ("rows", chosen)):
         if unknown := [name for name in given if name not in methods]:
             raise UserError(f"{argument} has '{unknown[0]}', but the methods are {', '.join(map(repr, methods))}")
     if chosen:
-        in_order = (place for name in chosen for place in places if name in (place[0], place[2].series.strategy))
+        in_order = (place for name in chosen for place in places if name in (place[0].bare, place[2].series.strategy))
         places = list(dict.fromkeys(in_order))
 
     has_targets = len({row.target for row in rows}) > 1 and any(quantity.needs_target for quantity in quantities)
@@ -221,8 +237,8 @@ def results_table(
     for label, setting, row in places:
         name = relabelled(label, labels)
         marks = OWN if row.series.runs[0].has_own_models else ""
-        if not by:
-            marks += _remarks(row, with_target=has_targets)
+        if has_targets and not by:
+            marks += _about_target(row)
         entries.append(_Entry(author.cell(name + marks, name.parts), setting, row))
     if len({entry[:2] for entry in entries}) < len(entries):
         raise UserError("labels gives several methods the same name: give each its own")
@@ -272,26 +288,25 @@ def _on_each_network(rows: Sequence[Row]) -> Iterator[tuple[Row, str]]:
             yield row, names.get(series.network, series.network or "unknown network")
 
 
-def _remarks(row: Row, *, with_target: bool) -> str:
-    """Why a row cannot be compared with the others."""
-    remarks = [row.status]
-    if with_target and row.target is not None:
-        remarks.insert(0, f"target {goal(row.target, row.series.headline)}")
-    return "".join(f" ({remark})" for remark in remarks if remark)
+def _about_target(row: Row) -> str:
+    """Name the target of a row, for a table that has several."""
+    return "" if row.target is None else f" (target {goal(row.target, row.series.headline)})"
 
 
 # ---- columns
 
 
 def _usual_names(rows: Sequence[Row], by: str) -> list[str]:
-    """The first metric and the rounds, or the epochs if no strategy has rounds; until the target if there is one."""
+    """The first metric, what the report ranks by, and the rounds or epochs; until the target if there is one."""
     if by == "network":  # which changes only the times
         return ["seconds_to_target" if all(row.target_leads for row in rows) else "seconds"]
-    metrics = list(dict.fromkeys(row.series.headline.name for row in rows))
-    length = "rounds" if any(row.series.has_rounds for row in rows) else "epochs"
-    if any(row.target is not None for row in rows):
-        length += "_to_target"
-    return metrics if by else [*metrics, length]
+    names = [row.series.headline.name for row in rows]
+    names += [quantity.key for quantity in map(ranked_by, rows) if quantity is not SCORE]
+    if not by:
+        methods = [row.series for row in rows if not row.series.is_baseline and row.series.runs[0].history]
+        length = "rounds" if methods and all(one.has_rounds for one in methods) else "epochs"
+        names.append(f"{length}_to_target" if any(row.target is not None for row in rows) else length)
+    return list(dict.fromkeys(names))
 
 
 def _offered(rows: Sequence[Row]) -> dict[str, Quantity]:

@@ -48,6 +48,10 @@ _AS_SENTENCE = "manyhands.report.builders.run:run_sentence"
 BASELINE = "single"
 OWN_MODELS = "the clients’ own models"
 """the fact ``tested`` of runs in which each client has a model of its own, tested on its own samples"""
+NOT_BEGUN, DAMAGED = "not begun", "damaged"
+"""the statuses of planned runs without a readable ``run.json``"""
+LEAST_GAIN = 1e-4
+"""of a share, such as an accuracy. Reports write less as 0.00 %"""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -102,6 +106,21 @@ class RunView:
             problems=tuple(problems),
         )
 
+    @classmethod
+    def without_results(cls, folder: Path, record: Json) -> "RunView":
+        """Make the view of a run of which only the ``record`` is known."""
+        return cls(
+            folder=folder,
+            record=record,
+            history=[],
+            clients=[],
+            worker_losses=[],
+            ledger=None,
+            partition=None,
+            evaluation=None,
+            problems=(),
+        )
+
     def __repr__(self) -> str:
         return f"<RunView of {self.folder}: {self.strategy}, {self.status}>"
 
@@ -147,6 +166,13 @@ class RunView:
     @property
     def finished(self) -> bool:
         return self.status == "finished"
+
+    @property
+    def outcome(self) -> str:
+        """The `status`, but ``diverged`` if the run failed because its loss or weights were no longer finite."""
+        if self.status == "failed" and "the training diverged" in str(self.record.get("error")):
+            return "diverged"
+        return self.status
 
     @property
     def specification(self) -> Json:
@@ -307,6 +333,11 @@ class StudyView:
         """The value of the headline to which reports measure the time, if the study has one."""
         return finite(self.record.get("target"))
 
+    @property
+    def planned(self) -> list[Path]:
+        """The folders of all its runs, whether or not they exist."""
+        return [self.folder / name for name in self.record["runs"]]
+
 
 def condition(specification: Json) -> str:
     """The partition, the faults and the slow workers of a run, e.g. ``dirichlet:0.1, slow 0:4``."""
@@ -390,7 +421,8 @@ def guessed(run: RunView) -> float:
 def has_learned_nothing(run: RunView) -> bool:
     """Whether the final model is no better than guessing or, without classes, than the untrained one.
 
-    An accuracy must exceed `guessed` by two standard errors; any other metric must have improved by 1 %.
+    An accuracy must exceed `guessed` by two standard errors. Any other metric must have improved by 1 %, and a share
+    that grows by `LEAST_GAIN`.
     """
     headline, score = run.headline, final(run, run.headline.key)
     if score is None or not run.finished or _knows_rare_class(run):
@@ -399,7 +431,11 @@ def has_learned_nothing(run: RunView) -> bool:
         tested = sum(map(sum, run.evaluation["confusion"]))
         return score < min(1.0, chance + 2 * math.sqrt(chance * (1 - chance) / tested))
     start = run.history[0].get(headline.key) if run.history[0]["seconds"] == 0 and len(run.history) > 1 else None
-    return start is not None and (score - start if headline.higher_is_better else start - score) < 0.01 * abs(start)
+    if start is None:
+        return False
+    if not headline.higher_is_better:
+        return bool(start - score <= 0.01 * abs(start))
+    return bool(score - start <= max(0.01 * abs(start), LEAST_GAIN if headline.share else 0.0))
 
 
 def _knows_rare_class(run: RunView) -> bool:

@@ -21,6 +21,7 @@ from manyhands.runs.run_summary import RunSummary
 from manyhands.studies.grid import StudyPlan, title, with_seeds
 from manyhands.studies.search import search
 from manyhands.trainer.specification import Specification
+from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.keywords import explaining_keywords
 from manyhands.utils.config.lists import Lists
 from manyhands.utils.config.values import accept
@@ -79,16 +80,17 @@ class Study:
         first metric, ``loss``, ``seconds``, ``bytes_per_worker``, ``speedup_per_epoch``, ``efficiency`` and
         ``samples_per_second``. With ``history=True``, the result columns are the fields of ``history.jsonl`` instead.
         Each quantity that the strategy records with ``node.log`` gets a column too. With ``history=False``, this column
-        holds the last recorded value.
+        holds the last recorded value. A run that has not finished has its ``status``, and no results.
 
         If the study has a target, ``seconds_to_target_low`` and ``seconds_to_target_high`` are bounds for the time at
         which a run reached it. ``seconds_to_target`` is an estimate between these bounds. It is left empty if the
         bounds are far apart.
         """
+        contents = self.contents
         make_frame = optional("pandas", "frame() needs pandas", install="pandas").DataFrame
         if history:
-            return make_frame(tidy.with_options(self.runs, lambda run: map(tidy.flat, run.history)))
-        return make_frame(tidy.with_options(self.runs, lambda run: [tidy.results(run, self.contents.rows)]))
+            return make_frame(tidy.with_options(self.runs, _history))
+        return make_frame(tidy.with_options(contents.planned, lambda run: [tidy.results(run, contents.rows)]))
 
     def table(
         self,
@@ -102,10 +104,11 @@ class Study:
     ) -> ResultsTable:
         """A table for a paper: a row for each method, with the mean and standard deviation over its seeds.
 
-        By default, the ``columns`` are the task's first metric, and the rounds or epochs to the target. You can choose
-        any metric, a name that you pass to ``node.log``, or another quantity, such as ``seconds``, ``rounds_to_target``
-        or ``bytes_received_per_worker``. ``lr`` is the given or tuned rate, and ``last_5`` the mean of the last five
-        evaluations. ``best`` is the result of the ``best_round``, which is marked if the test data have chosen it.
+        By default, the ``columns`` are the task's first metric, what the report ranks by, and the rounds or epochs to
+        the target. You can choose any metric, a name that you pass to ``node.log``, or another quantity, such as
+        ``seconds``, ``rounds_to_target`` or ``bytes_received_per_worker``. ``lr`` is the given or tuned rate, and
+        ``last_5`` the mean of the last five evaluations. ``best`` is the result of the ``best_round``, which is marked
+        if the test data have chosen it. If a seed has not finished, its row says so, and is never bold.
 
         ``by`` gives each value of a setting its own columns, as in ``by="partition"``. ``rows`` chooses methods and
         their order, and ``bold`` marks the winners. ``labels`` renames methods, columns and values, as in
@@ -134,6 +137,10 @@ class Study:
         """
         picture = picture_of(self.contents, name, width or (NOTEBOOK_WIDTH if out is None else WIDTH), bands, look)
         return picture if out is None else picture.save(out)
+
+
+def _history(run: RunView) -> list[Json]:
+    return [tidy.flat(row) | tidy.status(run) for row in run.history]
 
 
 @explaining_keywords

@@ -9,6 +9,7 @@ from math import inf
 from pathlib import Path
 
 from manyhands.optim.optimizers import FromTask
+from manyhands.report.results.status import outcomes
 from manyhands.runs import reading
 from manyhands.runs.folder import TUNING, RunFolder
 from manyhands.runs.format import TrialRecord
@@ -61,15 +62,20 @@ def tune(study: StudyPlan, out: Path, run: RunStudy, tell: Callable[[str], None]
     for method, name in zip(methods, _names(methods), strict=True):
         if not (result := results[best[method]]).finished:
             raise RunError(f"all trials of {name} failed, the first with: {result.record.get('error')}")
+        failures = "".join(
+            f"; {number} of {len(tried[method])} trials {outcome}"
+            for outcome, number in outcomes(results[trial] for trial in tried[method]).items()
+        )
         for trial, settings in zip(tried[method], differences(tried[method]), strict=True):
             seconds, score = _outcome(results[trial])
             chosen = trial == best[method]
             if chosen:
                 why = "was best on validation data" if seconds is None else "reached the target first"
-                tell(f"{name}: {settings or 'the only trial'} {why}{_at_the_edge(trial, tried[method])}")
-            records.append(
-                TrialRecord(method=name, settings=settings, score=score, seconds_to_target=seconds, chosen=chosen)
-            )
+                tell(f"{name}: {settings or 'the only trial'} {why}{_at_the_edge(trial, tried[method])}{failures}")
+            record = TrialRecord(method=name, settings=settings, score=score, seconds_to_target=seconds, chosen=chosen)
+            if not results[trial].finished:
+                record["outcome"] = results[trial].outcome
+            records.append(record)
     runs = [
         replace(best[replace(one, seed=seed)], task=one.task, until=one.until, seed=one.seed)
         for one in study.specifications
@@ -187,7 +193,7 @@ def _cost(trial: RunView) -> tuple[float, float, float]:
     """Less is better: first the time to the target, then the score, and then the loss, because accuracies tie."""
     seconds, score = _outcome(trial)
     if score is None:
-        return inf, inf, inf
+        return inf, inf, 0.0 if trial.finished else inf
     loss = reading.final(trial, "validation_loss" if reading.is_validated(trial) else "test_loss")
     time_cost = inf if seconds is None else seconds
     score_cost = -score if trial.headline.higher_is_better else score

@@ -94,7 +94,8 @@ def test_runs_are_compared_whatever_is_among_them(client: TestClient) -> None:
     assert content["problems"][0].startswith("damaged: ")
     assert "run.json is damaged" in content["problems"][0]
     accuracy = content["figures"][0]
-    assert {line["series"] for line in accuracy["spec"]["datasets"]["lines"]} == {"single", "gossip", "local-sgd"}
+    names = {line["series"] for line in accuracy["spec"]["datasets"]["lines"]}
+    assert names == {"single", "gossip", "local-sgd (running)"}
     differ = {line[0]: line[1:] for line in content["differ"]["lines"]}
     assert differ["strategy"] == ["gossip", "local-sgd", "single"]
     assert "task" not in differ

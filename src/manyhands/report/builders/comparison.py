@@ -4,9 +4,11 @@ To add a section, write a method of `_Comparison` that yields its blocks, and li
 terminal shows only the blocks that have the priority ``SCREEN`` themselves.
 """
 
+import json
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
+from manyhands.report.charts import failures
 from manyhands.report.colours import INK
 from manyhands.report.contents import Contents, first_by_time, first_curves
 from manyhands.report.document import (
@@ -33,9 +35,12 @@ from manyhands.report.findings.play import playable
 from manyhands.report.findings.run_section import common, methods, provenance, run_section, stored_commands, unfinished
 from manyhands.report.findings.speed import speed_table
 from manyhands.report.findings.summary import about_conditions, sentences
+from manyhands.report.findings.uncompared import about_skipped
 from manyhands.report.findings.wording import claim
 from manyhands.report.results.clients import training_set_table
 from manyhands.report.results.columns import first_columns
+from manyhands.report.results.rows import labels_of
+from manyhands.report.results.status import naming_absent
 from manyhands.utils.system import shell
 
 ESSENTIAL, SCREEN, OVERVIEW, PAPER, DETAIL = Priority
@@ -121,11 +126,12 @@ class _Comparison:
         return replace(table, priority=SCREEN if kind == self._leading_table else OVERVIEW)
 
     def _headline(self, sentence: Sentence, answers: Answers) -> Sentence:
-        """The first sentence, after what it is about."""
+        """The first sentence, after what it is about and what has not finished."""
         text = sentence.text
         has_crashes = [has_crash(row.series.runs[0]) for row in answers.shown]
         if answers.rows and any(has_crashes):
             text = f"{'With' if any(has_crashes[: len(answers.rows)]) else 'Without'} crashes: {text}"
+        text = f"{answers.unfinished} {text}".strip()
         if len(self.contents.answers) > 1:
             text = f"{answers.task}: {text}"
         return replace(sentence, text=text, role="headline")
@@ -134,9 +140,10 @@ class _Comparison:
         yield from each_as("problem", self.contents.uncompared)
 
     def _networks(self) -> Iterator[Block]:
-        if not (networks := self.contents.leading_networks):
+        networks, table = self.contents.leading_networks, self.contents.networks_table
+        if not (networks and table):
             return
-        table = self._placed(networks.table, "networks")
+        table = self._placed(table, "networks")
         blocks: list[Block] = [self._headline(claim(networks.sentence), self.contents.answers[0])]
         if (
             networks.target is not None and self.lowest < OVERVIEW
@@ -144,7 +151,7 @@ class _Comparison:
             blocks += map(claim, doubts_from_leakage(self.contents.runs))
         blocks.append(table)
         if self.lowest is DETAIL:
-            blocks.append(self._draw([networks.figure]))
+            blocks.append(self._draw(naming_absent(networks.figures, labels_of(self.contents.rows))))
         yield Section(key="networks", style="answer", about=f"{table.title}, simulated time", blocks=blocks)
 
     def _answers(self) -> Iterator[Block]:
@@ -197,7 +204,7 @@ class _Comparison:
         return [
             (row.series.label, figure)
             for row in answers.shown
-            for figure in drawn[row.series.runs[0].folder]
+            for figure in drawn.get(row.series.runs[0].folder, ())
             if figure.key.endswith("timeline")
         ]
 
@@ -230,6 +237,7 @@ class _Comparison:
         errors = {run.strategy: run.record.get("error") for run in reversed(runs) if run.status == "failed"}
         failures = [f"{strategy} has failed: {error}" for strategy, error in errors.items()]
         yield from each_as("problem", [*self.contents.problems, *unfinished(runs), *failures])
+        yield Sentence(about_skipped(self.contents.skipped), "note", DETAIL)
 
     def _summary(self) -> Iterator[Block]:
         yield from each_as("point", sentences(self.contents.rows))
@@ -268,8 +276,13 @@ class _Comparison:
             yield sheet.changed(as_asked)
 
     def _play(self) -> Iterator[Block]:
-        if play := playable(self.contents.rows):
-            yield play
+        try:
+            play = playable(self.contents.rows)
+            json.dumps(play and play.content, allow_nan=False)
+        except failures.FAULTS as error:
+            yield Sentence(f"The page has no sliders. {failures.why_not_drawn(error)}", "note", DETAIL)
+        else:
+            yield from filter(None, [play])
 
     # ---- the details
 
@@ -298,7 +311,7 @@ class _Comparison:
 
     def _runs(self) -> Iterator[Block]:
         contents = self.contents
-        series_of = {run.folder: row.series for row in contents.rows for run in row.series.runs}
+        series_of = {run.folder: row.series for row in contents.rows for run in row.series.planned}
         filmed = {row.series.runs[0].folder for answers in contents.answers for row in answers.shown[:MOST_FILMS]}
         sections = []
         for run, figures, ledger in zip(contents.runs, contents.of_runs, contents.ledgers, strict=True):

@@ -23,7 +23,7 @@ def run_sentence(run: RunView) -> str:
     amount, unit = (row["round"], "round") if row.get("round") else (row["epoch"] or 0, "epoch")
     units = unit if amount == 1 else f"{unit}s"
     length = f"{amount:.4g} {units} and {numbers.timed(row['seconds'], run.clock)}"
-    if (score := row.get(headline.key)) is None:
+    if (score := row.get(headline.key)) is None or run.status == "failed":
         return f"{who} has trained for {length}.{state}"
     whose = " on the clients’ own models" if run.has_own_models else ""
     result = f"{who} has a test {headline.name} of {numbers.measured(headline, score)}{whose} after {length}.{state}"

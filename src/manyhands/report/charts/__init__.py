@@ -10,7 +10,8 @@ To add a chart:
        drawn = [Line(name=one.label, points=points_of(one), colour=one.colour, dash=one.dash) for one in series]
        return [Figure(key="norm", title="Norm of the gradient", caption="…", chart=lines(drawn, EPOCH, NORM))]
 
-3. Add the function to `study_figures` below if it compares runs, or to `run_figures` if it shows one run.
+3. Decorate it with `or_note`, and add it to `study_figures` below if it compares runs, or to `run_figures` if it shows
+   one run.
 
 The page, the files (``report --figures`` and ``--tables``) and the live page then have the figure too. A run folder is
 read by `manyhands.runs.reading.RunView`.
@@ -38,8 +39,9 @@ from manyhands.report.charts.time import (
 from manyhands.report.charts.timeline import timeline_figures
 from manyhands.report.charts.topology import topology_figures
 from manyhands.report.document import Figure
-from manyhands.report.results.rows import Row, by_condition
+from manyhands.report.results.rows import Row, by_condition, labels_of
 from manyhands.report.results.series import prefixes
+from manyhands.report.results.status import naming_absent
 from manyhands.report.results.time_to_accuracy import Times
 from manyhands.runs.reading import RunView
 
@@ -68,6 +70,7 @@ def study_figures(rows: Sequence[Row]) -> dict[str, list[Figure]]:
         groups["Partition of the data", ""] = partition_figures(series)
         for (heading, condition), figures in groups.items():
             where = ", ".join(filter(None, [task if len(tasks) > 1 else "", condition]))
+            figures = naming_absent(figures, labels_of(conditions.get(condition, of_task)))
             if figures:
                 sections[f"{heading}: {where}" if where else heading] = [
                     replace(figure, where=where) for figure in placed(figures, of)
@@ -77,11 +80,11 @@ def study_figures(rows: Sequence[Row]) -> dict[str, list[Figure]]:
 
 def asked_figures(rows: Sequence[Row], name: str) -> list[Figure]:
     """The curves that a name such as ``drift_by_step`` can mean. There are too many to make all in advance."""
-    return [
-        figure
-        for prefix, where, own in divided(rows)
-        for figure in placed(asked_curves([row.series for row in own], name, given_target(own)), prefix, where)
-    ]
+    figures = []
+    for prefix, where, own in divided(rows):
+        curves = asked_curves([row.series for row in own], name, given_target(own))
+        figures += placed(naming_absent(curves, labels_of(own)), prefix, where)
+    return figures
 
 
 def divided(rows: Sequence[Row]) -> Iterator[tuple[str, str, list[Row]]]:
@@ -123,8 +126,8 @@ def placed(figures: Sequence[Figure], prefix: str, where: str = "") -> list[Figu
 
 
 def run_figures(run: RunView, key: str) -> list[Figure]:
-    """The figures that show a single run. Their keys begin with ``key``."""
-    return [
+    """The figures that show a single run. Their keys begin with ``key``, and their titles end with its status."""
+    figures = [
         *timeline_figures(run, key),
         *training_set_figures(run, key),
         *client_run_figures(run, key),
@@ -134,6 +137,7 @@ def run_figures(run: RunView, key: str) -> list[Figure]:
         *accuracy_figures(run, key),
         *staleness_figures(run, key),
     ]
+    return figures if run.finished else [replace(one, title=f"{one.title} ({run.outcome})") for one in figures]
 
 
 def times_figures(tables: Sequence[Times]) -> list[Figure]:

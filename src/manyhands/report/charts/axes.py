@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, TypeVar
 
 from manyhands.report import numbers
+from manyhands.report.cells import Label
 from manyhands.report.numbers import Number
 from manyhands.utils.config.json_files import Json
 
@@ -45,7 +46,7 @@ def _in_units(*units: tuple[float, str]) -> str:
 
 
 _TICKS = {
-    "": "format(datum.value, abs(datum.value) < 1 ? '~g' : ',')",
+    "": "format(datum.value, abs(datum.value) < 1 || abs(datum.value) >= 1e9 ? '~g' : ',')",
     "share": "format(datum.value, '.1~%')",
     "×": "format(datum.value, '~g') + '×'",
     "s": _in_units((1, "s"), (1e-3, "ms"), (1e-6, "µs")),  # ticks are round in seconds, not in minutes
@@ -59,8 +60,11 @@ _POINTED_AT = {"share": ".2%", "B": ".4~s", "KiB": ",", "B/s": ".4~s", "FLOP/s":
 
 
 def reach(values: Iterable[float], metric: Axis, room: float = 1.0) -> tuple[float, float]:
-    """The ends of an axis: ``room`` times as far as the values, and with zero unless the axis is logarithmic."""
-    known = list(values) or [1.0]
+    """The ends of an axis: ``room`` times as far as the values, and with zero unless the axis is logarithmic.
+
+    Values that have no place on the axis do not count.
+    """
+    known = [value for value in values if math.isfinite(value) and (metric.scale == "linear" or value > 0)] or [1.0]
     low, high = min(known), max(known)
     if metric.scale != "linear":
         return low / max(room, 1.05), high * max(room, 1.05)
@@ -107,10 +111,13 @@ def names_axis(field: str, names: Sequence[str], title: str = "", gap: float = 0
 
 def two_lines(names: Sequence[str]) -> Json:
     """Options of a vertical axis that write long names on two lines: "parameter-server", "dirichlet:0.1, slow 0:4"."""
-    broken = {}
+    broken: dict[str, list[str]] = {}
     for name in names:
         gaps = list(re.finditer(r" · |(?<=,) ", name)) if len(name) > LINE else []
-        if gaps:
+        label = Label.of(name)
+        if label.status and len(name) > LINE:  # at the end of a long line, it would be cut
+            broken[name] = [label.bare, f"({label.status})"]
+        elif gaps:
             gap = min(gaps, key=lambda match: abs(match.start() + match.end() - len(name)))
             broken[name] = [name[: gap.start()], name[gap.end() :]]
     if not broken:

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
+from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import Line, Point, Segment, bars, layer, lines
 from manyhands.report.charts.heat_map import HeatMapAxis, heat_map
 from manyhands.report.document import Chart, Figure
@@ -20,6 +21,7 @@ ACCURACY = Axis(title="Accuracy", unit="share", write=lambda value: numbers.perc
 RECALL = "Share of each class’s test samples that were classified correctly (recall)"
 
 
+@or_note("Accuracy of each class")
 def class_figures(series: Sequence[Series], most_classes: int = MOST_CLASSES) -> list[Figure]:
     """How accurate each series is for each class, as means over the seeds; of many classes, the least accurate."""
     known = [one for one in series if all(run.evaluation is not None for run in one.runs)]
@@ -38,6 +40,7 @@ def class_figures(series: Sequence[Series], most_classes: int = MOST_CLASSES) ->
         HeatMapAxis("", [one.label for one in known]),
         HeatMapAxis("class", [classes[place] for place in drawn]),
         wide=True,
+        scale={numbers.percent(1 - heat * most, 1): heat for heat in (0.0, 0.5, 1.0)},
     )
     values = [
         (value, classes[place], one.label)
@@ -70,6 +73,7 @@ def class_figures(series: Sequence[Series], most_classes: int = MOST_CLASSES) ->
     ]
 
 
+@or_note("Accuracy of all classes")
 def ranked_class_figures(series: Sequence[Series]) -> list[Figure]:
     """The accuracy of all classes, where they are too many to name: a line for each series, from its best class on."""
     drawn = []
@@ -84,9 +88,10 @@ def ranked_class_figures(series: Sequence[Series]) -> list[Figure]:
     return [Figure(key="ranked_class_accuracy", title="Accuracy of all classes", caption=caption, chart=chart)]
 
 
+@or_note("Most confused classes")
 def confused_figures(series: Sequence[Series]) -> list[Figure]:
     """The pairs of classes that are confused most, in all series together, with test images where runs kept some."""
-    known = [one for one in series if (one.runs[0].evaluation or {}).get("confused")]
+    known = [one for one in series if one.has_results and (one.runs[0].evaluation or {}).get("confused")]
     known = [one for one in known if _classes(one.runs[0]) == _classes(known[0].runs[0])]
     if not known:
         return []
@@ -141,6 +146,7 @@ def _count(series: Series, true: int, predicted: int) -> float:
     return sum(known) / len(known)
 
 
+@or_note("Confusion matrix")
 def confusion_figures(run: RunView, key: str) -> list[Figure]:
     """The confusion matrix of one run; nothing for more than `MOST_CLASSES`."""
     if run.evaluation is None or len(run.evaluation["classes"]) > MOST_CLASSES:
@@ -172,6 +178,7 @@ def confusion_matrix(classes: Sequence[str], counts: Sequence[Sequence[int]]) ->
     return replace(chart, alt=f"Confusion matrix of {len(classes)} classes; {said}.")
 
 
+@or_note("Accuracy of each class")
 def accuracy_figures(run: RunView, key: str) -> list[Figure]:
     """The accuracy of one run for each class; of many classes, the `MOST_CLASSES` least accurate."""
     if run.evaluation is None:

@@ -6,6 +6,7 @@ from itertools import pairwise
 
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, thinned
+from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import BLUE, GREY, RED, Bin, Line, Point, Segment, bars, histogram, lines
 from manyhands.report.charts.learning import ACCURACY, GAIN, LOSS, ROUND, curves, worst
 from manyhands.report.charts.per_worker import MOST_LINES, per_worker
@@ -35,6 +36,7 @@ MOST_BARS = 60  # of rounds
 COLOURS = dict(zip(REPLIES, (BLUE, RED, GREY), strict=True))
 
 
+@or_note("Accuracy of the clients")
 def client_figures(series: Sequence[Series]) -> list[Figure]:
     """How even the series are at their clients, and what local training gains; nothing without clients."""
     known = {one: found for one in series if (found := fairness(one)) is not None}
@@ -82,6 +84,7 @@ def _ends(tenths: bool) -> tuple[str, str]:
     return ("Worst 10 %", "Best 10 %") if tenths else ("Worst client", "Best client")
 
 
+@or_note("Results of each client")
 def client_run_figures(run: RunView, key: str) -> list[Figure]:
     """Accuracy and loss at the clients by round, their distribution, and accuracy by size; nothing without clients."""
     if not accuracies(run):
@@ -188,6 +191,7 @@ def _mean(values: Sequence[float]) -> float | None:
 # ---- replies
 
 
+@or_note("Replies")
 def reply_figures(run: RunView, key: str) -> list[Figure]:
     """Replies by round; nothing if all of them counted, or if there is no server that counts them."""
     rows = _by_rounds(run.history)

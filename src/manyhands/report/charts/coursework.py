@@ -7,6 +7,7 @@ from functools import partial
 from itertools import chain
 
 from manyhands.report import numbers
+from manyhands.report.cells import Label
 from manyhands.report.charts import by_task, placed
 from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.classes import (
@@ -16,14 +17,16 @@ from manyhands.report.charts.classes import (
     confusion_matrix,
     ranked_class_figures,
 )
+from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import Segment, bars, without_remarks
 from manyhands.report.charts.heat_map import MOST_WRITTEN
 from manyhands.report.charts.learning import TIME, curves, given_target, tested, timing_words, training
 from manyhands.report.charts.time import speedup_figures, time_figures
 from manyhands.report.document import Figure
 from manyhands.report.results.quantities import BY_KEY, SCORE
-from manyhands.report.results.rows import Row, by_condition
+from manyhands.report.results.rows import Row, by_condition, labels_of
 from manyhands.report.results.series import Series, prefixes, short
+from manyhands.report.results.status import about_unfinished, naming_absent
 
 COURSEWORK = (
     "training_curves",
@@ -46,7 +49,7 @@ def coursework_figures(rows: Sequence[Row]) -> list[Figure]:
     tasks = list(dict.fromkeys(row.series.task for row in rows))
     for task, of in zip(tasks, prefixes(tasks), strict=True):
         of_task = [row for row in rows if row.series.task == task]
-        found += placed(class_figures([row.series for row in of_task]), of)
+        found += placed(naming_absent(class_figures([row.series for row in of_task]), labels_of(of_task)), of)
         conditions = by_condition(of_task)
         for (condition, own), prefix in zip(conditions.items(), prefixes(list(conditions)), strict=True):
             found += placed(_of_condition(own), of + prefix, condition)
@@ -62,7 +65,8 @@ def class_results(rows: Sequence[Row]) -> list[Figure]:
     tasks = by_task(rows)
     for (task, of_task), of in zip(tasks.items(), prefixes(list(tasks)), strict=True):
         if own := [row for row in of_task if all(run.evaluation for run in row.series.runs)]:
-            found += placed(_of_classes(own, with_baseline=len(tasks) == 1), of, task if len(tasks) > 1 else "")
+            figures = naming_absent(_of_classes(own, with_baseline=len(tasks) == 1), labels_of(of_task))
+            found += placed(figures, of, task if len(tasks) > 1 else "")
     return sorted(found, key=lambda figure: figure.key.endswith("confusion_matrix"))
 
 
@@ -73,7 +77,7 @@ def _of_classes(rows: Sequence[Row], *, with_baseline: bool) -> list[Figure]:
     if len((series[0].runs[0].evaluation or {})["classes"]) > MOST_WRITTEN:
         figures += [*confused_figures(series), *ranked_class_figures(series)]
     figures = [replace(one, caption=f"{one.caption} {note}".strip()) for one in figures]
-    ranked = sorted(rows, key=lambda row: -row.merit)
+    ranked = sorted((row for row in rows if row.series.finished), key=lambda row: -row.merit)
     baselines = [row for row in ranked if row.series.is_baseline]
     others = [row for row in ranked if not row.series.is_baseline]
     few = baselines[:1] + others[:1] if with_baseline else (others or baselines)[:1]
@@ -112,7 +116,8 @@ def _of_condition(rows: Sequence[Row]) -> list[Figure]:
         "confusion_matrix": (mistakes, matrices, few_note),
         "baseline_vs_distributed_comparison": ("One worker and distributed strategies", compared, note),
     }
-    return [_together(key, title, own, [words]) for key, (title, own, words) in groups.items() if own]
+    unfinished = about_unfinished(labels_of(rows))
+    return [_together(key, title, own, [words, unfinished]) for key, (title, own, words) in groups.items() if own]
 
 
 def _together(key: str, title: str, figures: Sequence[Figure], notes: Sequence[str]) -> Figure:
@@ -126,7 +131,7 @@ def _together(key: str, title: str, figures: Sequence[Figure], notes: Sequence[s
     first, *more = figures
     chart = replace(first.chart, alt=" ".join(one.chart.alt for one in figures))
     caption = " ".join(note.strip() for note in [*said, *notes] if note)
-    return replace(first, key=key, name="", title=title, caption=caption, chart=chart, more=more)
+    return replace(first, key=key, name="", title=title, caption=caption, chart=chart, more=more, has_failed=False)
 
 
 def _choose(rows: Sequence[Row], most: int) -> tuple[list[Row], str]:
@@ -149,16 +154,18 @@ def _matrix_words(series: Sequence[Series]) -> str:
     return f"Rows are the true classes, columns the predicted ones. Cells count test samples{seeds}."
 
 
+@or_note("Confusion matrix")
 def _matrices(series: Sequence[Series], most: int = MOST_CLASSES) -> list[Figure]:
     """The confusion matrix of each series, added up over its seeds; nothing for more than ``most`` classes."""
     found = []
     for one in series:
-        known = [run.evaluation for run in one.runs if run.evaluation is not None]
+        known = [run.evaluation for run in one.runs if run.evaluation is not None and one.has_results]
         classes = [short(str(name)) for name in known[0]["classes"]] if known else []
         if 0 < len(classes) <= most:
             cells = [zip(*rows, strict=True) for rows in zip(*(other["confusion"] for other in known), strict=True)]
             chart = confusion_matrix(classes, [list(map(sum, row)) for row in cells])
-            chart = replace(chart, spec=chart.spec | {"title": short(one.label)}, alt=f"{one.label}: {chart.alt}")
+            title = Label(short(one.label.bare), status=one.status)
+            chart = replace(chart, spec=chart.spec | {"title": title}, alt=f"{one.label}: {chart.alt}")
             found.append(Figure(key=one.label, title=one.label, caption="", chart=chart))
     return found
 
@@ -181,6 +188,7 @@ def _comparison(rows: Sequence[Row], to_target: bool) -> list[Figure]:
     return figures + _bars(timed, "samples_per_second", "Samples per second of all workers together.", timing)
 
 
+@or_note("Comparison")
 def _bars(rows: Sequence[Row], key: str, caption: str, timing: str = "") -> list[Figure]:
     """A bar for each row that has this quantity; nothing if all are unknown or zero."""
     values = [row.estimate(key) for row in rows]

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from manyhands.report import numbers
 from manyhands.report.charts.adjusting import with_axis
+from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import layer
 from manyhands.report.charts.learning import TIME, curves, judged
 from manyhands.report.document import Figure
@@ -47,6 +48,7 @@ def deciding_region(
     return (max(low, 0.0), min(high, 1.0)) if metric.share else (low, high)
 
 
+@or_note("The way to the target")
 def on_the_way(rows: Sequence[Row]) -> list[Figure]:
     """The learning curves by time, for each clock. They are close-ups if several race to a target that was given."""
     figures = []
@@ -54,7 +56,7 @@ def on_the_way(rows: Sequence[Row]) -> list[Figure]:
         own = [row for row in rows if row.series.clock == clock]
         series = [row.series for row in own]
         for figure in curves(series, judged(series), TIME, own[0].target):
-            if len(own) > 1 and own[0].target_leads:
+            if len(own) > 1 and own[0].target_leads and not figure.has_failed:
                 figures.append(_with_arrivals(_in_region(figure, own[0].target, series[0].headline), own))
             else:
                 figures.append(figure)

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from manyhands.report.cells import Label
 from manyhands.report.charts.axes import Axis, axis, names_axis, pointed_at, reach, spread, two_lines
 from manyhands.report.colours import INK
 from manyhands.report.document import Chart
@@ -139,7 +140,8 @@ def lines(drawn: Sequence[Line], x: Axis, y: Axis, *, each: str = "Series") -> C
     pointed = [{"field": "series", "title": each.lower()}, pointed_at("x", x), pointed_at("y", y)]
     layers.append(layer("line", style, clip=True))
     layers.append(layer("point", {"opacity": as_is("dot"), "tooltip": pointed}, filled=True, size=45))
-    height = max(HEIGHT, NAME * len(shown)) if not scattered else HEIGHT
+    named_lines = len(shown) + sum("lines" in row for row in rows)
+    height = max(HEIGHT, NAME * named_lines) if not scattered else HEIGHT
     names = line_names(
         [row for row in rows if row["width"] == 2 and row["series"]], ends, height, log=y.scale != "linear"
     )
@@ -165,7 +167,7 @@ def lines(drawn: Sequence[Line], x: Axis, y: Axis, *, each: str = "Series") -> C
 
 _AT_END = {"x": {"value": "width"}, "y": {"field": "pixel", "type": "quantitative", "scale": None, "axis": None}}
 _PIECE = _AT_END | {"x2": {"value": "width"}, "strokeDash": as_is("dash")}
-_TEXTS = _AT_END | {"text": {"field": "series"}, "color": {"value": INK}}
+_TEXTS = _AT_END | {"text": {"value": {"expr": "datum.lines || datum.series"}}, "color": {"value": INK}}
 _NAMES = [
     layer("rule", _PIECE, data="names", strokeWidth=2, xOffset=6, x2Offset=22),
     layer("text", _TEXTS, data="names", align="left", dx=27, limit=170),
@@ -179,6 +181,7 @@ def _line(line: Line, x: Axis, y: Axis, *, faint: bool) -> Json:
     columns = list(zip(*points, strict=True)) or [()] * 4
     return {
         "series": line.name,
+        **_on_two_lines(line.name),
         "colour": line.colour,
         "dash": DASHES[line.dash % len(DASHES)],
         "width": 0 if not line.joined else 1 if line.thin else 2,
@@ -186,6 +189,12 @@ def _line(line: Line, x: Axis, y: Axis, *, faint: bool) -> Json:
         "dot": 0.7 if not line.joined else int(not line.thin and (x.scale == "steps" or len(points) == 1)),
         **{name: list(map(_short, column)) for name, column in zip(("x", "y", "low", "high"), columns, strict=True)},
     }
+
+
+def _on_two_lines(name: str) -> Json:
+    """Give a status a line of its own in the legend, because the end of a long name is cut."""
+    label = Label.of(name)
+    return {"lines": [label.bare, f"({label.status})"]} if label.status else {}
 
 
 def _numbers(point: Point, *, log: bool) -> tuple[float | None, ...]:
@@ -210,10 +219,15 @@ def line_names(rows: Sequence[Json], ends: tuple[float, float], height: float, *
     last = [([value for value in row["y"] if value is not None], row) for row in rows]
     wanted = [(height * (high - scaled(known[-1])) / (high - low), row) for known, row in last if known]
     wanted.sort(key=lambda pair: pair[0])
-    pixels = spread([pixel for pixel, _ in wanted], gap=NAME, limit=height)
-    style = ("series", "colour", "dash")
-    rows = [row for _, row in wanted]
-    return [{"pixel": round(at, 1)} | {name: row[name] for name in style} for at, row in zip(pixels, rows, strict=True)]
+    style = ("series", "lines", "colour", "dash")
+    return apart([{"pixel": pixel} | {key: row[key] for key in style if key in row} for pixel, row in wanted], height)
+
+
+def apart(names: Sequence[Json], height: float) -> list[Json]:
+    """Move names, which are sorted by their ``pixel``, so that none covers another. A name may have two ``lines``."""
+    wanted = [(name, line) for name in names for line in range(len(name.get("lines", [""])))]
+    pixels = spread([name["pixel"] for name, _ in wanted], gap=NAME, limit=height)
+    return [name | {"pixel": round(pixel, 1)} for (name, line), pixel in zip(wanted, pixels, strict=True) if line == 0]
 
 
 # ---- bars
@@ -264,8 +278,8 @@ def bars(drawn: Sequence[Segment], x: Axis, *, shade: float = 0.0, each: str = "
         shape = legend("mark", {kind: shapes[place % len(shapes)] for place, kind in enumerate(kinds)})
         at = {"x": across | {"field": "x"}, "shape": shape}
         for place, kind in enumerate(kinds):  # above each other, so that none hides another
-            apart = MARK * (place - (len(kinds) - 1) / 2)
-            own = layer("point", at, data="marks", where=f"datum.mark == {json.dumps(kind)}", yOffset=apart)
+            offset = MARK * (place - (len(kinds) - 1) / 2)
+            own = layer("point", at, data="marks", where=f"datum.mark == {json.dumps(kind)}", yOffset=offset)
             own["mark"] |= {"color": INK, "size": 120 if len(kinds) == 1 else 45, "strokeWidth": 2, "opacity": 1}
             layers.append(own)
     parts = list(dict.fromkeys(one.part for one in drawn if one.part))

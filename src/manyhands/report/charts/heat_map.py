@@ -1,10 +1,10 @@
 """Heat maps: a cell for each pair of names."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from manyhands.report.charts.axes import names_axis, two_lines
-from manyhands.report.charts.figure import WIDTH, as_is, layer
+from manyhands.report.charts.figure import WIDTH, as_is, layer, legend
 from manyhands.report.colours import INK
 from manyhands.report.document import Chart
 
@@ -28,15 +28,19 @@ def heat_map(
     across: HeatMapAxis,
     *,
     wide: bool = False,
+    scale: Mapping[str, float] | None = None,
 ) -> Chart:
-    """Cells that are more solid the greater their ``heat``, from 0 to 1; None leaves a cell empty."""
+    """Cells that are more solid the greater their ``heat``, from 0 to 1; None leaves a cell empty.
+
+    ``scale`` has the heat of a few texts. It becomes a legend if the cells have no room for their own texts.
+    """
     tall = CELL if wide or len(down.names) <= 20 else max(5, WIDTH // len(down.names))
     cells = [
         {
             "down": name,
             "across": other,
             "text": text,
-            "solid": round(0.06 + 0.94 * value, 3),
+            "solid": _opacity(value),
             "ink": "white" if value > 0.65 else INK,
         }
         for name, values, written in zip(down.names, heat, texts, strict=True)
@@ -49,6 +53,11 @@ def heat_map(
     layers = [layer("rect", {"opacity": as_is("solid"), "tooltip": pointed}, color=HEAT, cornerRadius=2)]
     if len(across.names) <= MOST_WRITTEN and tall >= 14:
         layers.append(layer("text", {"text": {"field": "text"}, "color": as_is("ink")}, fontSize=10))
+    elif scale:
+        shades = {text: f"{HEAT}{round(255 * _opacity(value)):02x}" for text, value in scale.items()}
+        colours = legend("part", shades)
+        colours["legend"]["symbolOpacity"] = 1
+        layers.append(layer("rect", {"color": colours}, where="false"))
     return Chart(
         spec={
             "width": "container" if wide else WIDTH,
@@ -65,3 +74,7 @@ def heat_map(
         header=(f"{down.title} \\ {across.title}", *across.names),
         rows=[[name, *written] for name, written in zip(down.names, texts, strict=True)],
     )
+
+
+def _opacity(heat: float) -> float:
+    return round(0.06 + 0.94 * heat, 3)

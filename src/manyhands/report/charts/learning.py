@@ -11,7 +11,9 @@ from math import log
 from statistics import fmean, median, stdev
 
 from manyhands.report import numbers
+from manyhands.report.cells import Label
 from manyhands.report.charts.axes import Axis
+from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import Line, Point, layer, lines, without_remarks
 from manyhands.report.colours import INK
 from manyhands.report.document import Figure
@@ -165,11 +167,11 @@ def figure_name(y: Axis) -> str:
 
 
 def scaled(y: Axis, series: Sequence[Series]) -> Axis:
-    """The axis, but linear if some of its values are negative, such as the loss of a probability density."""
+    """The axis, but linear if some of its values are zero or negative, such as the loss of a probability density."""
     if y.scale == "linear":
         return y
-    values = [row.get(y.key) or 0.0 for one in series for run in one.runs for row in run.evaluations]
-    return replace(y, scale="linear") if min(values, default=0.0) < 0 else y
+    values = (row.get(y.key) for one in series for run in one.runs for row in run.evaluations)
+    return replace(y, scale="linear") if any(value is not None and value <= 0 for value in values) else y
 
 
 def learning_figures(series: Sequence[Series], target: float | None = None) -> list[Figure]:
@@ -213,7 +215,7 @@ def asked_curves(series: Sequence[Series], name: str, target: float | None = Non
 
 def in_rounds(series: Sequence[Series]) -> bool:
     """Whether all distributed strategies among the series have rounds."""
-    runs = [one.runs[0] for one in series if not one.is_baseline]
+    runs = [one.runs[0] for one in series if not one.is_baseline and (one.has_results or one.runs[0].history[1:])]
     return bool(runs) and all(any(row["round"] for row in run.history) for run in runs)
 
 
@@ -246,6 +248,7 @@ def _drifting(series: Sequence[Series]) -> list[Series]:
     ]
 
 
+@or_note("Learning curves")
 def curves(series: Sequence[Series], y: Axis, x: Axis, target: float | None = None) -> list[Figure]:
     """The series in one chart, or for `TIME` in one chart for each clock; nothing where no run has the numbers.
 
@@ -387,7 +390,8 @@ def _cut(line: Line, end: float) -> Line:
     if points and (before := numbers.mean(points[-1].y)) is not None and (value := numbers.mean(after.y)) is not None:
         share = (end - points[-1].x) / (after.x - points[-1].x)
         points.append(Point(end, before + share * (value - before)))
-    return replace(line, name=f"{line.name} →", points=points)
+    label = Label.of(line.name)
+    return replace(line, name=Label(f"{label.bare} →", status=label.status), points=points)
 
 
 def _curve(series: Series, y: Axis, x: Axis, most: int) -> Line:

@@ -7,6 +7,7 @@ from itertools import groupby
 
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
+from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import Line, Point, lines
 from manyhands.report.charts.learning import TIME, curves, tested
 from manyhands.report.document import Column, Figure, Table
@@ -228,6 +229,12 @@ class ByNetwork:
             ],
         )
 
+    @property
+    @or_note("Time by bandwidth")
+    def figures(self) -> list[Figure]:
+        """The `figure`, or a note in its place."""
+        return [self.figure]
+
     @cached_property
     def figure(self) -> Figure:
         """The time by bandwidth. Its table has all networks."""
@@ -257,11 +264,12 @@ class ByNetwork:
         )
 
 
+@or_note("Other networks")
 def network_figures(rows: Sequence[Row]) -> list[Figure]:
     """The time to the target by bandwidth, and the learning curves on each network."""
     if not (found := ByNetwork.of(rows)):
         return []
-    figures, y, x = [found.figure], tested(found.series)[0], replace(TIME, scale="log")
+    figures, y, x = found.figures, tested(found.series)[0], replace(TIME, scale="log")
     for name, prefix in zip(found.times, prefixes(list(found.times)), strict=True):
         for one in curves([series.on_network(name) for series in found.series], y, x, found.target):
             figures.append(replace(one, key=f"{prefix}{ON_NETWORK}", name=ON_NETWORK, title=f"{one.title} on {name}"))

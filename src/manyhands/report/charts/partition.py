@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, thinned
+from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import WIDTH, Bin, Line, Point, histogram, layer, lines
 from manyhands.report.charts.heat_map import HeatMapAxis, heat_map
 from manyhands.report.document import Chart, Figure
@@ -19,6 +20,7 @@ COLUMNS, TILE = 5, 44  # of the sample images, and pixels of one
 SAMPLES = Axis(title="samples")
 
 
+@or_note("Partition of the data")
 def partition_figures(series: Sequence[Series]) -> list[Figure]:
     """Each different partition among several workers, as the first seed has it, with the series that use it.
 

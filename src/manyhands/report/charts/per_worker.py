@@ -7,6 +7,7 @@ import numpy as np
 
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, thinned
+from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import BLUE, RED, Line, Point, lines
 from manyhands.report.charts.learning import (
     ACCURACY,
@@ -29,6 +30,7 @@ LEVELS = (0.05, 0.25, 0.5, 0.75, 0.95)
 """of the quantiles that the bands and the table show"""
 
 
+@or_note("Loss of each worker")
 def worker_figures(run: RunView, key: str) -> list[Figure]:
     """The training loss of each worker by epoch or round; nothing unless several workers computed one."""
     rows = run.worker_losses or _losses_of_clients(run)
@@ -46,6 +48,7 @@ def worker_figures(run: RunView, key: str) -> list[Figure]:
     return [Figure(key=f"{key}_workers_loss", title="Training loss of each worker", caption=caption, chart=chart)]
 
 
+@or_note("Results on the training samples")
 def training_set_figures(run: RunView, key: str) -> list[Figure]:
     """The accuracy and the loss on each worker's training samples, beside those on the test set."""
     each, x = ("client", ROUND) if run.clients else ("worker", EPOCH)

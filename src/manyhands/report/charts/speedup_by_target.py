@@ -5,6 +5,7 @@ from functools import partial
 
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
+from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import Line, Point, lines
 from manyhands.report.colours import INK
 from manyhands.report.document import Figure
@@ -16,6 +17,7 @@ SPEEDUP = Axis(title="Speedup", unit="×", write=numbers.times)
 TARGETS = 20
 
 
+@or_note("Speedup by target")
 def speedup_by_target(rows: Sequence[Row]) -> list[Figure]:
     """For the rows of one task; nothing unless one of them has a speedup for several targets."""
     rows = [row for row in rows if row.series.finished and not row.series.is_baseline and all(row.series.baselines)]

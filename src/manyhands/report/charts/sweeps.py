@@ -10,11 +10,13 @@ from functools import cached_property, partial
 from manyhands.report import numbers
 from manyhands.report.cells import Label
 from manyhands.report.charts.axes import Axis
+from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import Line, lines
 from manyhands.report.charts.learning import (
     curves,
     given_target,
     over_seeds,
+    scaled,
     spread_words,
     tested,
     timing_words,
@@ -124,7 +126,7 @@ class Sweep:
 
     def final_score(self, key: str) -> list[Figure]:
         """The headline at the end against an option."""
-        score = tested(self.on_any_clock)[0]
+        score = scaled(tested(self.on_any_clock)[0], self.on_any_clock)
         final = replace(score, title=f"Final {score.title.lower()}", about="At the end of the training.")
         return self._against(key, final, SCORE.of_run)
 
@@ -139,6 +141,7 @@ class Sweep:
         """The bandwidth against the workers, if they vary."""
         return self._against("workers", EFFECTIVE, _bandwidth) if "workers" in self.options else []
 
+    @or_note("Sweep")
     def _against(self, key: str, y: Axis, quantity: Callable[[RunView], float | None]) -> list[Figure]:
         """A quantity against an option; nothing unless some line has two points."""
         needs_clock = y.unit in ("s", "B/s")

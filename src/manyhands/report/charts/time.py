@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
+from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import ACTING, ACTIVITIES, Bin, Line, Point, Segment, bars, histogram, lines
 from manyhands.report.charts.learning import TIME, timing_words
 from manyhands.report.colours import INK
@@ -27,6 +28,7 @@ PURPOSES = {"weights": "#2c7a2c", "gradients": "#58a858", "optimizer": "#93cb8a"
 MOST_BINS = 40
 
 
+@or_note("Where the workers’ time goes")
 def time_figures(series: Sequence[Series]) -> list[Figure]:
     """Shares of the workers' time; nothing without a ledger."""
     if not (drawn := _shares(series)):
@@ -35,6 +37,7 @@ def time_figures(series: Sequence[Series]) -> list[Figure]:
     return [Figure(key="time_shares", title="Where the workers’ time goes", caption=caption, chart=bars(drawn, SHARE))]
 
 
+@or_note("Training time")
 def training_time_figures(series: Sequence[Series]) -> list[Figure]:
     """The whole time of each series, divided into what its workers did; a figure for each clock."""
     figures = []
@@ -86,6 +89,7 @@ def memory_by_purpose(run: RunView, booked: Mapping[str, int]) -> dict[str, int]
     return {part: booked.get(part, 0) for part in PURPOSES if part in booked or not run.is_script}
 
 
+@or_note("Memory of a worker")
 def memory_figures(series: Sequence[Series]) -> list[Figure]:
     """The memory of the worker that needs most, for each strategy and number of workers; nothing if it is not known."""
     shown: dict[tuple[str, int], Series] = {}
@@ -111,6 +115,7 @@ def memory_figures(series: Sequence[Series]) -> list[Figure]:
     return [Figure(key="memory", title=title, caption=caption, chart=bars(drawn, MEMORY))] if drawn else []
 
 
+@or_note("Speedup")
 def speedup_figures(rows: Sequence[Row]) -> list[Figure]:
     """What more workers gain, as bars; if a strategy ran with several numbers of workers, as lines."""
     headline, data = rows[0].series.headline, data_of(row.series for row in rows)
@@ -170,6 +175,7 @@ def _bar(series: Series, gain: Estimate, metric: Axis) -> Segment:
     return Segment(name=series.label, value=gain, colour=series.colour, text=text, marks={"ideal": ideal})
 
 
+@or_note("Time to the target")
 def target_figures(table: Times) -> list[Figure]:
     """The time of each strategy under each condition; nothing without several conditions or times."""
     known = [
@@ -195,6 +201,7 @@ def target_figures(table: Times) -> list[Figure]:
     return [Figure(key="time_to_accuracy", title=title, caption=caption, chart=chart)]
 
 
+@or_note("Staleness of the updates")
 def staleness_figures(run: RunView, key: str) -> list[Figure]:
     """How old the updates were that the run used; nothing where the ledger does not count it."""
     counts = staleness(run)

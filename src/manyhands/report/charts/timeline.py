@@ -8,6 +8,7 @@ from itertools import pairwise
 from manyhands.nodes.trace import Kind, Span
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, axis
+from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import ACTING, ACTIVITIES, as_is, layer, legend
 from manyhands.report.document import Chart, Figure
 from manyhands.runs.reading import RunView
@@ -65,6 +66,7 @@ def _begins(span: Span, before: Span | None) -> bool:
     return span.name == FIRST and (before is None or before.name[0] != FIRST[0])
 
 
+@or_note("Timeline")
 def timeline_figures(run: RunView, key: str) -> list[Figure]:
     """The first steps in the run's trace; nothing without a trace."""
     nodes = _choose(run)

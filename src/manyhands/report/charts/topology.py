@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from manyhands.report import numbers
+from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import as_is, layer
 from manyhands.report.charts.heat_map import HeatMapAxis, heat_map
 from manyhands.report.document import Chart, Figure
@@ -30,6 +31,7 @@ Places = dict[int, tuple[float, float]]
 """where to draw each node, from -1 to 1 in both directions"""
 
 
+@or_note("Who sends to whom")
 def topology_figures(series: Sequence[Series]) -> list[Figure]:
     """One for each strategy and number of workers, as its first run has it. All lines are on one scale."""
     shown: dict[str, Series] = {}

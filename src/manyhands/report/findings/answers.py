@@ -5,6 +5,7 @@ from dataclasses import asdict, dataclass, replace
 from itertools import product
 
 from manyhands.report import numbers
+from manyhands.report.cells import Label
 from manyhands.report.document import Sentence, Table
 from manyhands.report.findings.baselines import MissingBaseline, missing_baselines
 from manyhands.report.findings.headline import headline
@@ -16,10 +17,12 @@ from manyhands.report.findings.wording import claim, in_one_text
 from manyhands.report.results.differences import gap, leading_quantities, may_be_chance
 from manyhands.report.results.quantities import BY_KEY, SCORE_AT_TARGET, Quantity
 from manyhands.report.results.ranking import Ranking, rank
-from manyhands.report.results.rows import Row, stop_at_target
+from manyhands.report.results.rows import Row, labels_of, stop_at_target
 from manyhands.report.results.series import in_text
 from manyhands.report.results.settings import command, settings
+from manyhands.report.results.status import about_unfinished, with_empty_rows
 from manyhands.report.results.twins import with_twins
+from manyhands.runs.reading import DAMAGED, NOT_BEGUN
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.measures import Measure
 
@@ -53,6 +56,8 @@ class Answers(Ranking):
     by_target: Ranking
     """the ranking by the time to the target, whether that leads or not"""
     missing_baselines: tuple[MissingBaseline, ...] = ()
+    unfinished: str = ""
+    """the sentence that names the series that have not finished. It comes before any result"""
 
     @property
     def varies_workers(self) -> bool:
@@ -60,7 +65,7 @@ class Answers(Ranking):
 
     @property
     def sentence(self) -> str:
-        return in_one_text(self.sentences)
+        return f"{self.unfinished} {in_one_text(self.sentences)}".strip()
 
     @property
     def second_view(self) -> Table | None:
@@ -77,7 +82,9 @@ class Answers(Ranking):
             words="Each command repeats the first seed of its row; change --seed for the others." if several else "",
             header=("Strategy", "Settings", "Command"),
             rows=[
-                [row.series.label, ", ".join(settings(row.series)), command(row.series.runs[0])] for row in self.shown
+                [series.label, ", ".join(settings(series)), command(series.runs[0])]
+                for series in (row.series for row in self.shown)
+                if series.runs[0].status not in (NOT_BEGUN, DAMAGED)
             ],
         )
 
@@ -94,7 +101,7 @@ class Answers(Ranking):
             )
             compared += [BY_KEY[key] for key in keys]
         compared += self._at_target or [last]
-        return Table(
+        table = Table(
             key="comparison",
             title=f"Compared with {first.series.label}, {first.series.timing} time",
             words=METHODS,
@@ -103,6 +110,7 @@ class Answers(Ranking):
                 [own.series.label, *(text for one in compared for text in _cells(own, first, one))] for own in others
             ],
         )
+        return with_empty_rows(table, labels_of(self.shown))
 
     @property
     def _at_target(self) -> list[Quantity]:
@@ -157,9 +165,10 @@ class Answers(Ranking):
             "circumstances": _spaced(self.circumstances),
             "order": [row.series.label for row in self.rows],
             "ranking": [row.series.label for row in self.by_target.rows],
-            "apart": {_spaced(reason): [row.series.label for row in rows] for reason, rows in self.apart},
+            "apart": {_spaced(reason): [row.series.label.bare for row in rows] for reason, rows in self.apart},
+            "unfinished": {label.bare: label.status for label in labels_of(self.shown) if label.status},
             "compared_with_the_first": list(self._differences_for_programs()),
-            "commands": {label: text for label, _, text in self.repeating.rows},
+            "commands": {Label.of(label).bare: text for label, _, text in self.repeating.rows},
             "missing_baselines": [one.command for one in self.missing_baselines],
         }
 
@@ -168,8 +177,8 @@ def _spaced(text: str) -> str:
     return text.replace("\u00a0", " ")
 
 
-def find_answers(rows: Sequence[Row], about: str = "") -> list[Answers]:
-    """One for each task. ``about`` is a further note."""
+def find_answers(rows: Sequence[Row], about: str = "", unplaced: Sequence[Label] = ()) -> list[Answers]:
+    """One for each task. ``about`` is a further note. ``unplaced`` names unfinished runs that have no row."""
     found = []
     for task in dict.fromkeys(row.series.data_and_model for row in rows):
         own = [row for row in rows if row.series.data_and_model == task]
@@ -188,6 +197,7 @@ def find_answers(rows: Sequence[Row], about: str = "") -> list[Answers]:
                 by_target=rank([replace(row, target_leads=True, is_federated=False) for row in own]),
                 rows=ranking.rows,
                 sweep=ranking.sweep,
+                unfinished=about_unfinished([*labels_of(own), *unplaced]),
                 missing_baselines=missing_baselines([row.series for row in own]),
                 apart=with_twins(ranking.apart, own, ranking.rows[0].series.clock) if ranking.rows else ranking.apart,
             )

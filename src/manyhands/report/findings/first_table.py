@@ -14,6 +14,7 @@ from manyhands.report.results.ranking import is_ranked
 from manyhands.report.results.rows import FALLS_WORDS, ONE_WORKER, Row
 from manyhands.report.results.series import CONDITION_KEYS, Series
 from manyhands.report.results.settings import settings
+from manyhands.runs.reading import final
 
 UNEQUAL_WORDS = "The runs differ in length, so the speedup compares their throughput."
 
@@ -26,15 +27,14 @@ def first_table(answers: Answers, *, with_workers: bool) -> Table:
     title = ", ".join(filter(None, [answers.task, answers.circumstances]))
     counts = Counter(text for row in rows for text in row.series.details)
     usual = {text for text, count in counts.items() if count > len(rows) / 2}
-    differ_in_seeds = len({len(row.series.runs) for row in rows}) > 1
+    differ_in_seeds = len({len(row.series.planned) for row in rows}) > 1
     marks = [
         RowMarks(
             key=row.series.label,
             group=group,
             rank=_rank(row, place, answers),
             colour=row.series.colour,
-            state=next((run.status for run in row.series.runs if not run.finished), ""),
-            status=row.status,
+            state=next((run.status for run in row.series.planned if not run.finished), ""),
             details=_details(row.series, usual, with_seeds=differ_in_seeds),
             footnote=_footnote(row),
         )
@@ -83,7 +83,9 @@ def _details(series: Series, usual: Collection[str], *, with_seeds: bool) -> lis
     """Its rate and period, and what else sets it apart, unless its name or its group says that."""
     details = settings(series)
     details += [option for option in series.details if option not in usual and option.key not in CONDITION_KEYS]
-    if with_seeds:
+    if len(series.planned) == 1 and not series.finished and (epoch := final(series.runs[0], "epoch")):
+        details.append(f"last evaluated at epoch {epoch:.3g}")
+    if with_seeds and series.finished:
         details.append(numbers.count(len(series.runs), "seed"))
     return [text for text in dict.fromkeys(details) if text not in series.variant.parts]
 

@@ -44,8 +44,9 @@ def headline(ranking: Ranking) -> tuple[Sentence, ...]:
     It is about the time to the target if the user gave one, and else about the whole training.
     """
     if not ranking.rows:
-        return (claim("No run is finished yet."),)
-    every = [*ranking.rows, *(row for row in ranking.unranked if row.series.is_baseline and not row.other_clock)]
+        return (claim(_without_ranking(ranking.unranked)),)
+    baselines = [row for row in ranking.unranked if row.series.is_baseline]
+    every = [*ranking.rows, *(row for row in baselines if row.series.has_results and not row.other_clock)]
     failed = [row for row in every if all(map(has_learned_nothing, row.series.runs))]
     useful = [row for row in ranking.rows if row not in failed]
     at = f"At {ranking.network}, " if ranking.network else ""
@@ -62,6 +63,15 @@ def headline(ranking: Ranking) -> tuple[Sentence, ...]:
     elif useful:
         said += _about_target(useful, every, at, is_sweep=ranking.sweep)
     return tuple(sentence for sentence in said if sentence.text)
+
+
+def _without_ranking(rows: Sequence[Row]) -> str:
+    runs = [run for row in rows for run in row.series.planned]
+    if any(run.finished for run in runs):
+        return "No method has results with all its seeds, so there is no ranking."
+    if all(run.status == "failed" for run in runs):
+        return "No run has finished, so there are no results."
+    return "No run is finished yet."
 
 
 def _about_target(rows: Sequence[Row], every: Sequence[Row], at: str, *, is_sweep: bool) -> list[Sentence]:

@@ -10,6 +10,7 @@ from manyhands.report.results.quantities import SCORE
 from manyhands.report.results.ranking import Ranking
 from manyhands.report.results.rows import FALLS_WORDS, Row, time_text
 from manyhands.report.results.series import in_text
+from manyhands.report.results.status import UNFINISHED_WORDS
 from manyhands.report.results.target import goal, interpolated, too_far_apart, too_noisy
 from manyhands.runs.guessing import BALANCED_ACCURACY
 from manyhands.tasks.names import is_table
@@ -56,6 +57,8 @@ def notes(ranking: Ranking) -> tuple[str, ...]:
     one = all(len(row.series.runs) == 1 for row in rows)
     compared = len(rows) > 1 or any((row.speedup or row.epoch_speedup) and row.series.workers > 1 for row in rows)
     said = ["One seed: other seeds may change the numbers and the order."] if one and compared else []
+    if any(not row.series.finished and len(row.series.planned) > 1 for row in ranking.shown):
+        said.append(UNFINISHED_WORDS)
     said += dict.fromkeys(filter(None, (untested(run) for row in ranking.shown for run in row.series.runs)))
     said += filter(None, [about_short_batches(row.series for row in ranking.shown)])
     if rows and rows[0].target_leads:
@@ -64,7 +67,7 @@ def notes(ranking: Ranking) -> tuple[str, ...]:
     said += _about_rare_class(rows)
     said += dict.fromkeys(filter(None, map(_chosen, ranking.shown)))
     said += filter(None, (_pace(row, named=len(ranking.shown) > 1) for row in ranking.shown))
-    if others := [row for row in ranking.unranked if row.other_clock]:
+    if others := [row for row in ranking.unranked if row.other_clock and row.series.has_results]:
         target, measure = others[0].target if others[0].target_leads else None, others[0].series.headline
         times = "; ".join(f"{in_text(row.series.name)} {time_text(replace(row, target=target))}" for row in others)
         to = "" if target is None else f" to {goal(target, measure)}"

@@ -19,6 +19,7 @@ from manyhands.report.document import Play
 from manyhands.report.numbers import mean
 from manyhands.report.results.rows import Row
 from manyhands.report.results.series import Series
+from manyhands.report.results.status import UNFINISHED
 from manyhands.report.results.target import Needed
 from manyhands.runs import reading
 from manyhands.runs.files import finite
@@ -42,6 +43,7 @@ def playable(rows: Sequence[Row]) -> Play | None:
     drawn = [row.series for row in rows]
     metric = scaled(judged(drawn), drawn)
     finished = [row for row in rows if row.series.finished]
+    others[UNFINISHED] = [row.series.label for row in rows if not row.series.finished]
     for row in finished:
         series = row.series
         one = series.runs[0]
@@ -58,7 +60,7 @@ def playable(rows: Sequence[Row]) -> Play | None:
             others[f"there are more than {MOST}"].append(series.label)
         else:
             runs.append(_content(series, operations, _network(one), metric) | _race(row, finished))
-    if not runs and set(others) <= {ON_PROCESSES, NOT_RECORDED}:
+    if not runs and set(others) <= {ON_PROCESSES, NOT_RECORDED, UNFINISHED}:
         return None
     looks = {run["name"]: run["colour"] for run in runs}
     curves = [[score for _, score, _ in run["scores"]] for run in runs]
@@ -69,7 +71,8 @@ def playable(rows: Sequence[Row]) -> Play | None:
         "learning": _learning(looks, metric, ends, target),
     }
     names = {place: run["name"] for place, run in enumerate(runs) if run["workers"] > 1}  # one worker only compares
-    return Play({"runs": runs, "charts": charts}, metric.title, names or dict(enumerate(looks)), dict(others))
+    reasons = {reason: labels for reason, labels in others.items() if labels}
+    return Play({"runs": runs, "charts": charts}, metric.title, names or dict(enumerate(looks)), reasons)
 
 
 def _content(series: Series, operations: Json, network: Json, metric: Axis) -> Json:
@@ -80,7 +83,7 @@ def _content(series: Series, operations: Json, network: Json, metric: Axis) -> J
         places = {finite(row.get("completed")) for row in rows}
         if None not in values and len(places) == 1 and None not in places:
             score = mean(estimate(values)) or 0.0
-            scores.append([rows[0]["completed"], round(score, 5), numbers.measured(series.headline, score)])
+            scores.append([rows[0]["completed"], float(f"{score:.5g}"), numbers.measured(series.headline, score)])
     return {
         "name": series.label,
         "family": series.family,

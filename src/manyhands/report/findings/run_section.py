@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from manyhands.report import numbers
 from manyhands.report.document import Command, Facts, Figure, Figures, Film, Films, Section, Sentence, Table, each_as
+from manyhands.report.results.quantities import SCORE
 from manyhands.report.results.settings import is_scaled
 from manyhands.runs import commands, reading
 from manyhands.runs.reading import RunView, StudyView
@@ -65,10 +66,10 @@ def run_section(
     run: RunView, colour: str, figures: list[Figure], ledger: list[Table], films: Sequence[Film] = ()
 ) -> Section:
     """The section of one run, with its figures, the tables of its ledger, and what its policy does, if it has one."""
-    score, time = reading.final(run, run.headline.key), reading.seconds(run)
+    score, time = SCORE.of_run(run), reading.seconds(run)
     measure = "" if run.headline.share else f"{run.headline.name} "
     reached = "" if score is None else f"{measure}{numbers.measured(run.headline, score)} "
-    outcome = f"{reached}in {numbers.timed(time, run.clock)}, seed {run.seed}"
+    outcome = f"{reached}{'in' if run.finished else 'after'} {numbers.timed(time, run.clock)}, seed {run.seed}"
     error = run.record.get("error")
     record = {key: _pairs(run.record.get(key, {})) for key in ("model", "hardware", "versions")}
     computing = _pairs({key: run.record.get(key, {}) for key in ("device", "precision", "kernels")})
@@ -85,7 +86,7 @@ def run_section(
         style="run",
         fold="closed",
         colour=colour,
-        status="" if run.finished else run.status,
+        status="" if run.finished else run.outcome,
         blocks=[
             *each_as("problem", [f"{run.status}: {error}" if error else "", *run.warnings, *run.problems]),
             Command(commands.repeating(run.record, run.folder), "Run it again:"),
@@ -132,8 +133,8 @@ def machine(record: Json) -> str:
 
 def unfinished(runs: Sequence[RunView]) -> list[str]:
     """A sentence that names the unfinished runs, if there are any."""
-    names = [f"{run.name} ({run.status})" for run in runs if not run.finished]
-    return [f"Not finished, and not part of any mean with finished runs: {', '.join(names)}."] if names else []
+    names = [f"{run.name} ({run.outcome})" for run in runs if not run.finished]
+    return [f"These runs have not finished, and have no results: {', '.join(names)}."] if names else []
 
 
 def _pairs(tree: Json) -> list[tuple[str, str]]:

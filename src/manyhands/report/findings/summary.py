@@ -27,8 +27,7 @@ def sentences(rows: Sequence[Row]) -> list[str]:
         prefix = f"{task}: " if len(tasks) > 1 else ""
         told = [_fairness(of_task), _replies(of_task), _privacy(of_task), _compression(of_task)]
         said += [prefix + sentence for sentence in told if sentence]
-    has_finished = any(row.series.finished for row in rows)
-    return said or ([] if has_finished else ["No run is finished yet. The page shows the results so far."])
+    return said
 
 
 def about_conditions(rows: Sequence[Row]) -> list[str]:

@@ -1,12 +1,14 @@
 """Why a report does not compare some of its runs with each other."""
 
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 from manyhands.report import numbers
 from manyhands.report.findings.answers import Answers
 from manyhands.report.results.ranking import is_ranked
 from manyhands.report.results.rows import ONE_WORKER, Row
 from manyhands.report.results.series import are_of_one_study, in_text, why_no_baseline
+from manyhands.report.results.status import UNFINISHED
 from manyhands.runs.reading import RunView
 from manyhands.runs.targets import judged_on
 
@@ -19,12 +21,25 @@ def why_not_compared(runs: Sequence[RunView], rows: Sequence[Row], answers: Sequ
 
 def why_not_ranked(answers: Sequence[Answers]) -> list[str]:
     """For those who see no table: a sentence for each group of rows that stands below the ranking."""
-    return [
+    return [of_task.unfinished for of_task in answers if of_task.unfinished] + [
         f"Not ranked with {in_text(of_task.rows[0].series.label)}: {_names(rows)}. Reason: {reason}."
         for of_task in answers
         for reason, rows in of_task.apart
-        if of_task.rows and reason != ONE_WORKER and not is_ranked(rows)
+        if of_task.rows and reason not in (ONE_WORKER, UNFINISHED) and not is_ranked(rows)
     ]
+
+
+def about_skipped(folders: Sequence[Path], most: int | None = None) -> str:
+    """Name the runs that a report skips, or the first ``most`` of them, and say how to include them."""
+    if not folders:
+        return ""
+    names = list(map(str, folders[:most]))
+    if len(names) < len(folders):
+        names.append(f"{len(folders) - len(names):,} more, which the page names")
+    return (
+        f"The report skips {numbers.count(len(folders), 'run')} in the folder of another study or run: "
+        f"{numbers.listed(names)}. To include a run, give its folder to manyhands report."
+    )
 
 
 def _names(rows: Sequence[Row]) -> str:
@@ -45,7 +60,7 @@ def _other_tasks(runs: Sequence[RunView]) -> Iterator[str]:
 
 
 def _repeated(runs: Sequence[RunView], rows: Sequence[Row]) -> Iterator[str]:
-    used = {run.folder for row in rows for run in row.series.runs}
+    used = {run.folder for row in rows for run in row.series.planned}
     for run in runs:
         if run.finished and run.folder not in used:
             yield f"{run.name} is not part of the mean: another run with the same settings and seed is newer."

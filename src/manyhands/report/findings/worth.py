@@ -4,8 +4,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from manyhands.report import numbers
+from manyhands.report.cells import Label
 from manyhands.report.document import Table
 from manyhands.report.results.series import find_baseline
+from manyhands.report.results.status import status_of
 from manyhands.runs import reading
 from manyhands.runs.files import finite
 from manyhands.runs.reading import RunView
@@ -71,8 +73,10 @@ def worth_tables(runs: Sequence[RunView]) -> list[Table]:
                 worth = comparison.worth
                 comparisons.append(comparison)
             sentences += _sentences(run, baseline, comparison)
-        loss = numbers.plain(last[LOSS.key] if last else None, decimals=4)
-        rows.append([run.name, f"{run.workers:,}", numbers.duration(reading.seconds(run)), loss, worth])
+        results = [numbers.duration(reading.seconds(run)), _loss(last[LOSS.key] if last else None), worth]
+        if not run.finished:
+            results = [numbers.NONE] * len(results)
+        rows.append([Label(run.name, status=status_of([run])), f"{run.workers:,}", *results])
     if any(comparison.is_rough for comparison in comparisons):
         sentences.append("For an exact number, evaluate more often in your script.")
     if comparisons:
@@ -87,7 +91,7 @@ def _sentences(run: RunView, baseline: RunView, comparison: EqualLoss | None) ->
         together = numbers.between(comparison.together, numbers.duration)
         alone = numbers.between(comparison.alone, numbers.duration)
         yield (
-            f"For a test loss of {numbers.plain(comparison.loss, decimals=4)}, {run.name} needs {together} with "
+            f"For a test loss of {_loss(comparison.loss)}, {run.name} needs {together} with "
             f"{run.workers:,} workers, and {baseline.name} needs {alone} with one."
         )
     else:
@@ -101,6 +105,11 @@ def _sentences(run: RunView, baseline: RunView, comparison: EqualLoss | None) ->
             f"The run '{baseline.name}' could use {numbers.count(theirs, 'core')}, and rank 0 of '{run.name}' could "
             f"use {ours:,}. The times are comparable if you gave both the same OMP_NUM_THREADS."
         )
+
+
+def _loss(value: float | None) -> str:
+    """Write a loss with four decimals, unless these would leave fewer than three significant digits."""
+    return numbers.plain(value, decimals=4 if value and 0.01 <= abs(value) < 1000 else None)
 
 
 def _cores(run: RunView) -> int:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from manyhands.report import numbers
 from manyhands.report.builders.advice import ADVICE
-from manyhands.report.contents import with_later_options
+from manyhands.report.folders import with_later_options
 from manyhands.report.live.findings import KINDS, title_and_sentence
 from manyhands.report.numbers import Number
 from manyhands.report.results.series import collect_series, run_colours, strategy_colours
@@ -241,19 +241,7 @@ def _problem(error: UserError | OSError, folder: Path) -> str:
 
 def _without_results(folder: Path, record: Json) -> RunView:
     """A view of a run with only what decides its series."""
-    return with_later_options(
-        RunView(
-            folder=folder,
-            record=record,
-            history=[],
-            clients=[],
-            worker_losses=[],
-            ledger=None,
-            partition=None,
-            evaluation=None,
-            problems=(),
-        )
-    )
+    return with_later_options(RunView.without_results(folder, record))
 
 
 def _described(record: Json) -> Json:
@@ -289,6 +277,7 @@ def _progress(path: Path, record: Json, touched: float) -> Json:
     row, headline = last_row(path) or {}, primary_metric_of(record)
     completed = finite(row.get("completed", row.get("round") if row.get("round") is not None else row.get("epoch")))
     lasted = touched - timestamp(record.get("created"), touched)
+    scores = {} if record.get("status") in ("failed", "stopped") else row  # the list must not sort these among results
     return {
         "status": _text(record.get("status")) or "unknown",
         "host": "" if (host := _text(record.get("host"))) == socket.gethostname() else host,
@@ -296,9 +285,9 @@ def _progress(path: Path, record: Json, touched: float) -> Json:
         "completed": completed,
         "patience": min(LONGEST_PATIENCE, max(PATIENCE, 3 * lasted / completed if completed else 0.0)),
         "epoch": _told(row, "epoch", numbers.general),
-        "score": _told(row, headline.key, partial(numbers.measured, headline)),
+        "score": _told(scores, headline.key, partial(numbers.measured, headline)),
         "metric": headline.name,
-        "loss": _told(row, "test_loss", numbers.plain),
+        "loss": _told(scores, "test_loss", numbers.plain),
         "seconds": _told(row, "seconds", numbers.duration),
         "bytes": _told(row, "bytes", numbers.size),
         "at_target": _at_target(path, record),

@@ -12,6 +12,7 @@ from manyhands.report import numbers
 from manyhands.report.builders.comparison import comparison
 from manyhands.report.charts import run_figures
 from manyhands.report.charts.axes import Axis, thinned
+from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import ACTIVITIES, Segment, bars
 from manyhands.report.charts.learning import (
     BYTES,
@@ -28,14 +29,16 @@ from manyhands.report.charts.learning import (
     training,
 )
 from manyhands.report.charts.partition import partition_figures
-from manyhands.report.contents import Contents, read_run
+from manyhands.report.contents import Contents
 from manyhands.report.document import Block, Figure, Priority, Sentence
 from manyhands.report.findings.run_section import plain
 from manyhands.report.findings.sites import site_tables, untested
+from manyhands.report.folders import absent_runs, read_run, studies_at
 from manyhands.report.live.flat_fields import flat_fields
 from manyhands.report.live.index import Index
 from manyhands.report.renderers.live import render_live
 from manyhands.report.results.series import Series, collect_series
+from manyhands.report.results.status import naming_absent
 from manyhands.runs import commands
 from manyhands.runs.files import NotWrittenYet, accounts_so_far
 from manyhands.runs.reading import RunView
@@ -98,9 +101,12 @@ class Views:
             raise UserError(f"{others[0]} is neither a run nor a study: open it from the list")
         if len(each) > MOST_COMPARED:
             raise UserError(f"{len(each)} runs are too many to compare: select {MOST_COMPARED} or fewer")
-        stamp = [self.index.stamp(id_) for id_ in each]
+        studies = [id_ for id_ in ids if id_ in self.index.studies]
+        stamp = [self.index.stamp(id_) for id_ in (*each, *studies)]
         ordered, target = self.index.in_order(each), study.get("target") if study else None
-        compared = self._keep((*each, scale, target), stamp, lambda: self._compared(ordered, scale, target))
+        compared = self._keep(
+            (*each, *studies, scale, target), stamp, lambda: self._compared(ordered, studies, scale, target)
+        )
         return {"study": study, "runs": [self.index.runs[id_] for id_ in each], **compared}
 
     def folders(self, ids: Sequence[str]) -> list[Path]:
@@ -136,14 +142,15 @@ class Views:
             "resumable": run.status in ("stopped", "failed") and any((folder / "checkpoints").glob("[0-9]*")),
         }
 
-    def _compared(self, ids: Sequence[str], scale: str, target: float | None) -> Json:
+    def _compared(self, ids: Sequence[str], studies: Sequence[str], scale: str, target: float | None) -> Json:
         runs, problems = [], []
         for id_ in ids:
             try:
                 runs.append(read_run(self.index.folder(id_)))
             except UserError as error:
                 problems.append(f"{id_}: {error}")
-        contents = Contents(tuple(runs), None, tuple(problems), target)
+        absent, unplaced = absent_runs(studies_at(map(self.index.folder, studies), runs), runs)
+        contents = Contents(tuple(runs), None, tuple(problems), target, absent=absent, unplaced=unplaced)
         rows, target_leads = contents.rows, any(answers.target_leads for answers in contents.answers)
         document = comparison(contents, Priority.OVERVIEW, contents.first_figures if target_leads else ())
         if any(run.status == "running" for run in runs):
@@ -198,9 +205,10 @@ def _figures(series: Sequence[Series], scale: str) -> list[Json]:
     quantities = [*tested(series), training(series)[1], *logged(series)]
     drawn = [figure for y in quantities for figure in curves(series, y, SCALES[scale or scales[0]])]
     drawn += [*consensus_figures(series), *curves(series, rate, EPOCH), *curves(senders, SENT, EPOCH)]
-    return [figure.to_json() for figure in drawn]
+    return [figure.to_json() for figure in naming_absent(drawn, [one.label for one in series])]
 
 
+@or_note("Where each node’s time goes")
 def accounts_figures(nodes: Sequence[Json], *, so_far: bool) -> list[Figure]:
     """What each node spent its time on. ``nodes`` are those of a ledger."""
     kinds = ("compute", "acting", "compression", "exposed_communication", "waiting")

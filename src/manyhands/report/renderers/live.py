@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from dataclasses import asdict
 
-from manyhands.report.cells import Cell
+from manyhands.report.cells import Cell, Label
 from manyhands.report.document import Command, Document, Facts, Figures, Priority, Section, Sentence, Table
 from manyhands.utils.config.json_files import Json
 
@@ -38,5 +38,11 @@ def _table(table: Table) -> Json:
         "words": table.explanation,
         "is_ranking": table.is_ranking,
         "heading": [[heading, column.meaning] for heading, column in table.headed_columns],
-        "rows": [asdict(marks) | {"cells": [Cell.of(cell).lines for cell in row]} for row, marks in table.marked_rows],
+        "rows": [asdict(marks) | _row(*cells) for cells, marks in table.marked_rows],
     }
+
+
+def _row(name: str, *cells: str) -> Json:
+    """The page writes the status after the name, in its own colour."""
+    label = Label.of(name)
+    return {"status": label.status, "cells": [Cell.of(cell).lines for cell in (label.bare, *cells)]}

@@ -54,7 +54,7 @@ def _table(table: Table) -> str:
         if marks.group != group:
             group = marks.group
             body += f'<tr><td colspan="{len(table.header)}"{_LEFT}><em>{escape(group)}</em></td></tr>'
-        body += _row("td", f"{name} ({marks.status})" if marks.status else name, *cells)
+        body += _row("td", name, *cells)
     head = f"<caption{_LEFT}>{escape(table.title)}</caption><thead>{_row('th', *table.header)}</thead>"
     return f'<table style="table-layout: auto">{head}<tbody>{body}</tbody></table>'
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from manyhands.report import numbers
+from manyhands.report.cells import Label
 from manyhands.report.charts.figure import THEME
 from manyhands.report.document import Document, Play, Priority, Section
 from manyhands.report.files import write_file
@@ -54,6 +55,7 @@ def _templates() -> "Environment":
         loader=PackageLoader("manyhands.report.renderers"), autoescape=True, undefined=StrictUndefined, trim_blocks=True
     )
     environment.filters["whole"] = numbers.whole
+    environment.filters["label"] = Label.of
     environment.filters["kind"] = lambda block: type(block).__name__
     environment.filters["script_json"] = lambda content: Markup(json_for_script(content))
     environment.filters["below_headline"] = lambda section: replace(section, blocks=section.blocks[1:])

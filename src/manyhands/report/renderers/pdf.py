@@ -119,7 +119,7 @@ def _table(whole: Table) -> Json:
     said = {text for texts in shared.values() for text in texts}
     rows, group = [], ""
     for (name, *cells), marks in table.marked_rows:
-        details = [text for text in (marks.status, *marks.details) if text and text not in said]
+        details = [text for text in marks.details if text not in said]
         rows.append(
             {
                 "group": "" if marks.group == group else marks.group,

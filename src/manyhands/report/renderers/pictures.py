@@ -6,10 +6,12 @@ from base64 import b64encode
 from dataclasses import dataclass
 from html import escape
 from pathlib import Path
+from textwrap import wrap
 from typing import Any
 
-from manyhands.report.charts.axes import LINE, spread
-from manyhands.report.charts.figure import DASHES, NAME, SLATE, THEME
+from manyhands.report.charts import failures
+from manyhands.report.charts.axes import LINE
+from manyhands.report.charts.figure import DASHES, NAME, SLATE, THEME, apart
 from manyhands.report.charts.heat_map import CELL
 from manyhands.report.colours import COLOURS, INK
 from manyhands.report.document import Figure
@@ -17,6 +19,7 @@ from manyhands.report.files import write_file
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.files import LocalPath
+from manyhands.utils.system.terminal import printable
 
 FORMATS = ("pdf", "svg", "png")
 WIDTH = "3.3in"
@@ -142,10 +145,25 @@ def _draw(figure: Figure, room: float, *, low: bool) -> tuple[str, float, float]
     """One chart as an SVG, with its width and height in pixels."""
     import vl_convert
 
-    svg: str = vl_convert.vegalite_to_svg(_for_paper(figure, room, low=low))
-    wide, high = map(float, _SIZE.findall(svg)[0])
-    scale = min(1.0, room / wide)
+    if figure.has_failed:
+        return _draw_note(f"{failures.NOTE}.", room)
+    try:
+        svg: str = vl_convert.vegalite_to_svg(_for_paper(figure, room, low=low))
+        wide, high = map(float, _SIZE.findall(svg)[0])
+        scale = min(1.0, room / wide)
+    except failures.FAULTS as error:
+        return _draw_note(failures.why_not_drawn(error), room)
     return svg, wide * scale, high * scale
+
+
+def _draw_note(text: str, room: float) -> tuple[str, float, float]:
+    """Write a text in the place of a chart."""
+    lines = wrap(printable(text), max(1, int(room / _LETTER)))
+    high = _ROW * (len(lines) + 1)
+    texts = "".join(f'<text y="{_ROW * place}">{escape(line)}</text>' for place, line in enumerate(lines, 1))
+    style = f'font-family="{_CONFIG["font"]}" font-size="11"'
+    svg = f'<svg xmlns="http://www.w3.org/2000/svg" width="{room:.2f}" height="{high}" {style}>{texts}</svg>'
+    return svg, room, high
 
 
 def convert(svg: str, format_: str) -> bytes:
@@ -163,7 +181,8 @@ def _for_paper(figure: Figure, width: float, *, low: bool) -> Json:
     chart = figure.chart
     spec: Json = json.loads(json.dumps(chart.spec).replace(SLATE, _DARK))
     lines, names, bars, cells = (spec["datasets"].get(name, []) for name in ("lines", "names", "bars", "cells"))
-    longest = max((len(str(row["name"])) for row in bars), default=0)
+    row_names = [row["name"] for row in bars] + [row["down"] for row in cells]
+    longest = max((len(str(name)) for name in row_names), default=0)
     _settle(spec, chart.measure, columns=4 if width > _NARROW else 2 if longest <= _LONG else 1)
     spec["config"] = _CONFIG
     if chart.wide or cells:
@@ -179,13 +198,11 @@ def _for_paper(figure: Figure, width: float, *, low: bool) -> Json:
         _names_above(spec, width)
         names = []
     if low and (
-        (lines and NAME * len(names) <= high)
+        (lines and NAME * (len(names) + sum("lines" in row for row in names)) <= high)
         or (bars and longest <= LINE)  # longer names have two lines
-        or (cells and spec["height"] >= CELL * len({row["down"] for row in cells}))
+        or (cells and longest <= LINE and spec["height"] >= CELL * len({row["down"] for row in cells}))
     ):
-        pixels = spread([_LOW * row["pixel"] for row in names], gap=NAME, limit=high)
-        for row, pixel in zip(names, pixels, strict=True):
-            row["pixel"] = pixel
+        names[:] = apart([row | {"pixel": _LOW * row["pixel"]} for row in names], high)
         spec["height"] = high
     return spec
 
@@ -201,6 +218,10 @@ def _names_above(spec: Json, width: float) -> None:
             left, line = 0.0, line + 1
         row |= {"left": left - _MARGIN, "pixel": line}
         left += needed + _GAP / 2
+        if needed <= width - _GAP:
+            row.pop("lines", None)
+        elif "lines" in row:  # its status would be cut
+            line += 1
     for row in names:
         row["pixel"] = _ROW * (row["pixel"] - line - 1.2)
     at = {"field": "left", "type": "quantitative", "scale": None, "axis": None}

@@ -73,11 +73,21 @@ def compact_table(table: Table) -> list[str]:
         del drawn[-len(rows) - 1]
     caption = table.caption if table.is_ranking else table.caption or table.title
     lines = [*wrapped_lines(marks[0].group or caption), *drawn[: -len(rows)]]
-    for line, above, row_marks in zip(drawn[-len(rows) :], [marks[0], *marks], marks, strict=False):
+    for line, cells, above, row_marks in zip(drawn[-len(rows) :], table.rows, [marks[0], *marks], marks, strict=False):
         if row_marks.group != above.group:
             lines += wrapped_lines(row_marks.group)
-        lines.append(line)
+        lines += _with_status(line, Label.of(cells[0]).status)
     return [*lines, *(line for note in (legend, *table.footnotes) for line in wrapped_lines(note))]
+
+
+def _with_status(line: str, status: str) -> list[str]:
+    """Write the status after a row, in place of its missing numbers. In the name, it could be cut."""
+    if not status:
+        return [line]
+    filled, remark = line.rstrip(f" {numbers.NONE}"), " ".join(printable(f"({status})").splitlines())
+    if len(filled) + len(remark) < COLUMNS:
+        return [f"{filled} {remark}"]
+    return [line, *wrapped(remark, "  ").splitlines()]
 
 
 def _columns(table: Table) -> Columns:
@@ -101,7 +111,7 @@ def _count_names(table: Table) -> int:
 def _marked(name: str, marks: RowMarks, table: Table) -> str:
     if any(other.is_chosen for other in table.marks):
         return f"{'>' if marks.is_chosen else ' '} {name}"
-    return Label.of(name).with_remark(marks.state) if marks.state else name
+    return Label.of(name).bare
 
 
 def _narrowed(given: Columns, names: int) -> tuple[Columns, str]:

@@ -100,7 +100,7 @@ def training_set_table(series: Sequence[Series]) -> Table | None:
     rows = []
     for one in series:
         evaluations = one.runs[0].clients or one.runs[0].worker_losses
-        if evaluations and 1 < one.workers <= MOST_COLUMNS:
+        if evaluations and one.has_results and 1 < one.workers <= MOST_COLUMNS:
             for name, write in (("accuracy", numbers.percent), ("loss", numbers.plain)):
                 if values := evaluations[-1].get(f"train_set_{name}"):
                     rows.append([f"{one.label}: {name}", *map(write, values)])

@@ -14,7 +14,7 @@ def labelled(series: Sequence[Series], labels: Mapping[str, str]) -> list[Series
 
     Raises UserError for a key that is neither, and if two series would get the same name.
     """
-    known = dict.fromkeys(name for one in series for name in (one.strategy, one.subject, one.family, one.label))
+    known = dict.fromkeys(name for one in series for name in (one.strategy, one.subject, one.family, one.label.bare))
     if not isinstance(labels, Mapping) or not all(isinstance(text, str) and text for text in labels.values()):
         raise UserError('labels takes a dictionary of names, as in labels={"fedavg": "FedAvg"}')
     if unknown := [name for name in labels if name not in known]:
@@ -32,7 +32,7 @@ def labelled(series: Sequence[Series], labels: Mapping[str, str]) -> list[Series
         )
         for one in series
     ]
-    if len({one.label for one in renamed}) < len({one.label for one in series}):
+    if len({one.label.bare for one in renamed}) < len({one.label.bare for one in series}):
         raise UserError("labels gives two series the same name: give each its own")
     return renamed
 
@@ -41,5 +41,5 @@ def relabelled(name: Label, labels: Mapping[str, str]) -> Label:
     """With another name for its longest beginning that is among the ``labels``."""
     for end in range(len(name.parts), 0, -1):
         if new := labels.get(Label(*name.parts[:end])):
-            return Label(new, *name.parts[end:])
+            return Label(new, *name.parts[end:], status=name.status)
     return name

@@ -80,6 +80,8 @@ class Quantity:
     better: Literal["more", "less", ""] = ""
     """a metric knows this itself"""
     needs_target: bool = False
+    is_result: bool = True
+    """a run that has not finished has no results, but it has settings"""
     chooses_round: bool = False
     is_timed: bool = False
     needs_own_network: bool = False
@@ -114,6 +116,8 @@ class Quantity:
         return value.value if isinstance(value, Crossing) else value
 
     def _read(self, run: RunView, baseline: RunView | None, target: float | None) -> float | Crossing | None:
+        if self.is_result and not run.finished:
+            return None
         return self.read(Seed(run, baseline, target, self.metric or run.headline))
 
     def by_seed(self, series: Series, target: float | None = None) -> dict[int, float]:
@@ -188,8 +192,12 @@ def _best_evaluation(seed: Seed) -> Json:
     return best(_evaluations(seed, key), key=lambda row: row[key], default={})
 
 
+def _differ_in_rounds(series: Sequence[Series]) -> bool:
+    return len({reading.final(one.runs[0], "round") for one in series if one.has_rounds and one.has_results}) > 1
+
+
 def _count_in_rounds(series: Sequence[Series]) -> bool:
-    methods = [one for one in series if not one.is_baseline]
+    methods = [one for one in series if not one.is_baseline and one.runs[0].history]
     are_federated = bool(methods) and all(one.has_rounds for one in methods)
     return are_federated or any(one.runs[0].specification.get("rounds") for one in series)
 
@@ -242,7 +250,7 @@ def _miss(series: Series, target: float | None) -> str:
     if BY_KEY["seconds_to_target"].needed(series, target):
         return ""
     cell = Cell(missed(series, target))
-    if series.finished and (ending := how_far(series)):
+    if ending := how_far(series):
         return cell.with_remark(ending)
     return cell
 
@@ -368,7 +376,7 @@ QUANTITIES = (
         unit="count",
         read=_final("round"),
         tables={"federated training": SCREEN},
-        applies=lambda series: len({reading.final(one.runs[0], "round") for one in series if one.has_rounds}) > 1,
+        applies=_differ_in_rounds,
         is_exported=False,
     ),
     Quantity(
@@ -379,7 +387,7 @@ QUANTITIES = (
         "speedup and throughput, but not their training time or final result.",
         read=_final("epoch"),
         tables={"training": SCREEN, "federated training": SCREEN},
-        applies=lambda series: len({_epochs(one) for one in series if one.finished}) > 1,
+        applies=lambda series: len({_epochs(one) for one in series if one.has_results}) > 1,
         is_exported=False,
         own_cell=_epochs,
     ),
@@ -503,6 +511,7 @@ QUANTITIES = (
         heading="Learning rate",
         unit="setting",
         read=lambda seed: finite(seed.run.specification.get("lr")),
+        is_result=False,
         is_exported=False,
     ),
     Quantity(

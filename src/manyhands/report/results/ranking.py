@@ -8,9 +8,11 @@ from math import inf
 from typing import TypeVar
 
 from manyhands.report import numbers
+from manyhands.report.results.quantities import BY_KEY, SCORE, Quantity
 from manyhands.report.results.rows import ONE_WORKER, Row
 from manyhands.report.results.series import UNDISTURBED, Series
 from manyhands.report.results.settings import device
+from manyhands.report.results.status import UNFINISHED
 from manyhands.runs.reading import RunView
 
 T = TypeVar("T", bound=Hashable)
@@ -128,7 +130,9 @@ def _kind(series: Series) -> tuple[bool, bool]:
 
 
 def _problem(series: Series) -> str:
-    return "not finished" if not series.finished else "" if series.runs[0].history else "not measured"
+    if not series.finished:
+        return UNFINISHED
+    return "" if series.runs[0].history else "not measured"
 
 
 def _most(values: Sequence[T], preferred: T) -> T:
@@ -136,6 +140,13 @@ def _most(values: Sequence[T], preferred: T) -> T:
     counts = Counter(values)
     most = max(counts.values())
     return preferred if counts[preferred] == most else next(value for value in counts if counts[value] == most)
+
+
+def ranked_by(row: Row) -> Quantity:
+    """Return the quantity that comes first in the `order` of a row."""
+    if row.is_federated:
+        return BY_KEY["rounds_to_target"] if row.target_leads else SCORE
+    return BY_KEY["seconds_to_target" if row.target_leads else "seconds"]
 
 
 def order(row: Row) -> tuple[float, float, float]:

@@ -5,10 +5,10 @@ from dataclasses import dataclass, replace
 from math import inf
 
 from manyhands.report import numbers
+from manyhands.report.cells import Label
 from manyhands.report.results.quantities import BY_KEY, SCORE
 from manyhands.report.results.series import Series, collect_series, conditions, styled
 from manyhands.report.results.target import Needed, aim, common_target, data_of, missed
-from manyhands.runs import reading
 from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import Estimate, estimate
 
@@ -81,15 +81,6 @@ class Row:
             return False
         return not self.series.headline.is_reached(self.score.mean, self.target)
 
-    @property
-    def status(self) -> str:
-        """Empty for finished runs, otherwise how far they are: ``running at epoch 3``."""
-        run = next((run for run in self.series.runs if not run.finished), None)
-        if run is None:
-            return ""
-        epoch = reading.final(run, "epoch")
-        return run.status if epoch is None else f"{run.status} at epoch {epoch:.3g}"
-
 
 ONE_WORKER = "one worker"
 """why a row has no rank among those of several workers"""
@@ -151,6 +142,10 @@ def _row(series: Series, target: float | None, *, target_leads: bool) -> Row:
         seconds=BY_KEY["seconds"].estimate(series),
         epoch_speedup=BY_KEY["speedup_per_epoch"].estimate(series),
     )
+
+
+def labels_of(rows: Sequence[Row]) -> list[Label]:
+    return [row.series.label for row in rows]
 
 
 def baseline_of(run: RunView, rows: Sequence[Row]) -> RunView | None:

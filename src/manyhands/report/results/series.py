@@ -18,8 +18,9 @@ from manyhands._compat.earlier_reports import accelerators_of_script
 from manyhands.report import numbers
 from manyhands.report.cells import Label, Option
 from manyhands.report.colours import COLOURS, INK
+from manyhands.report.results.status import status_of
 from manyhands.runs.format import without_memory
-from manyhands.runs.reading import BASELINE, RunView, condition
+from manyhands.runs.reading import BASELINE, DAMAGED, NOT_BEGUN, RunView, condition
 from manyhands.runs.statistics import Estimate, estimate
 from manyhands.utils.config.json_files import Json, flatten
 from manyhands.utils.config.values import write
@@ -64,8 +65,11 @@ _WORDS = {
 class Series:
     """Runs that differ only in their seed, one for each seed.
 
-    ``runs`` are the finished runs, or the unfinished ones if none is finished. ``baselines`` has the run of one worker
-    for each of them, or None; see `find_baseline`.
+    ``planned`` has all of them, even those that have not begun. ``runs`` are those that means and curves are made of;
+    see `_measured`. ``baselines`` has the run of one worker for each of the ``runs``, or None; see `find_baseline`.
+
+    ``label``, ``name`` and ``variant`` always end with the `status`. ``subject`` and ``family`` never do, because
+    several series share them.
     """
 
     label: Label  # unique, e.g. "gossip · ring · dirichlet:0.1 · slow 0:4 · simulated"
@@ -74,11 +78,22 @@ class Series:
     variant: Label  # the name without the condition and the task, e.g. "gossip · ring"
     family: Label  # the label without the number of workers: one line of a scaling chart
     details: tuple[Option, ...]  # other differences between any two series, e.g. ("dirichlet:0.3", "batch 32")
+    planned: tuple[RunView, ...]
     runs: tuple[RunView, ...]
     baselines: tuple[RunView | None, ...]
     colour: str = INK
     dash: int = 0  # its place among the series of the same colour
     bands: Bands = "range"
+
+    def __post_init__(self) -> None:
+        status = self.status
+        for field in ("label", "name", "variant"):  # here, so that no renamed copy can lose it
+            object.__setattr__(self, field, Label.of(getattr(self, field)).with_status(status))
+
+    @property
+    def status(self) -> str:
+        """Such as ``diverged with 2 of 3 seeds``; empty if all planned runs have finished."""
+        return status_of(self.planned)
 
     @property
     def strategy(self) -> str:
@@ -151,6 +166,12 @@ class Series:
 
     @property
     def finished(self) -> bool:
+        """Whether all planned runs have finished. Only then can it be ranked, or win."""
+        return all(run.finished for run in self.planned)
+
+    @property
+    def has_results(self) -> bool:
+        """Whether some runs have finished, and none has failed."""
         return all(run.finished for run in self.runs)
 
     @property
@@ -169,12 +190,14 @@ class Series:
         return self.strategy == "all-reduce" and compression == "none"
 
     def estimate(self, quantity: Callable[[RunView], float | None]) -> Estimate | None:
-        """Mean and interval of a quantity over the seeds; None if it is unknown for one of the runs."""
-        values = [quantity(run) for run in self.runs]
-        return None if None in values else estimate(values)
+        """Mean and interval of a result over the seeds; None if it is unknown for one of the runs."""
+        values = self.by_seed(quantity)
+        return estimate(values.values()) if len(values) == len(self.runs) else None
 
     def by_seed(self, quantity: Callable[[RunView], float | None]) -> dict[int, float]:
-        """The quantity of each run for which it is known."""
+        """The result of each run for which it is known; empty unless the series `has_results`."""
+        if not self.has_results:
+            return {}
         values = {run.seed: quantity(run) for run in self.runs}
         return {seed: value for seed, value in values.items() if value is not None}
 
@@ -213,7 +236,8 @@ def collect_series(runs: Sequence[RunView]) -> list[Series]:
     named: Counter[str] = Counter()
     result = []
     for own, group in zip(written, ordered, strict=True):
-        chosen = _one_per_seed(group)
+        planned = _one_per_seed(group)
+        chosen = _measured(planned)
         strategy = short(group[0].strategy)
         namesakes = [other for other in written if other.get("strategy") == own.get("strategy")]
         apart = _differing(own, namesakes)
@@ -241,6 +265,7 @@ def collect_series(runs: Sequence[RunView]) -> list[Series]:
                     for key, text in details.items()
                     if key not in apart and (key == _STRAGGLERS or not key.startswith((*_IN_COLUMNS, _EVALUATING)))
                 ),
+                planned=planned,
                 runs=chosen,
                 baselines=tuple(find_baseline(run, runs) for run in chosen),
             )
@@ -385,10 +410,17 @@ def strategy_colours(strategies: Sequence[str]) -> dict[str, str]:
 
 
 def _one_per_seed(group: list[RunView]) -> tuple[RunView, ...]:
-    """The latest run of each seed: a repeated seed is no new sample and must not make the interval narrower."""
-    usable = [run for run in group if run.finished] or group
-    latest = sorted(usable, key=lambda run: str(run.record.get("created", "")))
+    """The latest run of each seed, or its latest finished one. A repeated seed must not make the interval narrower."""
+    latest = sorted(group, key=lambda run: (run.finished, str(run.record.get("created", ""))))
     return tuple(sorted({run.seed: run for run in latest}.values(), key=lambda run: run.seed))
+
+
+def _measured(planned: tuple[RunView, ...]) -> tuple[RunView, ...]:
+    """Choose the finished runs, or all that have begun if one has failed: the lucky seeds would flatter a method."""
+    begun = tuple(run for run in planned if run.status not in (NOT_BEGUN, DAMAGED))
+    if any(run.status == "failed" for run in planned):
+        return begun
+    return tuple(run for run in planned if run.finished) or begun or planned
 
 
 def _is_plain(record: Json) -> bool:
@@ -449,8 +481,7 @@ def _differing(own: dict[str, Option], others: list[dict[str, Option]]) -> dict[
 
 def in_text(name: str) -> str:
     """A name or label in running text: ``gossip (ring, 4 workers)`` for "gossip · ring · 4 workers"."""
-    strategy, *options = Label.of(name).parts
-    return f"{strategy} ({', '.join(options)})" if options else strategy
+    return Label.of(name).in_text
 
 
 def prefixes(texts: Sequence[str]) -> list[str]:
@@ -462,7 +493,7 @@ def prefixes(texts: Sequence[str]) -> list[str]:
         return [""] * len(texts)
     found: dict[str, None] = {}
     for text in texts:
-        plain = "_".join(re.findall(r"[a-z0-9]+", text.lower()))[:_LONGEST].strip("_") or "other"
+        plain = "_".join(re.findall(r"[a-z0-9]+", Label.of(text).bare.lower()))[:_LONGEST].strip("_") or "other"
         names = chain([f"{plain}_"], (f"{plain}_no_{number}_" for number in count(2)))
         found[next(name for name in names if name not in found)] = None
     return list(found)

@@ -9,6 +9,7 @@ from manyhands.report import numbers
 from manyhands.report.cells import Cell
 from manyhands.report.results.noise import sampling_noise
 from manyhands.report.results.series import Series, conditions, in_text
+from manyhands.report.results.status import outcomes
 from manyhands.runs.files import finite
 from manyhands.runs.guessing import BALANCED_ACCURACY
 from manyhands.runs.reading import RunView, final, guessed
@@ -57,9 +58,9 @@ class Needed:
 
     @classmethod
     def of(cls, series: Series, find: Callable[[RunView], Crossing | None]) -> "Needed | None":
-        """None unless all runs have reached the target."""
+        """None unless all runs have finished and reached the target."""
         found = [one for one in map(find, series.runs) if one is not None]
-        if len(found) < len(series.runs):
+        if len(found) < len(series.runs) or not series.has_results:
             return None
         values = [one.value for one in found]
         between = Interval(fmean(one.low for one in found), fmean(one.high for one in found))
@@ -103,7 +104,7 @@ def needed_as_json(name: str, needed: Needed | None) -> Json:
 
 def speedup(run: RunView, baseline: RunView | None, target: float | None) -> float | None:
     """The time of one worker to the target, divided by that of the run."""
-    if target is None or baseline is None or judged_on(run) != judged_on(baseline):
+    if target is None or baseline is None or not run.finished or judged_on(run) != judged_on(baseline):
         return None
     single, many = seconds_to_target(baseline, target), seconds_to_target(run, target)
     return single / many if single and many else None
@@ -117,8 +118,8 @@ def speedups(series: Series, target: float | None) -> list[float]:
 
 def missed(series: Series, target: float | None) -> str:
     """Why a series has no time to the target; empty if every seed reached it."""
-    if not series.finished:
-        return next(run.status for run in series.runs if not run.finished)
+    if not series.has_results:
+        return next(iter(outcomes(series.runs)))
     if all(row.get(series.headline.key) is None for run in series.runs for row in run.history):
         return "not measured"
     count = 0 if target is None else seeds_at(series, target)
@@ -207,7 +208,7 @@ def common_target(series: Sequence[Series]) -> float | None:
     gives the same answer. It is chosen on the data on which the runs are `judged_on`. Clients' own models have an
     easier task, so they count only if no series with several workers has one model for all.
     """
-    series = [one for one in series if one.finished]
+    series = [one for one in series if one.has_results]
     shared = [one for one in series if not one.runs[0].has_own_models]
     if any(one.workers > 1 for one in shared):
         series = shared

@@ -45,10 +45,14 @@ def with_options(runs: Sequence[RunView], rows_of: Callable[[RunView], Iterable[
 
 
 def results(run: RunView, rows: Sequence[Row]) -> Json:
-    """The results of a run, which is in one of the ``rows``, with the last value of everything that it has logged."""
-    target = next((row.target for row in rows if any(one.folder == run.folder for one in row.series.runs)), None)
-    time = None if target is None else crossing(run, target)
+    """The results of a run, which is in one of the ``rows``, with the last value of everything that it has logged.
+
+    A run that has not finished has no results.
+    """
+    target = next((row.target for row in rows if any(one.folder == run.folder for one in row.series.planned)), None)
+    time = None if target is None or not run.finished else crossing(run, target)
     baseline = baseline_of(run, rows)
+    logged = {name: value for row in run.history for name, value in noted(row, "logged").items()}
 
     def values(keys: Iterable[str]) -> Json:
         return {name: quantity.of_run(run, baseline, target) for name, quantity in _by_name(keys, run).items()}
@@ -62,7 +66,8 @@ def results(run: RunView, rows: Sequence[Row]) -> Json:
         "status": run.status,
         "folder": str(run.folder),
         **values([*_OF_RUN[1], *_FURTHER]),
-        **{name: value for row in run.history for name, value in noted(row, "logged").items()},
+        **(logged if run.finished else dict.fromkeys(logged)),
+        **({} if run.finished else {"outcome": run.outcome, "error": run.record.get("error")}),
     }
 
 
@@ -107,7 +112,7 @@ def _pieces_of_line(row: Row) -> tuple[Json, Json]:
     run = row.series.runs[0]
     names = {
         "strategy": run.strategy,
-        "label": " / ".join(row.series.label.parts),  # a CSV file of ASCII needs no byte order mark; see `csv_bytes`
+        "label": row.series.label.replace("·", "/"),  # a CSV file of ASCII needs no byte order mark; see `csv_bytes`
         "task": row.series.task,
         "clock": run.clock,
         "workers": run.workers,
@@ -118,9 +123,8 @@ def _pieces_of_line(row: Row) -> tuple[Json, Json]:
     }
     first, later = _estimates(_OF_SERIES[0], row), _estimates([*_OF_SERIES[1], *_FURTHER], row)
     of_estimate, of_interval = {"": "mean", "_half": "half", "_n": "n"}, {"_low": "low", "_high": "high"}
-    return names | _spread_out(first, of_estimate), _spread_out(_intervals(row), of_interval) | _spread_out(
-        later, of_estimate
-    )
+    rest = _spread_out(_intervals(row), of_interval) | _spread_out(later, of_estimate)
+    return names | _spread_out(first, of_estimate), rest | {"status": row.series.status or "finished"}
 
 
 def _spread_out(values: Mapping[str, object], fields: Mapping[str, str]) -> Json:
@@ -133,9 +137,14 @@ def flat(row: Json) -> Json:
     return {key: value for key, value in row.items() if key not in ("figures", "logged")} | noted(row, "logged")
 
 
+def status(run: RunView) -> Json:
+    """The last column of the rows of a run that has not finished, so that nobody takes its last row for a result."""
+    return {} if run.finished else {"status": run.status}
+
+
 def evaluations(run: RunView) -> list[Json]:
     """All evaluations, also those within epochs, with logged values and counters."""
-    return [{"run": run.name} | flat(row) | noted(row, "figures") for row in run.evaluations]
+    return [{"run": run.name} | flat(row) | noted(row, "figures") | status(run) for row in run.evaluations]
 
 
 def nodes(run: RunView) -> list[Json]:
@@ -145,5 +154,6 @@ def nodes(run: RunView) -> list[Json]:
         | {f"{part}_seconds": seconds for part, seconds in node["seconds"].items()}
         | {name: node.get(name) for name in ("bytes_sent", "bytes_received", "messages_sent")}
         | {f"{part}_bytes": size for part, size in (node.get("memory") or {}).items()}
+        | status(run)
         for node in (run.ledger["nodes"] if run.ledger else [])
     ]

@@ -31,6 +31,7 @@ class TargetTime:
     text: str  # the time, or why there is none
     needed: Needed | None
     factor: Estimate | None  # the time divided by the time under the reference
+    status: str = ""  # that of the series, if it has not finished
 
     @property
     def seconds(self) -> Estimate | None:
@@ -127,6 +128,7 @@ class Times:
                     "condition": condition if self.crossed else line.series.condition,
                     **needed_as_json("seconds", cell.needed),
                     "factor": cell.factor and asdict(cell.factor),
+                    "status": cell.status or "finished",
                 }
                 for line in self.lines
                 for condition, cell in zip(self.conditions, line.cells, strict=True)
@@ -180,9 +182,11 @@ def _table(task: str, clock: str, target: float, rows: Sequence[Row]) -> Times:
 def _time(series: Series | None, reference: Series | None, target: float) -> TargetTime | None:
     if series is None:
         return None
+    if not series.finished:
+        return TargetTime(text=series.status, needed=None, factor=None, status=series.status)
     quantity = BY_KEY["seconds_to_target"]
     seconds = quantity.by_seed(series, target)
-    needed = quantity.needed(series, target) if series.finished else None
+    needed = quantity.needed(series, target)
     factor = None
     if needed and needed.value and reference is not None and reference is not series and reference.finished:
         usual = reference.by_seed(lambda run: quantity.of_run(run, target=target))
@@ -198,7 +202,7 @@ def _time(series: Series | None, reference: Series | None, target: float) -> Tar
 def _costs(row: Row) -> dict[str, Needed | None]:
     """What a series needed, by the names in JSON; None unless all its seeds have finished and reached the target."""
     keys = {"rounds": "rounds_to_target", "seconds": "seconds_to_target", "bytes": "total_bytes_to_target"}
-    return {name: row.needed(key) if row.series.finished else None for name, key in keys.items()}
+    return {name: row.needed(key) for name, key in keys.items()}
 
 
 def _cost_cells(row: Row) -> list[str]:
@@ -212,7 +216,8 @@ def _cost_cells(row: Row) -> list[str]:
 
 
 def _costs_as_json(row: Row) -> Json:
-    content: Json = {"series": row.series.label, "strategy": row.series.strategy}
+    series = row.series
+    content: Json = {"series": series.label.bare, "strategy": series.strategy, "status": series.status or "finished"}
     for name, needed in _costs(row).items():
         content |= needed_as_json(name, needed)
     return content

@@ -15,6 +15,8 @@ from statistics import fmean
 
 from manyhands import lab
 from manyhands.optim.schedule import LrScaling, lr_scale
+from manyhands.report.cells import Label
+from manyhands.report.results.status import about_unfinished, status_of
 from manyhands.runs.reading import RunView, final
 from manyhands.runs.statistics import difference
 from manyhands.studies.bench.results import BenchFolder, ResultColumn, ResultTable, Row, Spread, number, percent
@@ -172,7 +174,7 @@ def _rows(done: Sequence[tuple[LargeBatchRun, RunView]], samples: int) -> list[R
 
 def _sentences(rows: Sequence[Row], done: Sequence[tuple[LargeBatchRun, RunView]]) -> list[str]:
     """The accuracy at the smallest batch, and with each rule at the largest."""
-    known = [row for row in rows if row["accuracy"] is not None]
+    known = [row for row in rows if row["accuracy"] is not None and not row["failed"]]
     smallest, largest = (end(number(row["total"]) for row in rows) for end in (min, max))
     rules = {row["rule"]: number(row["accuracy"]) for row in known if row["total"] == largest}
     if not rules or smallest == largest:
@@ -181,13 +183,24 @@ def _sentences(rows: Sequence[Row], done: Sequence[tuple[LargeBatchRun, RunView]
     start = f"Accuracy with batch {smallest:,.0f}: {percent(first, 1)}. " if first is not None else ""
     ends = ", ".join(f"{percent(accuracy, 1)} ({rule})" for rule, accuracy in rules.items())
     sentence = f"{start}Accuracy with batch {largest:,.0f}: {ends}."
+    if unfinished := about_unfinished(_rules_at(largest, done)):
+        sentence += f" {unfinished}"
     if len(rules) == 1:
         return [sentence]
     accuracies: dict[str, dict[int, float]] = {}
     for run, view in done:
-        if run.total == largest and view.finished and (accuracy := final(view, "test_accuracy")) is not None:
+        if run.total == largest and run.rule in rules and (accuracy := final(view, "test_accuracy")) is not None:
             accuracies.setdefault(run.rule, {})[run.specification.seed] = accuracy
     return [f"{sentence} {_best_rule(accuracies)}"]
+
+
+def _rules_at(total: float, done: Sequence[tuple[LargeBatchRun, RunView]]) -> list[Label]:
+    """Name each rule at a total batch size, with the status of its seeds."""
+    seeds: dict[str, list[RunView]] = {}
+    for run, view in done:
+        if run.total == total:
+            seeds.setdefault(run.rule, []).append(view)
+    return [Label(rule, status=status_of(views)) for rule, views in seeds.items()]
 
 
 def _best_rule(accuracies: Mapping[str, Mapping[int, float]]) -> str:

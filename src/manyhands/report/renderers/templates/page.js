@@ -11,9 +11,14 @@ async function draw(plot) {
     namesBelow(plot, spec.datasets.names);
     spec = { ...spec, layer: spec.layer.filter((one) => one.data?.name !== "names") };
   }
-  await vegaEmbed(plot, spec, {
-    actions: false, renderer: "svg", config: specifications.theme, tooltip: { theme: "page" },
-  });
+  try {
+    await vegaEmbed(plot, spec, {
+      actions: false, renderer: "svg", config: specifications.theme, tooltip: { theme: "page" },
+    });
+  } catch (error) { // the other charts are still drawn
+    console.error(error);
+    plot.textContent = `The chart could not be drawn (${error.message}).`;
+  }
 }
 
 // The names of lines, each after a piece of its line.
