@@ -9,7 +9,8 @@ from manyhands.cli.flags import FLAT, AsJson, DataDir, parse
 from manyhands.cli.startup import import_torch
 from manyhands.plugins.sites.options import SiteOptions
 from manyhands.utils.bounds import Port
-from manyhands.utils.config.own_code import file_of, load_class
+from manyhands.utils.config.own_code import file_of
+from manyhands.utils.config.own_files import load_class
 from manyhands.utils.config.values import Value, family_of
 from manyhands.utils.errors import UserError
 

@@ -18,7 +18,8 @@ from manyhands.tasks.partition import Iid, Partition
 from manyhands.trainer.cluster import CLUSTERS, Cluster, Processes, Simulated, Sites
 from manyhands.trainer.specification import Specification
 from manyhands.utils.config.json_files import flatten
-from manyhands.utils.config.own_code import errors_name_the_line, run_file
+from manyhands.utils.config.own_code import errors_name_the_line
+from manyhands.utils.config.own_files import run_file
 from manyhands.utils.config.values import write
 from manyhands.utils.errors import UserError
 

@@ -25,7 +25,8 @@ from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import Estimate, estimate
 from manyhands.studies.grid import StudyPlan, load_study
 from manyhands.utils.config.json_files import read_json
-from manyhands.utils.config.own_code import errors_name_the_line, run_file
+from manyhands.utils.config.own_code import errors_name_the_line
+from manyhands.utils.config.own_files import run_file
 from manyhands.utils.errors import UserError
 
 FOLDER = next(

@@ -4,7 +4,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from manyhands.tasks.task import Task
-from manyhands.utils.config.own_code import errors_name_the_line, file_of, run_file
+from manyhands.utils.config.own_code import errors_name_the_line, file_of
+from manyhands.utils.config.own_files import run_file
 from manyhands.utils.errors import UserError
 
 

@@ -18,6 +18,7 @@ from manyhands.nodes.faults import Crash, LabelFlip
 from manyhands.optim.optimizers import FromTask
 from manyhands.strategies.auto import AutoStrategy
 from manyhands.strategies.base import DividedModel
+from manyhands.tasks.own_parts import parts_with_code
 from manyhands.tasks.partition import Groups, Iid
 from manyhands.tasks.recipes import recipe_of
 from manyhands.tasks.registry import load_task, with_usual_augmentation
@@ -34,6 +35,7 @@ from manyhands.trainer.record_privacy import record_privacy
 from manyhands.trainer.specification import QUICKLY_TESTED, Specification
 from manyhands.trainer.split import with_classes_of_data
 from manyhands.trainer.strategy_choice import AnyExperiment, with_chosen_strategy
+from manyhands.utils.config.own_files import use_folders_of
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.capacity import check_processes
 from manyhands.utils.system.defaults import plain_modes
@@ -76,6 +78,7 @@ def prepare_as(
         return with_chosen_strategy(
             specification, lambda run: prepare_as(kind, run, task, data_dir, trains=trains, is_dry_run=is_dry_run)
         )
+    use_folders_of(specification, *parts_with_code(task).values())
     task = _with_data(task, specification)
     equivalence_checks.check_own_update(specification, task)
     equivalence_checks.check_loss_mean(specification)
@@ -135,6 +138,7 @@ class Preparations:
         if holds_shares(run) or not self.task.has_data or self.task.acting:
             return prepare_as(kind, run, self.task, None, is_dry_run=is_dry_run)
         _check_machine(run)
+        use_folders_of(run, *parts_with_code(self.task).values())
         equivalence_checks.check_own_update(run, self.task)
         equivalence_checks.check_loss_mean(run)
         experiment = _checked(kind, run, self._profiled_task(run), trains=True)

@@ -27,7 +27,8 @@ from manyhands.utils.bounds import LARGEST, Bounds, Count, Finite, NotNegative, 
 from manyhands.utils.config.json_files import check_type, make
 from manyhands.utils.config.keywords import OrText, advice_on_keyword, translating
 from manyhands.utils.config.options import options_of
-from manyhands.utils.config.own_code import file_of, loaded, run_file
+from manyhands.utils.config.own_code import file_of
+from manyhands.utils.config.own_files import loaded, run_file
 from manyhands.utils.config.unstated import is_unstated, plain, unstated
 from manyhands.utils.config.values import (
     Component,

@@ -18,7 +18,8 @@ from manyhands.cli.main import main
 from manyhands.optim.optimizers import OPTIMIZERS
 from manyhands.strategies import STRATEGIES, LocalSGD
 from manyhands.tasks.partition import PARTITIONS
-from manyhands.utils.config.own_code import name_of_class, run_file, split_name
+from manyhands.utils.config.own_code import name_of_class, split_name
+from manyhands.utils.config.own_files import run_file
 from manyhands.utils.errors import UserError
 from this_system import NO_SUCH_FILE
 

@@ -12,7 +12,7 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies.cohort import AvailabilityTrace
 from manyhands.tasks.partition.features import read_groups
 from manyhands.utils.config.json_files import read_json
-from manyhands.utils.config.own_code import run_file
+from manyhands.utils.config.own_files import run_file
 from manyhands.utils.config.text_files import read_text
 from manyhands.utils.errors import UserError
 from manyhands.utils.limits import FILE_SIZE

@@ -175,7 +175,11 @@ for _old in ("acting", "part", "state", "talking"):
 moved("nodes.travelling_mean", "nodes.pending_all_reduce")
 moved("nodes.mesh", "learner.mesh")
 moved("options", "utils.config.options")
-moved("own_code", "utils.config.own_code")
+moved("own_code", "utils.config.own_code", "utils.config.own_files")
+relocated(
+    "utils.config.own_code",
+    **{name: f"utils.config.own_files.{name}" for name in ("load_class", "loaded", "own_modules", "run_file")},
+)
 moved("ray_cluster", "plugins.ray.connection")
 moved("runs.recorder", "trainer.recorder")
 moved("runs.source", "trainer.fingerprint")

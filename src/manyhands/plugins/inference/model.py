@@ -36,7 +36,8 @@ from manyhands.tasks.transformers_library import library
 from manyhands.trainer.evaluating import final_state
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.keywords import explaining_keywords
-from manyhands.utils.config.own_code import blaming, file_of, loaded
+from manyhands.utils.config.own_code import blaming, file_of
+from manyhands.utils.config.own_files import loaded
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal
 from manyhands.utils.system.defaults import plain_modes

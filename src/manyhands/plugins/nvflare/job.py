@@ -15,7 +15,8 @@ from manyhands.trainer.cluster import Sites
 from manyhands.trainer.specification import Specification
 from manyhands.utils.bounds import Bounds, Count, Positive, Whole
 from manyhands.utils.config.json_files import Json, make, read_json
-from manyhands.utils.config.own_code import file_of, load_class
+from manyhands.utils.config.own_code import file_of
+from manyhands.utils.config.own_files import load_class
 from manyhands.utils.config.values import Value, family_of
 from manyhands.utils.errors import UserError
 

@@ -22,7 +22,7 @@ from manyhands.optim.optimizers import Optimizer
 from manyhands.plugins.ray.connection import connected
 from manyhands.tasks.sampler import Batch
 from manyhands.trainer.runtime import Runtime
-from manyhands.utils.config.own_code import own_modules
+from manyhands.utils.config.own_files import own_modules
 from manyhands.utils.errors import RunError, brief
 from manyhands.utils.system.defaults import ScriptDefaults
 

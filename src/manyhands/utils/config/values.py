@@ -29,7 +29,8 @@ from typing import (
 )
 
 from manyhands.utils.bounds import check_bounds
-from manyhands.utils.config.own_code import file_of, is_of_package, load_class, name_of_class, split_name
+from manyhands.utils.config.own_code import file_of, is_of_package, name_of_class, split_name
+from manyhands.utils.config.own_files import load_class
 from manyhands.utils.config.unstated import is_unstated
 from manyhands.utils.errors import UserError
 

@@ -1,0 +1,194 @@
+"""Runs your own Python files: studies (``--from FILE.py``), and ``FILE.py:NAME`` for a task or a part of a run.
+
+Like a script, such a file can import the modules next to it. It runs as a module under its own name, so other
+processes find its classes. Python knows only one module of each name. So if two folders have a ``helper.py``, the one
+of the folder in use is in ``sys.modules``, and the other one waits here.
+"""
+
+import codecs
+import inspect
+import sys
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import MISSING, fields
+from importlib.util import decode_source
+from pathlib import Path
+from types import ModuleType
+from typing import Any, TypeVar
+
+from manyhands.utils.config.loaded_source import Namespace, keep_text, loaded_text, own_file
+from manyhands.utils.config.own_code import errors_name_the_line, file_of, is_installed
+from manyhands.utils.config.text_files import check_size, line_at, read_bytes
+from manyhands.utils.errors import UserError
+from manyhands.utils.reachable import own_functions
+
+T = TypeVar("T")
+
+_WAS_RUN = "__manyhands_was_run__"
+"""attribute of the modules that `run_file` has made; it may replace them"""
+_waiting: defaultdict[Path, dict[str, ModuleType]] = defaultdict(dict)
+"""for each folder, its modules whose names another folder has taken"""
+
+
+def load_class(name: str, base: type[T], title: str) -> type[T]:
+    """Your own class ``FILE.py:NAME``; raises UserError if it is no subclass of ``base``, which is called ``title``."""
+    file = file_of(name)
+    assert file
+    module = run_file(file, f"write the name of a built-in {title}, or FILE.py:NAME")
+    wanted = name.rpartition(":")[2]
+    found = getattr(module, wanted, None)
+    if not isinstance(found, type) or not issubclass(found, base):
+        own = [key for key, one in vars(module).items() if isinstance(one, type) and issubclass(one, base)]
+        there = [key for key in own if getattr(module, key).__module__ == module.__name__]
+        hint = f"choose from {', '.join(there)}" if there else f"it has no class that inherits from {base.__name__}"
+        raise UserError(f"{file} has no {title} '{wanted}': {hint}")
+    _check_options(found, file)
+    return found
+
+
+def _check_options(kind: Any, file: Path) -> None:
+    """Raise UserError if the options of a class are not fields with defaults, which the command line can offer."""
+    own = vars(kind)
+    if "__dataclass_fields__" not in own and ("__init__" in own or inspect.get_annotations(kind)):
+        decorator = "@dataclass(frozen=True, kw_only=True)"
+        raise UserError(f"{file}: write the options of {kind.__name__} as fields, and {decorator} above the class")
+    if without := [one.name for one in fields(kind) if one.default is MISSING and one.default_factory is MISSING]:
+        raise UserError(f"{file}: give the option {without[0]} of {kind.__name__} a default")
+
+
+def own_modules() -> list[ModuleType]:
+    """Return the modules of the files that `run_file` has run."""
+    return [module for module in list(sys.modules.values()) if hasattr(module, _WAS_RUN)]
+
+
+def loaded_files() -> dict[Path, ModuleType]:
+    """Return the modules of all your files that this program has run or imported, by absolute path."""
+    modules = [module for modules in (*_waiting.values(), sys.modules) for module in list(modules.values())]
+    return {file: module for module in modules if (file := own_file(getattr(module, "__dict__", {})))}
+
+
+def loaded(file: Path) -> ModuleType | None:
+    """Return the module of a file of yours that this program has certainly run already."""
+    module = loaded_files().get(file.resolve())
+    if module is None or hasattr(module, _WAS_RUN):
+        return module
+    return module if Path(str(module.__file__)).is_absolute() else None  # the current folder may have changed
+
+
+def module_of(code: Any) -> ModuleType | None:
+    """Return the module that defines a class or function, also while another folder is in use."""
+    for modules in _waiting.values():
+        module = modules.get(code.__module__)
+        has_globals = module is not None and getattr(code, "__globals__", None) is vars(module)
+        if has_globals or getattr(module, code.__qualname__.partition(".")[0], None) is code:
+            return module
+    return sys.modules.get(code.__module__)
+
+
+def run_file(path: Path, purpose: str) -> ModuleType:
+    """Run the file and return its module; a file that has not changed since is not run again.
+
+    Raises UserError, one line that names the file and the line in it, if anything in the file fails. `purpose` says
+    what the file is for; it is shown if the file cannot be read.
+    """
+    name, file = path.stem, path.resolve()
+    try:
+        file.stat()  # its error, unlike that of the reader, gets the purpose
+        source = _source(path)
+    except OSError as error:
+        raise UserError(f"cannot read {path} ({error.strerror}): {purpose}") from None
+    _enter(file.parent)
+    known = sys.modules.get(name)
+    is_imported = known is not None and not hasattr(known, _WAS_RUN)
+    if known and _is_made_from(known, file) and (is_imported or loaded_text(vars(known)) == source):
+        return known
+    if is_imported or name in sys.stdlib_module_names:
+        raise UserError(f"{path}: there is already a module called {name}: rename the file")
+    _search_first(file.parent)
+    module = ModuleType(name)
+    module.__file__ = str(path)
+    setattr(module, _WAS_RUN, True)
+    keep_text(vars(module), file, source)
+    sys.modules[name] = module
+    try:
+        with errors_name_the_line(path):
+            exec(compile(source, str(path), "exec"), module.__dict__)
+    except BaseException:
+        del sys.modules[name]
+        raise
+    return module
+
+
+def _is_made_from(module: ModuleType, file: Path) -> bool:
+    named = own_file(vars(module)) or getattr(module, "__file__", None)
+    return named is not None and Path(named).resolve() == file
+
+
+def _source(file: Path) -> bytes:
+    """The bytes of a Python file. Only Python's own encodings are allowed, because other processes import it."""
+    check_size(file)
+    source = file.read_bytes() if file.is_dir() else read_bytes(file)
+    if source.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        raise UserError(f"{file} is saved as UTF-16, which Python cannot run: save it as UTF-8")
+    try:
+        decode_source(source)
+    except (SyntaxError, UnicodeDecodeError):
+        text = source.decode(errors="replace")
+        if (place := text.find("\ufffd")) >= 0:
+            raise UserError(f"{file}, line {line_at(text, place)} is not UTF-8: save the file as UTF-8") from None
+    return source
+
+
+# ---- modules of one name in several folders
+
+
+def use_folders_of(*parts: object) -> None:
+    """Let imports find the modules that lie beside the code of these parts of a run."""
+    if any(_waiting.values()):
+        folders = dict.fromkeys(_folder_of(function.__globals__) for function in own_functions(*parts))
+        for folder in filter(None, folders):
+            _enter(folder)
+
+
+def _enter(folder: Path) -> None:
+    """Put the modules of a folder into ``sys.modules``, and take out those that would hide its files."""
+    if is_installed(folder):
+        return
+    homes = {
+        name.partition(".")[0]: home
+        for name, module in list(sys.modules.items())
+        if (home := _folder_of(getattr(module, "__dict__", {})))
+    }
+    hiding = {package: home for package, home in homes.items() if home != folder and _offers(folder, package)}
+    for name in list(sys.modules):
+        if home := hiding.get(name.partition(".")[0]):
+            _waiting[home][name] = sys.modules.pop(name)
+    if hiding or folder in _waiting:
+        sys.modules.update(_waiting.pop(folder, {}))
+        _search_first(folder)
+
+
+def _offers(folder: Path, package: str) -> bool:
+    """Whether an import of this name would find it in a folder, if the loaded module were not there."""
+    if package.startswith("__"):  # the program itself
+        return False
+    if (folder / f"{package}.py").is_file() or (folder / package / "__init__.py").is_file():
+        return True
+    is_namespace = not getattr(sys.modules.get(package), "__file__", None)  # any other package would come first
+    return is_namespace and (folder / package).is_dir()
+
+
+def _folder_of(namespace: Namespace) -> Path | None:
+    """Return the folder from which a module of yours was imported; None for any other module."""
+    if not (file := own_file(namespace)):
+        return None
+    if _WAS_RUN not in namespace and (named := Path(namespace["__file__"])).is_absolute():
+        file = named.parent.resolve() / named.name  # a link belongs to the folder that it is in
+    depth = str(namespace.get("__name__")).count(".") + (file.name == "__init__.py")
+    return file.parents[min(depth, len(file.parents) - 1)]
+
+
+def _search_first(folder: Path) -> None:
+    with suppress(ValueError):
+        sys.path.remove(str(folder))
+    sys.path.insert(0, str(folder))
