@@ -74,19 +74,21 @@ def resume(
     observer: Observer | None = None,
     trust: bool = False,
     memory: str = "",
+    unchanged: bool = False,
     quiet: bool = False,
 ) -> RunPath:
     """Continue the run in a folder, with its stored specification.
 
     If the run's task was a Python object, pass it again as ``task``. ``trust=True`` allows manyhands to execute the
     Python files that the run folder refers to. ``memory`` gives a simulation a new memory budget, such as "8GB". Raises
-    UserError if the code or the data have changed.
+    UserError if the code or the data have changed, or if the task behaves differently. If that last check is a false
+    alarm, ``unchanged=True`` overrules it.
     """
     specification = stored_specification(RunFolder(Path(folder)), trust=trust)
     if memory:
         cluster = replace(specification.cluster.require(Simulated, "--memory"), memory=memory)
         specification = replace(specification, cluster=cluster)
-    trainer = Trainer(Path(folder), observer=observer, quiet=quiet)
+    trainer = Trainer(Path(folder), observer=observer, quiet=quiet, unchanged=unchanged)
     return trainer.run(trainer.prepare(specification, task, data_dir, is_stored=True))
 
 

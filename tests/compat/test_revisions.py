@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from briefed import without_summary
 from manyhands import Specification, Task, lab
+from manyhands._compat.earlier_fingerprints import EarlierDigests
 from manyhands._compat.legacy import Legacy
 from manyhands._compat.revisions import REVISIONS, Revision, revised
 from manyhands.learner.adapters import adapt
@@ -107,14 +108,14 @@ def test_a_dataset_is_known_again_although_a_release_read_it_whole(tmp_path: Pat
     stored = run.read_run()["source"]
     now = make_fingerprint(specification, lab.prepare(specification, lazy).task, Dense())
     assert stored["data"] != now["data"]
-    assert Legacy({"source": stored}).fingerprint(now, lab.prepare(specification, lazy).task, None) == stored | {
-        "data": now["data"]
-    }
+
+    def translated(task: Task) -> Any:
+        experiment = lab.prepare(specification, task)
+        return Legacy({"source": stored}).fingerprint(now, experiment.task, EarlierDigests.of(experiment))
+
+    assert translated(lazy) == stored | {"data": now["data"]}
     samples[0][40] = 0
-    assert (
-        Legacy({"source": stored}).fingerprint(now, lab.prepare(specification, replace(lazy, train=Items())).task, None)
-        == stored
-    )
+    assert translated(replace(lazy, train=Items())) == stored
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from manyhands.runs.format import identity
 from manyhands.strategies import STRATEGIES, Gossip, Strategy
 from manyhands.trainer.fingerprint import make_fingerprint, own_changes
 from manyhands.trainer.specification import Specification
-from manyhands.utils.config.own_code import run_file
+from manyhands.utils.config.own_files import run_file
 
 pytestmark = pytest.mark.slow
 
@@ -57,14 +57,19 @@ def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Source]:
     (tmp_path / "lib_of_mine" / "deeper.py").write_text("DEPTH = 1\nOTHER = 2\n")
 
     def read() -> dict[str, Any]:
+        forget()  # as in a new program
         strategy = run_file(tmp_path / "mine_with_content.py", "").Mine()
         return of(Specification(task="mnist-mini/logistic", strategy=strategy, workers=2, samples=100))
 
+    def forget() -> None:
+        for name in list(sys.modules):
+            if name.startswith(("mine_with_content", "helper_of_mine", "lib_of_mine", "other_of_mine")):
+                del sys.modules[name]
+
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)  # it is taken for an edit of the same size and second
     yield read
     STRATEGIES.pop("known-by-content", None)
-    for name in list(sys.modules):
-        if name.startswith(("mine_with_content", "helper_of_mine", "lib_of_mine")):
-            del sys.modules[name]
+    forget()
 
 
 def of(specification: Specification) -> dict[str, Any]:
@@ -158,7 +163,7 @@ def test_a_lambda_below_the_guard_of_a_script_counts(tmp_path: Path, monkeypatch
 
     from manyhands.tasks.registry import load_task
 
-    def run(rate: str, seeds: int) -> str:
+    def run(rate: str, seeds: int) -> dict[str, Any]:
         file = tmp_path / "guarded_of_mine.py"
         file.write_text(f"""import torch
 if __name__ == "guarded_of_mine":
@@ -170,9 +175,10 @@ if __name__ == "guarded_of_mine":
         script.__file__ = str(file)
         exec(compile(file.read_text(), file, "exec"), script.__dict__)
         task = replace(load_task("mnist-mini/logistic"), optimizer=script.optimizer)
-        return identity({}, make_fingerprint(Specification(), task, task.model()))
+        return make_fingerprint(Specification(), task, task.model())
 
-    assert run("0.1", 1) == run("0.1", 2) != run("0.2", 2)
+    assert run("0.1", 1) == run("0.1", 2)
+    assert own_changes(run("0.1", 2), run("0.2", 2)) == "the code of the optimizer changed"
 
 
 def test_code_of_a_notebook_is_known_by_its_text(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,6 +10,7 @@ import numpy as np
 from torch.utils.data import Subset
 
 from manyhands._compat import revisions
+from manyhands._compat.earlier_fingerprints import EarlierDigests
 from manyhands._compat.earlier_guesses import assigned_buffers, left_bytes_alone
 from manyhands._compat.stored_tables import stored_table, with_stored_columns
 from manyhands.tasks.classes import as_given
@@ -143,13 +144,12 @@ class Legacy:
             stored = stored | {"evaluate_untrained": today["evaluate_untrained"]}
         return stored
 
-    def fingerprint(self, today: Json, task: Task, model_in_other_torch: str | None) -> Json | None:
-        """The stored fingerprint, with the digests of the data and the model from ``today`` if they are the same.
-
-        ``model_in_other_torch``: see `model_digest_of_other_torch`.
-        """
+    def fingerprint(self, today: Json, task: Task, earlier: EarlierDigests) -> Json | None:
+        """The stored fingerprint, with the digests of ``today`` for all that differs only in its form."""
         stored: Json | None = self.record.get("source")
-        if stored and stored["model"] == model_in_other_torch:
+        if stored and "behaviour" not in stored:
+            stored = stored | {"files": earlier.files_as_today(stored["files"], today["files"])}
+        if stored and stored["model"] == earlier.model:
             stored = stored | {"model": today["model"]}
         if stored and stored["data"] != today["data"] and _has_earlier_digest(stored, task):
             return stored | {"data": today["data"]}

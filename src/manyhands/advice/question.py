@@ -16,6 +16,7 @@ from manyhands.tasks.metrics import require_direction
 from manyhands.tasks.partition import Iid
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.edited_code import check_loaded_code
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.fingerprint import fingerprint_of, make_fingerprint
 from manyhands.trainer.preparation import Preparations
@@ -63,6 +64,7 @@ class Question:
                 replace(self.base, workers=workers, batch_size=batch_size)  # this checks both
         if (rank := max(Simulated(slow=self.slow).slow_factors(), default=0)) >= max(self._counts):
             raise UserError(f"--slow names worker {rank}, but the workers are 0 … {max(self._counts) - 1}")
+        check_loaded_code(self.alone)
         require_direction(self.alone.task.metrics[0])
         self.metric.check_target(self.target, "--target")
 
@@ -172,4 +174,4 @@ def digest_of(experiment: Experiment) -> str:
     source = fingerprint_of(experiment)
     options = experiment.specification.to_json()
     del options["cluster"]["profile"]
-    return identity(options, source)
+    return identity({"options": options, "behaviour": source["behaviour"]} if source["behaviour"] else options, source)

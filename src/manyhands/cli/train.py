@@ -59,6 +59,8 @@ class Train:
     run at sites, --task must have the data of all sites"""
     trust: bool = False
     """allow --from, --resume or --replay to run the Python files of the stored run, such as its task or strategy"""
+    unchanged: bool = False
+    """let --resume go on although the task behaves differently, because you know that you have not changed it"""
     grace: NotNegative = 5.0
     """seconds for which a run may continue after SIGTERM, to reach its next checkpoint"""
     export: tuple[Format, ...] = ()
@@ -93,6 +95,8 @@ def run(argv: Sequence[str]) -> int:
                 f"--from {resume}{longer}"
             )
         return _train(read_specification(RunFolder(resume), trust=trust), training, resume=resume)
+    if training.unchanged:
+        raise UserError("--unchanged is for a stored run: add --resume FOLDER")
     if replay := training.replay:
         at_sites = RunFolder(replay).read_run()["specification"]["cluster"]["name"] == Sites.name
         with_data = value_of(argv, "--task", "") if at_sites else ""  # the server's task need not have any
@@ -152,8 +156,14 @@ def _train(
     ):
         try:
             if resume:
-                memory = _memory(training)
-                folder = lab.resume(resume, data_dir=output.data_dir, observer=observer, trust=trust, memory=memory)
+                folder = lab.resume(
+                    resume,
+                    data_dir=output.data_dir,
+                    observer=observer,
+                    trust=trust,
+                    memory=_memory(training),
+                    unchanged=training.unchanged,
+                )
             elif replay:
                 task = None
                 if isinstance(specification.cluster, Sites):

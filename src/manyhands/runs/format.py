@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from typing import Any, Literal, NotRequired, TypedDict
 
 from manyhands.utils.bounds import Count, Finite, NotNegative, Positive, Whole, WithinOne
+from manyhands.utils.observations import Observations
 
 FORMAT = 2
 """of all stored files. `manyhands.runs.migrations` reads older ones; newer ones are refused"""
@@ -83,6 +84,7 @@ class SourceRecord(TypedDict):
     data: str
     model: str
     own: list[str]
+    behaviour: NotRequired[Observations]
 
 
 class MetricRecord(TypedDict):

@@ -10,6 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Protocol
 
+from manyhands._compat.earlier_fingerprints import EarlierDigests
 from manyhands._compat.legacy import Legacy
 from manyhands.plugins.tabular.defaults import with_clipping
 from manyhands.plugins.tabular.model import TableModel
@@ -26,8 +27,9 @@ from manyhands.tasks.task import Task
 from manyhands.trainer.callback import Observer
 from manyhands.trainer.checks import check_compared
 from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.edited_code import check_loaded_code
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.fingerprint import fingerprint_of, model_digest_of_other_torch, own_changes
+from manyhands.trainer.fingerprint import fingerprint_of, own_changes
 from manyhands.trainer.growth import Growth, with_stored_length
 from manyhands.trainer.preparation import Preparations
 from manyhands.trainer.run_record import describe_copy
@@ -54,6 +56,8 @@ class StudyTasks:
     def __init__(self, task: Task | None = None, data_dir: Path | None = None) -> None:
         self._task, self._data_dir = task, data_dir
         self._known: dict[tuple[object, ...], Preparations] = {}
+        self.has_begun = False
+        """whether runs have been planned. Later ones go on with the same code, even if you edit its files"""
 
     def of(self, run: Specification, out: Path) -> Preparations:
         """What prepares a run in the folder ``out`` of a study."""
@@ -138,7 +142,8 @@ def task_to_time(name: str, partition: Partition, data_dir: Path | None) -> Task
 
 def _plan(study: StudyPlan, tasks: StudyTasks, out: Path) -> "list[_Planned]":
     """The distinct runs of a study; raises UserError if one is impossible."""
-    wanted = [_Planned.of(one, tasks.of(one, out)) for one in study.specifications]
+    wanted = [_Planned.of(one, tasks.of(one, out), checks_code=not tasks.has_begun) for one in study.specifications]
+    tasks.has_begun = True
     check_compared([(one.specification, one.task) for one in wanted])
     for one in wanted:
         one.task.metrics[0].check_target(study.target, "--target")
@@ -253,14 +258,14 @@ class _Planned:
     content: dict[str, Any]
     """that specification as ``run.json`` has it"""
     source: dict[str, Any]
-    model_in_other_torch: str | None
+    earlier_digests: EarlierDigests
     task: Task
     """as the run uses it"""
     preparations: Preparations
     """with the task as the study has loaded it"""
 
     @classmethod
-    def of(cls, specification: Specification, preparations: Preparations) -> "_Planned":
+    def of(cls, specification: Specification, preparations: Preparations, *, checks_code: bool) -> "_Planned":
         """Raises UserError if the specification is impossible."""
         task = preparations.task
         if isinstance(task.original_model, TableModel) and not task.optimizer:
@@ -268,6 +273,8 @@ class _Planned:
                 specification = with_clipping(specification)
             specification = specification.resolved()  # the other defaults for a table would favour some strategies
         experiment = preparations.prepare(specification)
+        if checks_code:
+            check_loaded_code(experiment)
         content = json.loads(json.dumps(experiment.specification.to_json()))
         used = replace(experiment.task, model=task.model)  # a model that was loaded need not stay in memory
         return cls(
@@ -275,7 +282,7 @@ class _Planned:
             as_stored=experiment.specification,
             content=content,
             source=fingerprint_of(experiment),
-            model_in_other_torch=model_digest_of_other_torch(experiment),
+            earlier_digests=EarlierDigests.of(experiment),
             task=used,
             preparations=preparations,
         )
@@ -295,7 +302,7 @@ class _Planned:
     def why_not(self, record: dict[str, Any]) -> str:
         """Why a stored run with the same options is not this one: ``mine.py changed``; empty if it is."""
         legacy = Legacy(record)
-        stored = legacy.fingerprint(self.source, self.task, self.model_in_other_torch)
+        stored = legacy.fingerprint(self.source, self.task, self.earlier_digests)
         return (stored and own_changes(stored, self.source)) or legacy.correction(self.source)
 
     @property
@@ -417,7 +424,9 @@ class _Kept:
             if path in self.records and not planned.has_options_of(self.records[path]):  # it has grown there
                 return False
             try:
-                RunFolder(path).is_begun()
+                run = RunFolder(path)
+                if run.is_begun() and planned.why_not(run.read_run()):  # the name does not depend on the behaviour
+                    return False
             except UserError:  # what is left of a run without its run.json
                 return False
             return path not in self.damaged

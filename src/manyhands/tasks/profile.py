@@ -8,6 +8,7 @@ from typing import NamedTuple
 import torch
 
 from manyhands.tasks.cost import Cost, ForwardWork
+from manyhands.utils.observations import Observations
 
 FEW, EXAMPLES = 2, 4
 """samples in the batches for profiling. Batch norm needs two, and no more than four items of a Dataset are read."""
@@ -211,3 +212,5 @@ class Profile:
     traits: Traits
     passes: ForwardPasses
     """in float32"""
+    behaviour: Observations = field(default_factory=dict)
+    """what it does with a fixed batch; empty if it is built in, or was profiled without its weights"""

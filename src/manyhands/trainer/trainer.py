@@ -4,6 +4,7 @@ import socket
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from manyhands._compat.legacy import Legacy
@@ -19,14 +20,16 @@ from manyhands.trainer.callback import Observer, as_callback, check_observer
 from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.display import RunBar, SummaryCallback
 from manyhands.trainer.earlier_runs import uncounted_runs_warnings
+from manyhands.trainer.edited_code import check_loaded_code
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.fingerprint import fingerprint_of, model_digest_of_other_torch, own_changes
+from manyhands.trainer.fingerprint import fingerprint_of
 from manyhands.trainer.growth import Growth, complete_growth, length_in_words, refusal, with_stored_length
 from manyhands.trainer.own_strategy import privacy_warnings
 from manyhands.trainer.preparation import Preparations, prepare
+from manyhands.trainer.recognition import adopt_behaviour, check_same_task
 from manyhands.trainer.run_record import changed_options, describe_copy, describe_run, with_chosen_hardware
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification, own_code
+from manyhands.trainer.specification import Specification
 from manyhands.trainer.understood import understood
 from manyhands.trainer.writer import Run
 from manyhands.utils.errors import LateChange, RunError, UserError
@@ -48,7 +51,7 @@ class Trainer:
 
     ``out`` is the folder of the run; the default is a new one in ``runs/``. A ``backend`` trains in place of
     the usual one of the cluster, which still checks the run. Without an ``observer``, the run shows its summary and
-    progress, unless it is ``quiet``.
+    progress, unless it is ``quiet``. With ``unchanged``, a stored run goes on even if its task behaves differently.
     """
 
     def __init__(
@@ -58,12 +61,14 @@ class Trainer:
         backend: Backend | None = None,
         observer: Observer | None = None,
         quiet: bool = False,
+        unchanged: bool = False,
     ) -> None:
         check_observer(observer)
         self._out = Path(out) if out else None
         self._backend = backend
         self._observer = observer
         self._quiet = quiet
+        self._unchanged = unchanged
         protect_forks()
 
     # ---- 1. prepare
@@ -95,11 +100,15 @@ class Trainer:
             experiment = (shared if is_as_given else Preparations(task)).prepare(specification)
         else:
             experiment = prepare(specification, task, data_dir)
+        starts_processes = backend_of(specification.cluster).starts_processes
+        if starts_processes or not shared:  # a study goes on with the code that it has begun with
+            check_loaded_code(experiment, is_imported_again=starts_processes)
         if folder and folder.is_begun():
             legacy = Legacy(folder.read_run())  # another command may have begun the run meanwhile
             if not is_stored:
                 _check_options(folder, legacy, experiment)
-            _check_fingerprint(folder, legacy, experiment)
+            again = partial(prepare, specification, task, data_dir)
+            check_same_task(folder, experiment, again, unchanged=self._unchanged)
         return experiment
 
     @plain_modes()
@@ -144,6 +153,8 @@ class Trainer:
         if not (folder.is_begun() and (folder.is_finished() or folder.has_progress())):
             return "new", prepared
 
+        if self._unchanged:
+            adopt_behaviour(folder, prepared)
         legacy = Legacy(folder.read_run())
         experiment = legacy.restore(prepared)
         stage = "finished" if folder.is_finished() else _stage_at_checkpoint(folder, experiment)
@@ -278,18 +289,6 @@ def _check_options(folder: RunFolder, legacy: Legacy, experiment: Experiment) ->
     elif not stored:
         advice += f", and add --pretrained {folder.path} to start from its weights"
     raise UserError(f"{folder.path} {problem}: {advice}")
-
-
-def _check_fingerprint(folder: RunFolder, legacy: Legacy, experiment: Experiment) -> None:
-    """Raise UserError if the run in the folder has begun with other data, or with other code of the user."""
-    experiment = backend_of(experiment.specification.cluster).as_stored(experiment, folder)
-    today = fingerprint_of(experiment)
-    stored = legacy.fingerprint(today, experiment.task, model_digest_of_other_torch(experiment))
-    if stored and (changes := own_changes(stored, today)):
-        advice = "start again with another --out"
-        if legacy.record.get("command"):
-            advice = f"start again with --from {folder.path}{' --trust' if own_code(legacy.record) else ''}"
-        raise UserError(f"{folder.path} cannot continue, because {changes}: {advice}")
 
 
 def _stage_at_checkpoint(folder: RunFolder, experiment: Experiment) -> Stage:

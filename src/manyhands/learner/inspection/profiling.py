@@ -17,6 +17,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from manyhands.learner.inspection import models
+from manyhands.learner.inspection.behaviour import BehaviourProbe
 from manyhands.learner.inspection.measurement import measure_passes
 from manyhands.learner.inspection.model_factory import WAS_EVALUATING, ModelFactory, build, model_factory_of, quietly
 from manyhands.learner.inspection.outputs import check_numbers, check_outputs
@@ -30,6 +31,7 @@ from manyhands.learner.precision import FP32, Precision
 from manyhands.learner.state import mark
 from manyhands.learner.step import TaskStep
 from manyhands.learner.torch_optimizer import FlatOptimizer, base_lr, optimizer_for, optimizers_for
+from manyhands.tasks.own_parts import is_all_built_in
 from manyhands.tasks.profile import FEW, Feature, ForwardPasses, Profile
 from manyhands.tasks.shapes import without_weights
 from manyhands.tasks.sources import Items
@@ -76,6 +78,9 @@ def _observe(task: Task, factory: ModelFactory, model: nn.Module, batch_size: in
     initial = [parameter.detach().clone() for parameter in trainable(model)] if is_kept else []
     saving, probe = SavingCheck(task, model), ModelProbe(model)
     reused = ReusedLayers(factory, model)
+    has_room = is_kept or (has_weights and not is_paging())
+    is_named = is_all_built_in(task) and not factory.loads
+    behaviour_probe = BehaviourProbe(task, model) if has_room and not is_named else None
 
     with seeds.seeded(0):
         task = check_outputs(with_scaling(task, model), model, FEW)
@@ -83,6 +88,7 @@ def _observe(task: Task, factory: ModelFactory, model: nn.Module, batch_size: in
             raise UserError(f"the model of {task.name} has no parameter that requires a gradient")
         if has_weights:
             check_numbers(task, model)
+    behaviour = behaviour_probe.observe(task) if behaviour_probe else {}
     lr = base_lr(optimizer_for(task, model)) if callable(task.optimizer) else None
     passes = measure_passes(task, model)
     try:
@@ -113,7 +119,8 @@ def _observe(task: Task, factory: ModelFactory, model: nn.Module, batch_size: in
         notes += saving.finish(TaskStep(replace(task, traits=traits), loss_of(task)), second)
         if _trained(second) == _trained(model):  # it has no adapters that the second one lacks
             used.append(marked(second))
-    task = replace(task, profile=Profile(state=state, traits=traits, passes=passes), notes=tuple(notes))
+    profile = Profile(state=state, traits=traits, passes=passes, behaviour=behaviour)
+    task = replace(task, profile=profile, notes=tuple(notes))
     return models.keeping(task.with_model(marked), [_reset(one, initial) for one in used if is_kept])
 
 

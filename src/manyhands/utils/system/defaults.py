@@ -99,6 +99,17 @@ def plain_modes() -> Iterator[None]:
 
 
 @contextmanager
+def exact_products() -> Iterator[None]:
+    """Multiply matrices in full float32, even if the script allows bf16, which only some processors would use."""
+    allowed = ScriptDefaults.current().matmul_precision
+    with ExitStack() as restore:
+        if allowed not in (None, "highest"):
+            restore.callback(torch.set_float32_matmul_precision, allowed)
+            torch.set_float32_matmul_precision("highest")
+        yield
+
+
+@contextmanager
 def built_in_layers() -> Iterator[None]:
     """Make torch's layers in float32, and not on a GPU, so that a seed always gives a built-in model the same weights.
 

@@ -1,0 +1,55 @@
+"""Decides whether a stored run may go on with the code and the data of today."""
+
+from collections.abc import Callable
+
+from manyhands._compat.earlier_fingerprints import EarlierDigests
+from manyhands._compat.legacy import Legacy
+from manyhands.runs.folder import RunFolder
+from manyhands.trainer.backend import backend_of
+from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.fingerprint import fingerprint_of, own_changes
+from manyhands.trainer.specification import own_code
+from manyhands.utils.errors import UserError
+from manyhands.utils.observations import differences
+from manyhands.utils.system import terminal
+
+
+def check_same_task(
+    folder: RunFolder, experiment: Experiment, prepare_again: Callable[[], Experiment], *, unchanged: bool
+) -> None:
+    """Raise UserError if the run in the folder has begun with other data, or with other code of the user.
+
+    A difference in behaviour alone can be a false alarm. So it passes if the user says that the task is ``unchanged``,
+    or if the task behaves differently once more when it is prepared again.
+    """
+    legacy = Legacy(folder.read_run())
+    experiment = backend_of(experiment.specification.cluster).as_stored(experiment, folder)
+    today = fingerprint_of(experiment)
+    stored = legacy.fingerprint(today, experiment.task, EarlierDigests.of(experiment))
+    if not (stored and (changes := own_changes(stored, today))):
+        return
+
+    trust = " --trust" if own_code(legacy.record) else ""
+    advice, way_on = "start again with another --out", f"call resume({str(folder.path)!r}, task=…, unchanged=True)"
+    if legacy.record.get("command"):
+        advice = f"start again with --from {folder.path}{trust}"
+        way_on = f"run manyhands train --resume {folder.path}{trust} --unchanged"
+    if not own_changes(stored | {"behaviour": {}}, today):
+        if unchanged:
+            return
+        unsteady = differences(today["behaviour"], fingerprint_of(prepare_again())["behaviour"])
+        if set(differences(stored["behaviour"], today["behaviour"])) <= set(unsteady):
+            cause = f"it gets another result for {unsteady[0]} each time"
+            terminal.warn([f"manyhands cannot tell whether the task of {folder.path} has changed: {cause}"])
+            return
+        advice += f". If you have changed nothing, {way_on}"
+    raise UserError(f"{folder.path} cannot continue, because {changes}: {advice}")
+
+
+def adopt_behaviour(folder: RunFolder, experiment: Experiment) -> None:
+    """Let a run be recognised by the task's present behaviour from now on. Its record says so."""
+    record, today = folder.read_run(), fingerprint_of(experiment)["behaviour"]
+    if changed := differences(record.get("source", {}).get("behaviour", {}), today):
+        warning = f"this run was resumed with --unchanged, although {changed[0]} changed"
+        warnings = list(dict.fromkeys([*record.get("warnings", ()), warning]))
+        folder.update_run(source=record["source"] | {"behaviour": today}, warnings=warnings)

@@ -1,0 +1,34 @@
+"""What was observed of a task, in a form that ``run.json`` can keep and another machine can compare."""
+
+from collections.abc import Mapping
+from math import dist
+from typing import NotRequired, TypedDict
+
+
+class Observation(TypedDict):
+    """A digest of something exact, or a few numbers that rounding can change."""
+
+    digest: NotRequired[str]
+    values: NotRequired[list[float]]
+    tolerance: NotRequired[float]
+    """the largest distance from ``values`` that rounding explains"""
+    basis: NotRequired[str]
+    """what else it depends on. Observations on different bases say nothing about each other"""
+
+
+Observations = dict[str, Observation]
+"""by what they are of, such as ``the frozen parameters``. Causes come before their effects"""
+
+
+def differences(before: Mapping[str, Observation], now: Mapping[str, Observation]) -> list[str]:
+    """Return the names of the observations that differ. One that only one side has is no difference."""
+    return [name for name, observation in now.items() if name in before and _differ(before[name], observation)]
+
+
+def _differ(before: Observation, now: Observation) -> bool:
+    if before.get("basis") != now.get("basis"):
+        return False
+    old, new = before.get("values", []), now.get("values", [])
+    if before.get("digest") != now.get("digest") or len(old) != len(new):
+        return True
+    return dist(old, new) > max(before.get("tolerance", 0.0), now.get("tolerance", 0.0))
