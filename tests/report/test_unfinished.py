@@ -159,6 +159,19 @@ def test_each_condition_has_its_own_status(fake: ModuleType, views: AllViews, tm
     assert row.count("diverged with 1 of 2 seeds") == 1
 
 
+def test_the_answer_by_network_tells_it_once(fake: ModuleType, views: AllViews, tmp_path: Path) -> None:
+    folder = study_with(fake, tmp_path, "diverged", [f"{WINNER}-1"])
+    for file in folder.glob("*/run.json"):
+        times = [row["seconds"] for row in mh.RunView.read(file.parent).history]
+        slow = {"name": "100M", "bandwidth": "100Mbit/s", "latency": "50us", "seconds": [2 * time for time in times]}
+        fast = {"name": "1G", "bandwidth": "1Gbit/s", "latency": "50us", "seconds": times}
+        fake.write_json(file, fake.read_json(file) | {"networks": [slow, fast]})
+    texts = views(folder)
+    assert_told(texts, WINNER, "diverged with 1 of 3 seeds")
+    assert texts["summary"].count("diverged with") == 1
+    assert f"{WINNER} (diverged with 1 of 3 seeds)" in texts["fastest_by_network.tex"]
+
+
 def test_a_small_terminal_keeps_it(fake: ModuleType, tmp_path: Path) -> None:
     lines = screen(Contents.read([study_with(fake, tmp_path, "diverged", ["gossip-1"])]), 3)
     assert " ".join(lines).replace("\u00a0", " ").startswith("gossip diverged with 1 of 3 seeds.")

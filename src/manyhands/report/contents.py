@@ -263,7 +263,7 @@ class Contents:
     @property
     def networks_table(self) -> Table | None:
         """The table of the `networks`, which also names the series that cannot compete."""
-        return self.networks and with_empty_rows(self.networks.table, labels_of(self.rows))
+        return with_empty_rows(self.networks.table, labels_of(self.rows)) if self.networks else None
 
     @property
     def leading_networks(self) -> ByNetwork | None:

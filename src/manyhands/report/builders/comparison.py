@@ -125,13 +125,14 @@ class _Comparison:
     def _placed(self, table: Table, kind: str) -> Table:
         return replace(table, priority=SCREEN if kind == self._leading_table else OVERVIEW)
 
-    def _headline(self, sentence: Sentence, answers: Answers) -> Sentence:
-        """The first sentence, after what it is about and what has not finished."""
+    def _headline(self, sentence: Sentence, answers: Answers, *, is_first: bool = True) -> Sentence:
+        """The first sentence, after what it is about. The first one of a task also says what has not finished."""
         text = sentence.text
         has_crashes = [has_crash(row.series.runs[0]) for row in answers.shown]
         if answers.rows and any(has_crashes):
             text = f"{'With' if any(has_crashes[: len(answers.rows)]) else 'Without'} crashes: {text}"
-        text = f"{answers.unfinished} {text}".strip()
+        if is_first and answers.unfinished:
+            text = f"{answers.unfinished} {text}"
         if len(self.contents.answers) > 1:
             text = f"{answers.task}: {text}"
         return replace(sentence, text=text, role="headline")
@@ -166,7 +167,7 @@ class _Comparison:
 
     def _answer(self, answers: Answers) -> Iterator[Block]:
         first, *others = answers.sentences
-        yield self._headline(first, answers)
+        yield self._headline(first, answers, is_first=not self.contents.leading_networks)
         yield from others
         yield from each_as("finding", about_conditions(answers.shown), SCREEN)
         table = first_table(answers, with_workers=any(one.varies_workers for one in self.contents.answers))

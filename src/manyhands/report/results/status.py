@@ -59,8 +59,10 @@ def _clause(names: Sequence[str], status: str) -> str:
 
 def with_empty_rows(table: Table, labels: Iterable[Label]) -> Table:
     """Add a row without numbers for each of the labels that has a status, and is not in the table."""
-    absent = _absent(labels, table.rows)
-    marks = [*table.marks, *(RowMarks(key=label) for label in absent)] if table.marks else ()
+    if not (absent := _absent(labels, table.rows)):
+        return table
+    marks = [marks for _, marks in table.marked_rows]
+    marks += [RowMarks(key=label, group=f"Not compared: {UNFINISHED}") for label in absent]
     return replace(table, rows=[*table.rows, *_empty_rows(absent, table.header)], marks=marks)
 
 
