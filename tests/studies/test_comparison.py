@@ -2,13 +2,14 @@
 
 import shutil
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import torch
 
 from briefed import without_summary
-from manyhands import Simulated, Specification, Study, Task, compare, write_report
+from manyhands import Simulated, Specification, Study, Task, compare, train, write_report
 from manyhands.strategies import Gossip, LocalSGD
 from manyhands.utils.errors import UserError
 
@@ -109,3 +110,20 @@ def test_planned_runs_stay_in_their_series(tmp_path: Path) -> None:
         "local-sgd · lr 0.5 (not begun with 2 of 2 seeds)",
     ]
     assert "not begun with 2 of 2 seeds" in write_report(tmp_path, tmp_path / "again.html").read_text(encoding="utf-8")
+
+
+@pytest.mark.slow
+def test_runs_of_a_task_that_behaves_otherwise_are_no_further_seeds(tmp_path: Path) -> None:
+    def task_with(*, trains_bias: bool) -> Task:
+        def model() -> torch.nn.Module:
+            layer = torch.nn.Linear(4, 2)
+            layer.bias.requires_grad_(trains_bias)
+            return layer
+
+        return replace(make_task(), model=model)
+
+    for seed, trains_bias in enumerate([True, True, False]):
+        train(
+            replace(SWEEP[0], seed=seed), task=task_with(trains_bias=trains_bias), out=tmp_path / str(seed), quiet=True
+        )
+    assert Study.read(tmp_path).table().to_frame()["seeds"].tolist() == [2, 1]

@@ -25,6 +25,7 @@ from manyhands.runs.statistics import Estimate, estimate
 from manyhands.utils.config.json_files import Json, flatten
 from manyhands.utils.config.values import write
 from manyhands.utils.measures import Measure
+from manyhands.utils.observations import Observations, differences
 
 Bands = Literal["interval", "std", "range", "none"]
 """what charts show of the seeds around their mean: its 95 % interval, ± their standard deviation, or their range"""
@@ -218,7 +219,28 @@ def _grouped(runs: Sequence[RunView]) -> list[list[RunView]]:
     for key, one, run in zip(keys, given, runs, strict=True):
         groups[key + json.dumps(usual.get(key) if one is None else one, sort_keys=True)].append(run)
     strategies = [BASELINE, *dict.fromkeys(run.strategy for run in runs)]
-    return sorted(groups.values(), key=lambda group: (strategies.index(group[0].strategy), group[0].workers))
+    alike = [part for group in groups.values() for part in _by_behaviour(group)]
+    return sorted(alike, key=lambda group: (strategies.index(group[0].strategy), group[0].workers))
+
+
+def _by_behaviour(runs: list[RunView]) -> list[list[RunView]]:
+    """Divide runs whose task was edited between them, as by freezing a layer. A study has checked its own runs."""
+    if are_of_one_study(runs):
+        return [runs]
+    parts: list[list[RunView]] = []
+    for run in runs:
+        for part in parts:
+            if not any(differences(_behaviour(other), _behaviour(run)) for other in part):
+                part.append(run)
+                break
+        else:
+            parts.append([run])
+    return parts
+
+
+def _behaviour(run: RunView) -> Observations:
+    observations: Observations = run.record.get("source", {}).get("behaviour", {})
+    return observations
 
 
 def run_colours(runs: Sequence[RunView]) -> list[str]:
