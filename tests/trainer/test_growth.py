@@ -294,3 +294,12 @@ def test_episodes_go_on_in_the_longer_run(strategy: str, tmp_path: Path) -> None
 
     act("run", 1)
     assert results(act("run", 2)) == results(act("whole", 2))
+
+
+@pytest.mark.slow
+@pytest.mark.needs("gymnasium")
+def test_environments_that_cannot_be_saved_are_refused(tmp_path: Path) -> None:
+    specification = mh.Specification(task="gym:CartPole-v1/mlp:steps=256", strategy="single", epochs=1)
+    mh.train(specification, out=tmp_path, quiet=True)
+    with pytest.raises(mh.UserError, match="because its environments cannot save their state"):
+        mh.train(replace(specification, epochs=2), out=tmp_path, quiet=True)

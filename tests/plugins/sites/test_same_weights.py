@@ -180,3 +180,16 @@ def test_each_site_gets_the_final_model_with_its_own_layers(tmp_path: Path) -> N
     assert north["0.weight"] == south["0.weight"] == weights(real)["0.weight"]
     assert north["3.weight"] != south["3.weight"]
     assert not list(tmp_path.glob("*/*/state-*"))
+
+
+@pytest.mark.slow
+def test_a_finished_run_cannot_grow_but_pretrained_draws_anew_as_in_a_simulation(tmp_path: Path) -> None:
+    strategy, first = "fedavg:fraction=0.67", Federation(tmp_path / "first")
+    first.train(specified(strategy))
+    with pytest.raises(UserError, match=r"because the sites have agreed to its length.*--pretrained"):
+        lab.train(specified(strategy, 4, cluster="sites"), task=Task(model=network), out=first.out)
+
+    second = specified(strategy, pretrained=first.out)
+    real = Federation(tmp_path / "second").train(second)
+    assert RunFolder(real).read_run()["generation"] == 1
+    assert_same_run(real, lab.train(second, task=everything(), out=tmp_path / "simulated"))
