@@ -236,12 +236,15 @@ def test_an_interrupted_growth_shows_no_old_results_and_loses_none(tmp_path: Pat
     train(run, 3, **options)
     for name in ("report.html", "model.pth", "notes.txt"):
         (run / name).write_text(name)
+    train(run / "inner", 1)
+    (run / "inner/config.json").touch()
     shorter = results(run)
     with pytest.raises(KeyboardInterrupt):
         train(run, 6, observer=stop_after(3), **options)
 
     left = {"run.json", "partition.json", "history.jsonl", "clients.jsonl", "checkpoints", "shorter", "notes.txt"}
-    assert {path.name for path in run.iterdir()} == left
+    assert {path.name for path in run.iterdir()} == {*left, "inner"}
+    assert (run / "inner/config.json").exists()
     kept = run / "shorter/3-rounds"
     assert results(kept) == shorter
     assert all((kept / name).exists() for name in ("report.html", "model.pth", "clients/index.json"))

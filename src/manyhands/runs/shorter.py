@@ -56,8 +56,10 @@ def forget_shorter_checkpoints(run: RunFolder) -> None:
 
 
 def _files(run: RunFolder, patterns: Iterable[str]) -> list[Path]:
+    """Return the run's own files that match, and none of another run inside its folder."""
+    others = {run.path / SHORTER, *(record.parent for record in run.path.glob("*/**/run.json"))}
     files = {file for pattern in patterns for file in run.path.glob(pattern) if file.is_file()}
-    return sorted(file for file in files if not file.is_relative_to(run.path / SHORTER))
+    return sorted(file for file in files if others.isdisjoint(file.parents))
 
 
 def _copy(files: Iterable[Path], source: Path, target: Path) -> None:

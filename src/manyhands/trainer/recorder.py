@@ -263,7 +263,8 @@ class Recorder:
         """Whether the last ``--patience`` validations have brought no improvement."""
         if not ((patience := self.specification.patience) and self._validated):
             return False
-        return sum(row["completed"] > self._best_row()["completed"] for row in self._validated[-patience:]) == patience
+        best: int = self._best_row()["completed"]
+        return len([row for row in self._validated[-patience:] if row["completed"] > best]) == patience
 
     def _reached(self, evaluation: Evaluation) -> bool:
         """Whether the first metric is what the run trains for, or better."""

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from federation import NAMES, TEST, TRAIN, Federation, everything, network, own, specified, states, weights
+from federation import NAMES, PATIENT, TEST, TRAIN, Federation, everything, network, own, specified, states, weights
 from torch import Tensor, nn
 
 from manyhands import Metric, Task, lab
@@ -187,7 +187,7 @@ def test_a_finished_run_cannot_grow_but_pretrained_draws_anew_as_in_a_simulation
     strategy, first = "fedavg:fraction=0.67", Federation(tmp_path / "first")
     first.train(specified(strategy))
     with pytest.raises(UserError, match=r"because the sites have agreed to its length.*--pretrained"):
-        lab.train(specified(strategy, 4, cluster="sites"), task=Task(model=network), out=first.out)
+        lab.train(specified(strategy, 4, cluster=PATIENT), task=Task(model=network), out=first.out)
 
     second = specified(strategy, pretrained=first.out)
     real = Federation(tmp_path / "second").train(second)
