@@ -15,9 +15,11 @@ from torch import nn
 
 import manyhands as mh
 from manyhands import lab
+from manyhands._compat.earlier_fingerprints import EarlierDigests
 from manyhands.cli.main import main
 from manyhands.learner.inspection import behaviour
 from manyhands.learner.inspection.sketches import Sketch
+from manyhands.report.results.series import collect_series
 from manyhands.runs.folder import RunFolder
 from manyhands.trainer.fingerprint import fingerprint_of, own_changes
 from manyhands.utils.observations import differences
@@ -252,3 +254,30 @@ def test_a_task_that_never_repeats_itself_goes_on_with_a_warning(tmp_path, capsy
 
 def test_observations_that_only_one_run_has_are_no_difference():
     assert differences({"a": {"digest": "1"}, "b": {"digest": "1"}}, {"b": {"digest": "2"}, "c": {}}) == ["b"]
+
+
+# ---- reports
+
+
+def test_a_report_keeps_runs_apart_that_differ_only_in_behaviour(tmp_path, monkeypatch):
+    for scale in (1.0, 2.0):
+        monkeypatch.setitem(SETTINGS, "scale", scale)
+        mh.compare([RUN], seeds=[0, 1], task=task(), out=tmp_path / str(scale), jobs=1)
+    series = collect_series([mh.RunView.read(file.parent) for file in sorted(tmp_path.rglob("run.json"))])
+    assert [[run.folder.parent.name for run in one.runs] for one in series] == [["1.0", "1.0"], ["2.0", "2.0"]]
+
+
+LAMBDAS = {"step": lambda model, batch: F.cross_entropy(model(batch[0]), batch[1])}
+
+
+def test_a_study_of_an_earlier_release_takes_more_seeds_until_its_code_changes(tmp_path):
+    (old,) = mh.compare([RUN], task=task(**LAMBDAS), out=tmp_path, jobs=1).runs
+    earlier = old.record["source"] | {"files": EarlierDigests.of(lab.prepare(RUN, task(**LAMBDAS))).files}
+    del earlier["behaviour"]
+    assert "the lambda for step" in earlier["files"]
+    RunFolder(old.folder).update_run(source=earlier)
+    study = mh.compare([RUN], seeds=[0, 1], task=task(**LAMBDAS), out=tmp_path, jobs=1)
+    assert study.runs[0].folder == old.folder
+    assert [len(row.series.runs) for row in study.contents.rows] == [2]
+    edited = task(step=lambda model, batch: 2 * F.cross_entropy(model(batch[0]), batch[1]))
+    assert mh.compare([RUN], task=edited, out=tmp_path, jobs=1).runs[0].folder != old.folder

@@ -29,7 +29,15 @@ from manyhands.report.findings.overheads import overhead_tables
 from manyhands.report.findings.sites import site_tables
 from manyhands.report.findings.uncompared import why_not_compared
 from manyhands.report.findings.worth import worth_tables
-from manyhands.report.folders import absent_runs, find_folders, named_apart, read_run, skipped_runs, studies_at
+from manyhands.report.folders import (
+    absent_runs,
+    as_recognised,
+    find_folders,
+    named_apart,
+    read_run,
+    skipped_runs,
+    studies_at,
+)
 from manyhands.report.results.labels import labelled
 from manyhands.report.results.rows import Row, by_condition, labels_of, summary_rows
 from manyhands.report.results.series import Bands, prefixes
@@ -130,7 +138,9 @@ class Contents:
         is_study = len(with_runs) == 1 and (with_runs[0] / "study.json").exists()
         study = StudyView.read(with_runs[0]) if is_study else None
         target = study.target if target is None and study else target
-        absent, unplaced = absent_runs(studies_at(paths, runs), runs)
+        studies = studies_at(paths, runs)
+        runs = as_recognised(studies, runs)
+        absent, unplaced = absent_runs(studies, runs)
         return cls(
             named_apart(runs),
             study,

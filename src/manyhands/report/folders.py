@@ -103,6 +103,19 @@ def studies_at(paths: Iterable[Path], runs: Sequence[RunView]) -> list[StudyView
     return studies
 
 
+def as_recognised(studies: Iterable[StudyView], runs: Sequence[RunView]) -> list[RunView]:
+    """Give all seeds of a study's series one fingerprint. Those of earlier releases have another form."""
+    views = {run.folder.resolve(): run for run in runs}
+    for study in studies:
+        for series in study.record.get("series", ()):
+            seeds = [folder for name in series["seeds"] if (folder := (study.folder / name).resolve()) in views]
+            newer = [folder for folder in seeds if views[folder].behaviour is not None]
+            for folder in set(seeds) - set(newer) if newer else ():
+                record = views[folder].record | {"source": views[newer[0]].record["source"]}
+                views[folder] = replace(views[folder], record=record)
+    return [views[run.folder.resolve()] for run in runs]
+
+
 def absent_runs(studies: Iterable[StudyView], runs: Sequence[RunView]) -> tuple[list[RunView], list[Label]]:
     """Find the planned runs that are not among the ``runs``, because they have not begun or cannot be read.
 

@@ -40,6 +40,7 @@ from manyhands.runs.pace import RunPace, read_pace
 from manyhands.utils.config.json_files import Json, read_json
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import ACCURACY, Measure, primary_metric_of
+from manyhands.utils.observations import Observations
 from manyhands.utils.system.files import LocalPath
 
 _AS_HTML = "manyhands.report.views:run_html"
@@ -188,6 +189,12 @@ class RunView:
         """A digest of the run's code, data and model; empty for runs of earlier versions."""
         source = self.record.get("source")
         return identity(None, source and source | {"arguments": {}})  # not all versions have recorded these
+
+    @property
+    def behaviour(self) -> Observations | None:
+        """What the run's task did with a fixed batch; None for runs of earlier versions."""
+        observations: Observations | None = self.record.get("source", {}).get("behaviour")
+        return observations
 
     @property
     def nodes(self) -> list[Json]:

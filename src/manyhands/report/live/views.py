@@ -33,7 +33,7 @@ from manyhands.report.contents import Contents
 from manyhands.report.document import Block, Figure, Priority, Sentence
 from manyhands.report.findings.run_section import plain
 from manyhands.report.findings.sites import site_tables, untested
-from manyhands.report.folders import absent_runs, read_run, studies_at
+from manyhands.report.folders import absent_runs, as_recognised, read_run, studies_at
 from manyhands.report.live.flat_fields import flat_fields
 from manyhands.report.live.index import Index
 from manyhands.report.renderers.live import render_live
@@ -149,7 +149,9 @@ class Views:
                 runs.append(read_run(self.index.folder(id_)))
             except UserError as error:
                 problems.append(f"{id_}: {error}")
-        absent, unplaced = absent_runs(studies_at(map(self.index.folder, studies), runs), runs)
+        shown = studies_at(map(self.index.folder, studies), runs)
+        runs = as_recognised(shown, runs)
+        absent, unplaced = absent_runs(shown, runs)
         contents = Contents(tuple(runs), None, tuple(problems), target, absent=absent, unplaced=unplaced)
         rows, target_leads = contents.rows, any(answers.target_leads for answers in contents.answers)
         document = comparison(contents, Priority.OVERVIEW, contents.first_figures if target_leads else ())

@@ -25,7 +25,7 @@ from manyhands.runs.statistics import Estimate, estimate
 from manyhands.utils.config.json_files import Json, flatten
 from manyhands.utils.config.values import write
 from manyhands.utils.measures import Measure
-from manyhands.utils.observations import Observations, differences
+from manyhands.utils.observations import differences
 
 Bands = Literal["interval", "std", "range", "none"]
 """what charts show of the seeds around their mean: its 95 % interval, ± their standard deviation, or their range"""
@@ -219,28 +219,27 @@ def _grouped(runs: Sequence[RunView]) -> list[list[RunView]]:
     for key, one, run in zip(keys, given, runs, strict=True):
         groups[key + json.dumps(usual.get(key) if one is None else one, sort_keys=True)].append(run)
     strategies = [BASELINE, *dict.fromkeys(run.strategy for run in runs)]
-    alike = [part for group in groups.values() for part in _by_behaviour(group)]
-    return sorted(alike, key=lambda group: (strategies.index(group[0].strategy), group[0].workers))
+    apart = [part for group in groups.values() for part in _by_behaviour(group)]
+    return sorted(apart, key=lambda group: (strategies.index(group[0].strategy), group[0].workers))
 
 
-def _by_behaviour(runs: list[RunView]) -> list[list[RunView]]:
-    """Divide runs whose task was edited between them, as by freezing a layer. A study has checked its own runs."""
-    if are_of_one_study(runs):
-        return [runs]
+def _by_behaviour(runs: Sequence[RunView]) -> list[list[RunView]]:
+    """Split runs whose tasks behave differently. A task's numbers may depend on the seed, unlike its digests."""
+
+    def differ(run: RunView, other: RunView) -> bool:
+        seen = run.behaviour or {}
+        compared = {name: one for name, one in seen.items() if run.seed == other.seed or "values" not in one}
+        return bool(differences(compared, other.behaviour or {}))
+
+    if are_of_one_study(runs):  # it has checked them
+        return [list(runs)]
     parts: list[list[RunView]] = []
     for run in runs:
-        for part in parts:
-            if not any(differences(_behaviour(other), _behaviour(run)) for other in part):
-                part.append(run)
-                break
+        if fitting := [part for part in parts if not any(differ(run, other) for other in part)]:
+            fitting[0].append(run)
         else:
             parts.append([run])
     return parts
-
-
-def _behaviour(run: RunView) -> Observations:
-    observations: Observations = run.record.get("source", {}).get("behaviour", {})
-    return observations
 
 
 def run_colours(runs: Sequence[RunView]) -> list[str]:
