@@ -3,7 +3,7 @@
 import dis
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from itertools import islice
 from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
@@ -115,7 +115,8 @@ def _with_members(value: object, names: list[str], seen: set[int]) -> Iterator[o
             yield from _with_members(vars(value).get(name), names, seen)
 
 
-def global_names(code: CodeType) -> set[str]:
+@lru_cache(maxsize=4096)
+def global_names(code: CodeType) -> frozenset[str]:
     """Return the global names that a function uses, also in the functions inside it."""
     steps = [step for inner in with_inner(code) for step in dis.get_instructions(inner)]
-    return {str(step.argval) for step in steps if step.opname in ("LOAD_GLOBAL", "LOAD_NAME")}
+    return frozenset(str(step.argval) for step in steps if step.opname in ("LOAD_GLOBAL", "LOAD_NAME"))

@@ -172,7 +172,7 @@ class _Trial:
         samples = min(EXAMPLES, task.batch_size_of("test") or EXAMPLES)
         source = task.train if task.acting else task.test  # its test samples are only seeds
         with self.leaving_no_trace(), evaluation_mode(self.model):
-            passed, outcome = self._forward(EvaluationStep, _first(source, samples), look=True)
+            passed, outcome = self._forward(EvaluationStep, _first(source, samples))
             for metric in task.metrics:
                 if isinstance(metric, Metric) and not task.acting:
                     with suppress(Exception), torch.no_grad():  # an AUC of a few samples may have no value
@@ -184,7 +184,7 @@ class _Trial:
     def train(self) -> tuple[_Pass, Sketch, list[bool]]:
         """Return the pass, the gradient, and whether each trainable parameter has got one."""
         with self.leaving_no_trace():
-            passed, outcome = self._forward(TaskStep, _first(self.task.train, EXAMPLES), look=False)
+            passed, outcome = self._forward(TaskStep, _first(self.task.train, EXAMPLES))
             if not self.task.update:
                 outcome.loss.backward()  # type: ignore[no-untyped-call]
         gradients = [parameter.grad for parameter in trainable(self.model)]
@@ -192,12 +192,12 @@ class _Trial:
         gradient = Sketch.of(part for part in gradients if part is not None)
         return passed, gradient, [part is not None for part in gradients]
 
-    def _forward(self, kind: type[TaskStep], batch: Any, *, look: bool) -> tuple[_Pass, StepOutput]:
+    def _forward(self, kind: type[TaskStep], batch: Any) -> tuple[_Pass, StepOutput]:
         task = self.task
         step = kind(task, loss_of(task) if task.loss is None else OwnLoss(_copy_of_loss(task.loss)))
         before = torch.default_generator.get_state()
         with outputs_of(self.model, look=True) as outputs:
-            outcome = step(self.model, on_device(task.unpack(batch), CPU), look=look)
+            outcome = step(self.model, on_device(task.unpack(batch), CPU))
         basis = "" if before.equal(torch.default_generator.get_state()) else _dropout_mask()
         return _Pass(Sketch.of(tensors_in(outputs or outcome.outputs)), Sketch.of([outcome.loss]), basis), outcome
 
