@@ -155,6 +155,10 @@ class Legacy:
             return stored | {"data": today["data"]}
         return stored
 
+    def fingerprint_for(self, experiment: Experiment, today: Json) -> Json | None:
+        """The stored `fingerprint`, to compare with the one that an experiment has ``today``."""
+        return self.fingerprint(today, experiment.task, EarlierDigests.of(experiment))
+
     def revised(self, specification: Specification, experiment: Experiment) -> str:
         """The fixes since the stored run that concern it, in words; empty if there are none.
 

@@ -5,7 +5,7 @@ from typing import Any
 from manyhands.tasks.sources import Items, Source
 from manyhands.tasks.task import Task
 from manyhands.utils.config.own_code import is_of_package
-from manyhands.utils.reachable import class_or_function_of, own_functions
+from manyhands.utils.config.reachable import class_or_function_of, own_functions
 
 
 def parts_with_code(task: Task) -> dict[str, Any]:

@@ -26,8 +26,8 @@ from manyhands.utils.config import syntax
 from manyhands.utils.config.loaded_source import loaded_text, own_file, present_text
 from manyhands.utils.config.own_code import NEVER_YOURS, is_installed, is_yours, without_addresses
 from manyhands.utils.config.own_files import loaded_files, module_of
+from manyhands.utils.config.reachable import global_names
 from manyhands.utils.errors import UserError
-from manyhands.utils.reachable import global_names
 
 Code = type | Callable[..., Any]
 ALL = "*"

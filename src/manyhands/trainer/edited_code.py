@@ -17,8 +17,8 @@ from manyhands.trainer.fingerprint import codes_of, parts_of_run
 from manyhands.utils.config import syntax
 from manyhands.utils.config.loaded_source import Namespace, keep_text, loaded_text, own_file, present_text, read_late
 from manyhands.utils.config.own_files import loaded_files
+from manyhands.utils.config.reachable import own_functions, with_inner
 from manyhands.utils.errors import UserError
-from manyhands.utils.reachable import own_functions, with_inner
 from manyhands.utils.system import terminal
 
 if TYPE_CHECKING:

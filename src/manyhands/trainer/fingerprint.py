@@ -24,9 +24,9 @@ from manyhands.trainer.code_digests import Code, OwnFiles, digest_of_functions, 
 from manyhands.trainer.specification import Specification
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.own_code import NEVER_YOURS, is_of_package, without_addresses
+from manyhands.utils.config.reachable import class_or_function_of, own_functions
 from manyhands.utils.config.values import parts_of
 from manyhands.utils.observations import Observation, Observations, differences
-from manyhands.utils.reachable import class_or_function_of, own_functions
 
 if TYPE_CHECKING:
     from torch import nn

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 
-from manyhands._compat.earlier_fingerprints import EarlierDigests
 from manyhands._compat.legacy import Legacy
 from manyhands.runs.folder import RunFolder
 from manyhands.trainer.backend import backend_of
@@ -25,7 +24,7 @@ def check_same_task(
     legacy = Legacy(folder.read_run())
     experiment = backend_of(experiment.specification.cluster).as_stored(experiment, folder)
     today = fingerprint_of(experiment)
-    stored = legacy.fingerprint(today, experiment.task, EarlierDigests.of(experiment))
+    stored = legacy.fingerprint_for(experiment, today)
     if not (stored and (changes := own_changes(stored, today))):
         return
 

@@ -40,8 +40,8 @@ from manyhands.tasks.shapes import copy_of
 from manyhands.tasks.sources import Items, Source, digest_of, is_read_lazily
 from manyhands.tasks.task import Task
 from manyhands.utils import seeds
+from manyhands.utils.config.reachable import reachable
 from manyhands.utils.observations import Observation, Observations
-from manyhands.utils.reachable import reachable
 from manyhands.utils.system.defaults import exact_products
 from manyhands.utils.system.device import CPU
 from manyhands.utils.system.tensors import evaluation_mode, trainable

@@ -32,7 +32,7 @@ class Sketch(NamedTuple):
         """Project the tensors. Numbers that are not finite count as 0."""
         generator, folded, squares = seeds.stream("sketch", "rows"), np.zeros(_WIDTH), 0.0
         for tensor in tensors:
-            for part in tensor.detach().to_dense().flatten().split(_AT_ONCE):
+            for part in torch.split(tensor.detach().to_dense().flatten(), _AT_ONCE):
                 numbers = part.real.to("cpu", torch.float64).nan_to_num(0, 0, 0).numpy()
                 rows = np.pad(numbers, (0, -len(numbers) % _WIDTH)).reshape(-1, _WIDTH)
                 folded += np.einsum("r,rw->w", 0.5 + generator.random(len(rows)), rows)  # unlike @, it has no threads

@@ -18,9 +18,9 @@ from typing import Any, TypeVar
 
 from manyhands.utils.config.loaded_source import Namespace, keep_text, loaded_text, own_file
 from manyhands.utils.config.own_code import errors_name_the_line, file_of, is_installed
+from manyhands.utils.config.reachable import own_functions
 from manyhands.utils.config.text_files import check_size, line_at, read_bytes
 from manyhands.utils.errors import UserError
-from manyhands.utils.reachable import own_functions
 
 T = TypeVar("T")
 
