@@ -67,7 +67,7 @@ def test_a_wrong_task(heading: str, capsys: pytest.CaptureFixture[str]) -> None:
 @pytest.mark.slow
 def test_a_folder_with_another_run(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(TRAIN.split()) == 0
-    assert main(TRAIN.replace("--epochs 1", "--epochs 2").split()) == 2
+    assert main(f"{TRAIN} --lr 0.01".split()) == 2
     assert_shown("The folder already has a run", capsys.readouterr().err)
 
 
