@@ -5,9 +5,10 @@ import re
 from contextlib import suppress
 from typing import NamedTuple
 
-from manyhands.trainer.code_digests import ALL, Code, OwnFiles, short_digest
+from manyhands.trainer.code_digests import ALL, OwnFiles, short_digest
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.fingerprint import codes_of, digests_of_settings, given_functions, model_digest
+from manyhands.trainer.typed_code import Code
 from manyhands.utils.config.reachable import class_or_function_of
 
 _BIAS_OF_NORM = re.compile(r"(affine=\w+), bias=\w+")

@@ -5,38 +5,25 @@ import. Of installed packages, the whole files count that define these classes a
 """
 
 import ast
-import dataclasses
-import dis
 import hashlib
-import inspect
 import linecache
-import reprlib
 import sys
-import textwrap
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from functools import cache, cached_property, partial
-from importlib.util import decode_source
+from functools import cache, cached_property
 from pathlib import Path
-from types import CodeType, FunctionType, ModuleType
-from typing import Any
+from types import FunctionType, ModuleType
 
+from manyhands.trainer.typed_code import Code, TypedCode, WithoutDocstrings, instructions, is_generated, text_with
 from manyhands.utils.config import syntax
 from manyhands.utils.config.loaded_source import loaded_text, own_file, present_text
-from manyhands.utils.config.own_code import NEVER_YOURS, is_installed, is_yours, without_addresses
-from manyhands.utils.config.own_files import loaded_files, module_of
+from manyhands.utils.config.own_code import NEVER_YOURS, is_installed
+from manyhands.utils.config.own_files import from_here, import_root, loaded_files, module_of
 from manyhands.utils.config.reachable import global_names
 from manyhands.utils.errors import UserError
 
-Code = type | Callable[..., Any]
 ALL = "*"
 """instead of a name: all code of a file"""
-_PLAIN = (bool, int, float, complex, str, bytes, type(None))
-_WRAPPED = ("__wrapped__", "__func__", "fget", "fset")
-"""where static methods, properties and cached functions have the function itself"""
-_OF_DATACLASSES = ("<string>", dataclasses.__file__, reprlib.__file__)
-"""files of the methods that ``dataclass`` makes; since Python 3.13, ``reprlib`` wraps one of them"""
 
 
 def short_digest(*texts: str) -> str:
@@ -78,8 +65,7 @@ class OwnFiles:
         file = self.file_of(code)
         if not file or is_installed(file):
             return ""
-        shown = file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file
-        return f"{shown.as_posix()}:{code.__qualname__}"
+        return f"{from_here(file).as_posix()}:{code.__qualname__}"
 
     def digests(self, codes: Iterable[Code]) -> dict[str, str]:
         """Return a digest of the used part of each file that the code uses, by its path from the folder of imports.
@@ -91,13 +77,13 @@ class OwnFiles:
         codes = list(codes)
         for code in codes:  # and those that code from a notebook has imported
             if not (file := self.file_of(code)):
-                typed = _Typed(code.__module__)
+                typed = TypedCode(code.__module__)
                 typed.add(code)
                 digests[code.__qualname__] = short_digest(*typed.texts)
                 codes += [other for other in typed.imported if other not in codes]
                 wanted += [_whole(module) for module in typed.modules]
                 continue
-            root = file.parents[code.__module__.count(".") + (file.name == "__init__.py")]
+            root = import_root(file, code.__module__)
             if is_installed(file):
                 digests[file.relative_to(root).as_posix()] = _whole_digest(file, file.stat().st_mtime_ns)
             else:
@@ -137,6 +123,11 @@ _Place = tuple[Path, Path, str]
 """the folder of imports, a file, and a name in it"""
 
 
+def _whole(module: ModuleType) -> _Place:
+    file = Path(str(module.__file__)).resolve()
+    return import_root(file, module.__name__), file, ALL
+
+
 @cache
 def _whole_digest(file: Path, changed: int) -> str:
     """The digest of a whole file. ``changed``, the time of its last change, keeps the cache up to date."""
@@ -167,17 +158,10 @@ def _statements(text: bytes) -> tuple[_Statement, ...]:
 def parsed(text: bytes) -> ast.Module:
     """Parse a file without its docstrings. One that is half edited has no statements."""
     try:
-        tree: ast.Module = _WithoutTexts().visit(syntax.parse(text))
+        tree: ast.Module = WithoutDocstrings().visit(syntax.parse(text))
     except (SyntaxError, ValueError):
         return ast.Module([], [])
     return tree
-
-
-class _WithoutTexts(ast.NodeTransformer):
-    """Removes docstrings."""
-
-    def visit_Expr(self, node: ast.Expr) -> ast.Expr | None:
-        return None if isinstance(node.value, ast.Constant) else node
 
 
 def _read(node: ast.stmt) -> _Statement:
@@ -224,19 +208,13 @@ def digest_of_functions(functions: Iterable[FunctionType]) -> str:
 def _definitions_of(function: FunctionType) -> list[str]:
     """Return the definition of a function. It may be one of several lambdas in a line, so these all count."""
     code = function.__code__
-    if code.co_filename in _OF_DATACLASSES and function.__name__.startswith("__"):
+    if is_generated(function):
         return []
-    text = _text_with(function) or "".join(linecache.getlines(code.co_filename)).encode()
+    text = text_with(function) or "".join(linecache.getlines(code.co_filename)).encode()
     name = function.__qualname__ if function.__name__ == code.co_name else code.co_qualname
     namesakes = [node for qualified, node in _functions_in(text) if qualified == name]
     in_line = [node for node in namesakes if node.lineno == code.co_firstlineno]
-    return [ast.unparse(node) for node in in_line or namesakes] or ["\n".join(_instructions(code))]
-
-
-def _text_with(function: FunctionType) -> bytes | None:
-    """Return the loaded text of the file from which a function was compiled; None if that is no file of yours."""
-    file = own_file(function.__globals__)
-    return loaded_text(function.__globals__) if file and file.name == Path(function.__code__.co_filename).name else None
+    return [ast.unparse(node) for node in in_line or namesakes] or ["\n".join(instructions(code))]
 
 
 @cache
@@ -254,114 +232,3 @@ def _functions_in(text: bytes) -> "list[tuple[str, ast.FunctionDef | ast.AsyncFu
             prefix += f"{node.name}."
         left += [(prefix, child) for child in ast.iter_child_nodes(node)]
     return functions
-
-
-# ---- code from a notebook or a prompt, which is in no file
-
-
-def _whole(module: ModuleType) -> tuple[Path, Path, str]:
-    file = Path(str(module.__file__)).resolve()
-    return file.parents[module.__name__.count(".") + (file.name == "__init__.py")], file, ALL
-
-
-class _Typed:
-    """The texts of functions and classes that a module without a file defines, and the values that they use."""
-
-    def __init__(self, module: str) -> None:
-        self.module = module
-        self.texts: list[str] = []
-        self.imported: list[Code] = []
-        """classes and functions of yours from other modules"""
-        self.modules: list[ModuleType] = []
-        """of yours"""
-        self._seen: dict[int, object] = {}
-
-    def add(self, value: Any) -> None:
-        """Add a value, and all that it consists of or uses."""
-        if isinstance(value, _PLAIN):
-            self.texts.append(repr(value))
-        elif id(value) not in self._seen:
-            self._seen[id(value)] = value
-            self._add_new(value)
-
-    def _add_new(self, value: Any) -> None:
-        wrapped = [inside for name in _WRAPPED if (inside := getattr(value, name, None)) is not None]
-        if isinstance(value, ModuleType):
-            self.modules += [value] if getattr(value, "__file__", None) and is_yours(value.__name__) else []
-        elif isinstance(value, type | FunctionType):
-            if value.__module__ not in (self.module, None):  # None: made for a class outside of sys.modules
-                self.imported += [value] if is_yours(value.__module__) else []
-            elif isinstance(value, type):
-                self._add_class(value)
-            else:
-                self._add_function(value)
-        elif wrapped:
-            self._add_all(wrapped)
-        elif isinstance(value, partial):
-            self._add_all([value.func, value.args, value.keywords])
-        elif isinstance(value, cached_property):
-            self.add(value.func)
-        elif isinstance(value, dict):
-            self._add_all([one for pair in value.items() for one in pair])
-        elif isinstance(value, list | tuple):
-            self._add_all(value)
-        elif isinstance(value, set | frozenset):
-            self.texts.append(str(sorted(map(repr, value))))
-        elif hasattr(value, "tolist"):  # a tensor or an array
-            self.texts += [str(value.dtype), str(value.tolist())]
-        elif is_yours(type(value).__module__):
-            self.add(type(value))
-            self.add(getattr(value, "__dict__", {}))
-        else:
-            self.texts.append(without_addresses(repr(value)))
-
-    def _add_all(self, values: Sequence[Any]) -> None:
-        self.texts.append(f"{len(values)} values")
-        for value in values:
-            self.add(value)
-
-    def _add_class(self, code: type) -> None:
-        for base in code.__bases__:
-            self.add(base)
-        for name, value in vars(code).items():
-            if name[:2] != "__" or isinstance(value, FunctionType):
-                self.texts.append(name)
-                self.add(value)
-
-    def _add_function(self, function: FunctionType) -> None:
-        if function.__code__.co_filename in _OF_DATACLASSES and function.__name__.startswith("__"):
-            return
-        try:
-            source = textwrap.dedent(_source_of(function))
-            self.texts.append(ast.unparse(_WithoutTexts().visit(syntax.parse(source))))
-        except SyntaxError:  # part of a statement, such as a lambda
-            self.texts.append(source)
-        except OSError:  # from a prompt or the standard input
-            self.texts += _instructions(function.__code__)
-            self._add_all([function.__defaults__, function.__kwdefaults__])
-        for name in sorted(global_names(function.__code__) & function.__globals__.keys()):
-            self.texts.append(name)
-            self.add(function.__globals__[name])
-        for cell in function.__closure__ or ():
-            with suppress(ValueError):  # it has no value yet
-                self.add(cell.cell_contents)
-
-
-def _source_of(function: FunctionType) -> str:
-    """Like ``inspect.getsource``, but from the text that Python has loaded."""
-    text = _text_with(function)
-    if text is None or text == present_text(Path(function.__code__.co_filename)):
-        return inspect.getsource(function)
-    lines = decode_source(text).splitlines(keepends=True)
-    return "".join(inspect.getblock(lines[function.__code__.co_firstlineno - 1 :]))
-
-
-def _instructions(code: CodeType) -> Iterator[str]:
-    """What a function without a text does, for this version of Python."""
-    yield str(code.co_varnames)
-    for step in dis.get_instructions(code):
-        if isinstance(step.argval, CodeType):
-            yield from _instructions(step.argval)
-        else:
-            values = sorted(map(repr, step.argval)) if isinstance(step.argval, frozenset) else step.argrepr
-            yield f"{step.opname} {values}"

@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING
 
 import psutil
 
-from manyhands.trainer.code_digests import Code, OwnFiles, parsed
+from manyhands.trainer.code_digests import OwnFiles, parsed
 from manyhands.trainer.fingerprint import codes_of, parts_of_run
+from manyhands.trainer.typed_code import Code
 from manyhands.utils.config import syntax
 from manyhands.utils.config.loaded_source import Namespace, keep_text, loaded_text, own_file, present_text, read_late
-from manyhands.utils.config.own_files import loaded_files
+from manyhands.utils.config.own_files import from_here, loaded_files
 from manyhands.utils.config.reachable import own_functions, with_inner
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal
@@ -52,10 +53,10 @@ def check_loaded_code(experiment: "Experiment", *, is_imported_again: bool = Fal
             continue
         if text is None or is_imported_again or namespaces[file].get("__name__") != "__main__":
             raise UserError(
-                f"{_shown(file)} has changed since Python loaded it, so the run would use its earlier code: restart "
+                f"{from_here(file)} has changed since Python loaded it, so the run would use its earlier code: restart "
                 "Python, or the kernel of your notebook"
             )
-        _warn_once(f"{_shown(file)} has changed since it started: these runs use its earlier code")
+        _warn_once(f"{from_here(file)} has changed since it started: these runs use its earlier code")
 
 
 def _differs_for(codes: Sequence[Code], file: Path, text: bytes | None, present: bytes) -> bool:
@@ -78,15 +79,18 @@ def _running_text(file: Path, namespace: Namespace, functions: Sequence[Function
     running = set(map(_summary, codes))
     constants, rest = _constants_and_rest(present)
     has_present_constants = all(repr(namespace.get(name, value)) == repr(value) for name, value in constants.items())
-    if running <= _compiled(loaded):
-        if loaded == present:
-            return loaded if has_present_constants or file not in read_late else None
-        if not (has_present_constants and rest == _constants_and_rest(loaded)[1]):
-            return loaded
-    elif not running <= _compiled(present):
-        return None
-    keep_text(namespace, file, present)
-    return present
+    runs_loaded_functions = running <= _compiled(loaded)
+    if runs_loaded_functions and loaded == present:
+        was_edited_before_reading = file in read_late and not has_present_constants
+        return None if was_edited_before_reading else loaded
+    if runs_loaded_functions:
+        is_updated = has_present_constants and rest == _constants_and_rest(loaded)[1]
+    else:
+        is_updated = running <= _compiled(present)
+    if is_updated:
+        keep_text(namespace, file, present)
+        return present
+    return loaded if runs_loaded_functions else None
 
 
 def _constants_and_rest(text: bytes) -> tuple[dict[str, object], list[str]]:
@@ -134,10 +138,6 @@ def _words(code: CodeType) -> Iterator[str]:
             yield str(sorted(map(repr, step.argval))) if isinstance(step.argval, frozenset) else repr(step.argval)
         else:
             yield f"{step.opname} {step.argval!r}"
-
-
-def _shown(file: Path) -> Path:
-    return file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file
 
 
 @cache

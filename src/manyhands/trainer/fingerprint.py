@@ -20,8 +20,9 @@ from manyhands._compat.revisions import revisions_of
 from manyhands.runs.folder import weights_file
 from manyhands.tasks.registry import hub_revision
 from manyhands.trainer import arguments
-from manyhands.trainer.code_digests import Code, OwnFiles, digest_of_functions, short_digest
+from manyhands.trainer.code_digests import OwnFiles, digest_of_functions, short_digest
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.typed_code import Code
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.own_code import NEVER_YOURS, is_of_package, without_addresses
 from manyhands.utils.config.reachable import class_or_function_of, own_functions

@@ -16,7 +16,8 @@ from manyhands.strategies.auto import AUTO, short_run_warning
 from manyhands.strategies.single import Single
 from manyhands.tasks.keras_models import AdaptedModel
 from manyhands.trainer.baselines import POOR_RESULT
-from manyhands.trainer.earlier_runs import earlier_runs, uncounted_runs_warnings, with_earlier_rounds
+from manyhands.trainer.earlier_privacy import uncounted_runs_warnings, with_earlier_rounds
+from manyhands.trainer.earlier_runs import earlier_runs
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.own_strategy import must_earn_epsilon, privacy_warnings
 from manyhands.trainer.runtime import Runtime

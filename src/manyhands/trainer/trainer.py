@@ -19,7 +19,7 @@ from manyhands.trainer.baselines import POOR_RESULT
 from manyhands.trainer.callback import Observer, as_callback, check_observer
 from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.display import RunBar, SummaryCallback
-from manyhands.trainer.earlier_runs import uncounted_runs_warnings
+from manyhands.trainer.earlier_privacy import uncounted_runs_warnings
 from manyhands.trainer.edited_code import check_loaded_code
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.fingerprint import fingerprint_of

@@ -21,7 +21,7 @@ from manyhands.strategies.federated import Federated
 from manyhands.trainer import baselines
 from manyhands.trainer.callback import Callback, Observer, as_callback
 from manyhands.trainer.checkpoint import Checkpoint
-from manyhands.trainer.earlier_runs import with_earlier_rounds
+from manyhands.trainer.earlier_privacy import with_earlier_rounds
 from manyhands.trainer.early import EarlyRows, Snapshot, position
 from manyhands.trainer.evaluator import PERSONAL, AtClient, Compute, Evaluator, Job
 from manyhands.trainer.kernel_choice import Kernels

@@ -75,6 +75,11 @@ def loaded(file: Path) -> ModuleType | None:
     return module if Path(str(module.__file__)).is_absolute() else None  # the current folder may have changed
 
 
+def from_here(file: Path) -> Path:
+    """Return a path from the current folder, if the file is below it."""
+    return file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file
+
+
 def module_of(code: Any) -> ModuleType | None:
     """Return the module that defines a class or function, also while another folder is in use."""
     for modules in _waiting.values():
@@ -184,7 +189,12 @@ def _folder_of(namespace: Namespace) -> Path | None:
         return None
     if _WAS_RUN not in namespace and (named := Path(namespace["__file__"])).is_absolute():
         file = named.parent.resolve() / named.name  # a link belongs to the folder that it is in
-    depth = str(namespace.get("__name__")).count(".") + (file.name == "__init__.py")
+    return import_root(file, str(namespace.get("__name__")))
+
+
+def import_root(file: Path, module: str) -> Path:
+    """Return the folder from which a file is imported as the module of this name."""
+    depth = module.count(".") + (file.name == "__init__.py")
     return file.parents[min(depth, len(file.parents) - 1)]
 
 
