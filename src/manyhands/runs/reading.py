@@ -428,8 +428,8 @@ def guessed(run: RunView) -> float:
 def has_learned_nothing(run: RunView) -> bool:
     """Whether the final model is no better than guessing or, without classes, than the untrained one.
 
-    An accuracy must exceed `guessed` by two standard errors. Any other metric must have improved by 1 %, and a share
-    that grows by `LEAST_GAIN`.
+    An accuracy must exceed `guessed` by two standard errors. Any other metric must improve by 1 %. A rising share must
+    also gain `LEAST_GAIN`.
     """
     headline, score = run.headline, final(run, run.headline.key)
     if score is None or not run.finished or _knows_rare_class(run):

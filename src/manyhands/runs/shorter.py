@@ -1,4 +1,4 @@
-"""The files of a run that grows: those with which it goes on, and the results that belong to its shorter self."""
+"""Copies a run's state and results before it trains for longer."""
 
 import os
 import shutil
