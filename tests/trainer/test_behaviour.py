@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -17,7 +18,7 @@ import manyhands as mh
 from manyhands import lab
 from manyhands._compat.earlier_fingerprints import EarlierDigests
 from manyhands.cli.main import main
-from manyhands.learner.inspection import behaviour
+from manyhands.learner.inspection import behaviour, profiling
 from manyhands.learner.inspection.sketches import Sketch
 from manyhands.report.results.series import collect_series
 from manyhands.runs.folder import RunFolder
@@ -122,13 +123,35 @@ def test_the_probe_changes_no_result_and_no_stream(tmp_path, monkeypatch):
     observed = RunFolder(tmp_path / "probed").read_run()["source"]["behaviour"]
     assert {"the training items", "the gradient", "the test loss"} <= observed.keys()
     monkeypatch.setattr(behaviour.BehaviourProbe, "observe", lambda *_: {})
-    monkeypatch.setattr(behaviour, "observe_items", lambda _: {})
+    monkeypatch.setattr(profiling, "observe_items", lambda _: {})
     assert outcome("plain") == probed
 
 
 def test_a_dataset_with_generators_is_the_same_after_it_was_used():
     dataset = Noisy()
     assert not own_changes(source(task(train=dataset)), source(task(train=dataset)))
+
+
+def test_a_dataset_that_is_changed_in_place_is_noticed():
+    class Scaled(torch.utils.data.TensorDataset):
+        scale = 1
+
+        def __getitem__(self, row):
+            return self.scale * X[row], DATA[1][row]
+
+    same = task(train=(dataset := Scaled(*DATA)))
+    before, dataset.scale = source(same), 2
+    assert own_changes(before, source(same)) == "the training items changed"
+
+
+def test_so_is_a_dropout_that_is_switched_on(monkeypatch):
+    class Dropping(Net):
+        def forward(self, inputs):
+            return F.dropout(nn.Linear.forward(self, inputs), SETTINGS["scale"] - 1, self.training)
+
+    before = source(task(model=Dropping))
+    monkeypatch.setitem(SETTINGS, "scale", 1.1)
+    assert "the outputs in training mode" in differences(before["behaviour"], source(task(model=Dropping))["behaviour"])
 
 
 # ---- rounding
@@ -254,6 +277,27 @@ def test_a_task_that_never_repeats_itself_goes_on_with_a_warning(tmp_path, capsy
 
 def test_observations_that_only_one_run_has_are_no_difference():
     assert differences({"a": {"digest": "1"}, "b": {"digest": "1"}}, {"b": {"digest": "2"}, "c": {}}) == ["b"]
+
+
+def test_a_study_does_not_take_the_run_that_another_task_has_begun_meanwhile(tmp_path, monkeypatch):
+    run = mh.lab.Trainer.run
+
+    def let_another_command_train(*arguments, **options):
+        path = run(*arguments, **options)
+        second = tmp_path / json.loads((tmp_path / "study.json").read_text())["runs"][1]
+        shutil.copytree(path, second)
+        falsify(RunFolder(second))
+        return path
+
+    monkeypatch.setattr(mh.lab.Trainer, "run", let_another_command_train)
+    monkeypatch.setattr("manyhands.studies.study._train_all", first_only)
+    with pytest.raises(mh.UserError, match=r"another command has begun .* but the gradient changed"):
+        mh.compare([RUN], seeds=[0, 1], task=task(), out=tmp_path, jobs=1)
+
+
+def first_only(runs, jobs, display, when_idle):
+    with runs[0].shown(display) as observer:
+        runs[0].train(observer)
 
 
 # ---- reports

@@ -24,6 +24,7 @@ from manyhands.trainer.specification import Specification
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import Measure
+from manyhands.utils.observations import roughly
 
 VALIDATION_SHARE, VALIDATION_SAMPLES = 0.2, 1000
 """the most that is held out of the training samples, if the task has no validation data"""
@@ -116,7 +117,8 @@ class Question:
 
     def source(self, run: Specification) -> Json:
         """The code and the data of a run of the task; see `make_fingerprint`."""
-        return make_fingerprint(run, self.alone.task, self.alone.architecture.meta_module)
+        source = make_fingerprint(run, self.alone.task, self.alone.architecture.meta_module)
+        return source | {"behaviour": roughly(source["behaviour"])}
 
     def settings(self) -> list[Setting]:
         """All that may be recommended. One worker and DDP are always among them, and no worker is without a client."""
@@ -174,4 +176,4 @@ def digest_of(experiment: Experiment) -> str:
     source = fingerprint_of(experiment)
     options = experiment.specification.to_json()
     del options["cluster"]["profile"]
-    return identity({"options": options, "behaviour": source["behaviour"]} if source["behaviour"] else options, source)
+    return identity(options | roughly(source["behaviour"]), source)

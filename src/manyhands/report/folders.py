@@ -109,10 +109,10 @@ def as_recognised(studies: Iterable[StudyView], runs: Sequence[RunView]) -> list
     for study in studies:
         for series in study.record.get("series", ()):
             seeds = [folder for name in series["seeds"] if (folder := (study.folder / name).resolve()) in views]
-            newer = [folder for folder in seeds if views[folder].behaviour is not None]
-            for folder in set(seeds) - set(newer) if newer else ():
-                record = views[folder].record | {"source": views[newer[0]].record["source"]}
-                views[folder] = replace(views[folder], record=record)
+            sources = [views[folder].record["source"] for folder in seeds if views[folder].behaviour is not None]
+            if sources:
+                for folder in seeds:
+                    views[folder] = replace(views[folder], record=views[folder].record | {"source": sources[0]})
     return [views[run.folder.resolve()] for run in runs]
 
 

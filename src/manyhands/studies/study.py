@@ -129,6 +129,8 @@ def run_study(
     while left := [run for run in runs if run.is_free()]:
         with watching(len(left)) as display:
             _train_all(left, jobs and min(jobs, most_processes()), display, when_idle)
+    for run in runs:
+        run.check_if_of_others()
     if busy := sum(run.folder.is_busy() for run in runs):
         some = "1 run" if busy == 1 else f"{busy} runs"
         tell(f"other commands are working on {some}: run this one again when they have finished")
@@ -339,6 +341,11 @@ class _Run:
             if not (self.folder.path / "run.json").exists():
                 raise
 
+    def check_if_of_others(self) -> None:
+        """Raise UserError if another command has begun this run meanwhile, with a task that behaves differently."""
+        if not self.tried and self.folder.is_begun() and (change := self.planned.why_not(self.folder.read_run())):
+            raise UserError(f"another command has begun {self.folder.path}, but {change}: run this one again")
+
     def take_over(self, other: RunFolder, retime: Retime) -> None:
         """Make this run from the same one on another network. If that is impossible, it is left to be trained."""
         path, cluster = self.folder.path, self.planned.specification.cluster.require(Simulated)
@@ -351,9 +358,9 @@ class _Run:
         path, shared = self.folder.path, self.planned.preparations
         try:
             prepared = Trainer(shorter.path).prepare(self.planned.specification, shared.task, shared=shared)
-            if not (growth := Growth.of(shorter, prepared)):
-                return
-            with disk_errors(path), TemporaryDirectory(prefix=".", dir=path.parent) as scratch:
+            with shorter.locked(), disk_errors(path), TemporaryDirectory(prefix=".", dir=path.parent) as scratch:
+                if not (growth := Growth.of(shorter, prepared)):
+                    return
                 copy = Path(scratch, path.name)
                 copy_state(shorter, copy, describe_copy(shorter.read_run(), path))
                 growth.apply(RunFolder(copy))

@@ -213,4 +213,4 @@ class Profile:
     passes: ForwardPasses
     """in float32"""
     behaviour: Observations = field(default_factory=dict)
-    """what it does with a fixed batch; empty if it is built in, or was profiled without its weights"""
+    """what it does with a fixed batch; empty if it is built in, or is only predicted"""

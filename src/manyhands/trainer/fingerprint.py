@@ -101,7 +101,7 @@ def _classes_of(specification: Specification) -> list[type]:
 
 def _behaviour(specification: Specification, task: "Task", model: "nn.Module") -> Observations:
     """Return what the task does, after the definitions of all functions of yours that the run can reach."""
-    from manyhands.learner.inspection.behaviour import observe_items, observe_structure
+    from manyhands.learner.inspection.behaviour import observe_structure
     from manyhands.tasks.own_parts import is_all_built_in
 
     observations: Observations = {}
@@ -111,7 +111,7 @@ def _behaviour(specification: Specification, task: "Task", model: "nn.Module") -
     if not is_all_built_in(task):
         metrics = [(metric.name, metric.higher_is_better) for metric in task.metrics]
         observations["the metrics"] = Observation(digest=short_digest(repr(metrics)))
-        observations |= observe_structure(model) | observe_items(task)
+        observations |= observe_structure(model)
     return observations | (task.profile.behaviour if task.profile else {})
 
 

@@ -13,7 +13,7 @@ class Observation(TypedDict):
     tolerance: NotRequired[float]
     """the largest distance from ``values`` that rounding explains"""
     basis: NotRequired[str]
-    """what else it depends on. Observations on different bases say nothing about each other"""
+    """what else it depends on. Two observations with different bases say nothing about each other"""
 
 
 Observations = dict[str, Observation]
@@ -27,8 +27,16 @@ def differences(before: Mapping[str, Observation], now: Mapping[str, Observation
 
 def _differ(before: Observation, now: Observation) -> bool:
     if before.get("basis") != now.get("basis"):
-        return False
+        return not (before.get("basis") and now.get("basis"))  # only one of them depends on something else
     old, new = before.get("values", []), now.get("values", [])
     if before.get("digest") != now.get("digest") or len(old) != len(new):
         return True
     return dist(old, new) > max(before.get("tolerance", 0.0), now.get("tolerance", 0.0))
+
+
+def roughly(observations: Mapping[str, Observation]) -> dict[str, object]:
+    """Return their digests, and their numbers with three digits. That suits a cache, where a miss is safe."""
+    return {
+        name: observation.get("digest") or [f"{value:.3g}" for value in observation.get("values", [])]
+        for name, observation in observations.items()
+    }

@@ -4,8 +4,8 @@ The model computes on the processor with plain PyTorch, whatever device and kern
 threads still round differently. So a second copy takes the same steps with slightly disturbed weights, which shows how
 much rounding matters to this model.
 
-The probe leaves no trace. It works on copies of the model and the loss, and puts all random generators back. What
-fails here is left out, because the profiling or the run explains that failure.
+The probe leaves no trace. Its copies of the model and the loss share their weights, in which it flips one bit and then
+restores it. It also puts all random generators back. What fails here is left out.
 """
 
 import warnings
@@ -14,7 +14,6 @@ from contextlib import contextmanager, suppress
 from copy import copy, deepcopy
 from functools import partial
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -40,6 +39,7 @@ from manyhands.tasks.shapes import copy_of
 from manyhands.tasks.sources import Items, Source, digest_of, is_read_lazily
 from manyhands.tasks.task import Task
 from manyhands.utils import seeds
+from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.config.reachable import reachable
 from manyhands.utils.observations import Observation, Observations
 from manyhands.utils.system.defaults import exact_products
@@ -57,7 +57,6 @@ _HOW_TO_COMPUTE = ("params", "param_names", "fused", "foreach", "capturable", "d
 """entries of a parameter group that are no part of the algorithm, and may depend on the device"""
 _DISTURBED_BIT = {torch.float32: (torch.int32, 32), torch.bfloat16: (torch.int16, 1), torch.float16: (torch.int16, 1)}
 """for each type of weights, an integer type of its size, and a bit that changes a number by more than rounding does"""
-_observed_items: WeakKeyDictionary[Items, Observation] = WeakKeyDictionary()
 
 
 def observe_structure(model: nn.Module) -> Observations:
@@ -79,9 +78,7 @@ def observe_items(task: Task) -> Observations:
     for name, source in sources_of(task).items():
         if isinstance(source, Items) and is_read_lazily(source):
             with suppress(Exception):
-                if source not in _observed_items:
-                    _observed_items[source] = _of_items(source, ITEMS[name])
-                observations[f"the {name} items"] = _observed_items[source]
+                observations[f"the {name} items"] = _of_items(source, ITEMS[name])
     return observations
 
 
@@ -100,11 +97,13 @@ def _of_items(source: Items, count: int) -> Observation:
 
 
 class BehaviourProbe:
-    """Make it with a new model, before that computes anything."""
+    """Observes one step of a task. Make it before the model's first forward pass."""
 
     def __init__(self, task: Task, model: nn.Module) -> None:
         self._weights = Sketch.of(model.parameters())
         self._models = [_copy_to_probe(task, model) for _ in range(2)]
+        self.notes: list[str] = []
+        """for the run's warnings, if the training step could not be observed"""
 
     def observe(self, task: Task) -> Observations:
         """Take the steps, once. ``task`` must have its traits and its metrics by now."""
@@ -114,9 +113,14 @@ class BehaviourProbe:
         for observe in (_of_optimizer, _of_schedule):
             with suppress(Exception), plain.leaving_no_trace():
                 observations |= observe(task, plain.model)
-        for compare in (_of_augmentation, _of_evaluation, _of_training):
+        for compare in (_of_augmentation, _of_evaluation):
             with suppress(Exception):
                 observations |= compare(plain, disturbed)
+        try:
+            observations |= _of_training(plain, disturbed)
+        except Exception as error:
+            problem = f"a copy of the model cannot take a step ({in_one_line(error)})"
+            self.notes.append(f"{problem}, so choose a new --out whenever you change its settings")
         return observations
 
 

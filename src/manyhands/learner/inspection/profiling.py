@@ -17,7 +17,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from manyhands.learner.inspection import models
-from manyhands.learner.inspection.behaviour import BehaviourProbe
+from manyhands.learner.inspection.behaviour import BehaviourProbe, observe_items
 from manyhands.learner.inspection.measurement import measure_passes
 from manyhands.learner.inspection.model_factory import WAS_EVALUATING, ModelFactory, build, model_factory_of, quietly
 from manyhands.learner.inspection.outputs import check_numbers, check_outputs
@@ -59,19 +59,21 @@ def profile_task(
     task, outline = replace(task, profile=None, traits=None) if task.traits else task, factory.outline
     if (predicts or (is_paging() and models.hides_nothing(task, outline))) and models.needs_no_weights(outline):
         with suppress(Exception):  # not every model works without weights, so only a failure with them counts
-            return _profile(task, factory, without_weights(task.model), batch_size)
+            return _profile(task, factory, without_weights(task.model), batch_size, predicts)
     size = sum(one.nbytes * (3 + one.requires_grad) for one in outline.parameters() if not is_lazy(one))  # in 3 copies
     if not is_paging():
         check_memory(size, f"{task.name} has {count_parameters(outline):,} weights. Training needs at least", "model")
-    return _profile(task, factory, build(task), batch_size)
+    return _profile(task, factory, build(task), batch_size, predicts)
 
 
-def _profile(task: Task, factory: ModelFactory, model: nn.Module, batch_size: int) -> Task:
+def _profile(task: Task, factory: ModelFactory, model: nn.Module, batch_size: int, predicts: bool) -> Task:
     with model_context(models.device_of(model)) as redirection:
-        return _observe(task, factory, model, batch_size, redirection.named if redirection else set())
+        return _observe(task, factory, model, batch_size, predicts, redirection.named if redirection else set())
 
 
-def _observe(task: Task, factory: ModelFactory, model: nn.Module, batch_size: int, named: set[torch.device]) -> Task:
+def _observe(
+    task: Task, factory: ModelFactory, model: nn.Module, batch_size: int, predicts: bool, named: set[torch.device]
+) -> Task:
     """``named`` collects the GPUs that the task's code names meanwhile."""
     has_weights = models.device_of(model).type != "meta"
     is_kept = has_weights and count_parameters(model) <= models.SMALL
@@ -79,8 +81,8 @@ def _observe(task: Task, factory: ModelFactory, model: nn.Module, batch_size: in
     saving, probe = SavingCheck(task, model), ModelProbe(model)
     reused = ReusedLayers(factory, model)
     has_room = is_kept or (has_weights and not is_paging())
-    is_named = is_all_built_in(task) and not factory.loads
-    behaviour_probe = BehaviourProbe(task, model) if has_room and not is_named else None
+    is_observed = not predicts and (factory.loads or not is_all_built_in(task))  # a built-in task has its name
+    behaviour_probe = BehaviourProbe(task, model) if is_observed and has_room else None
 
     with seeds.seeded(0):
         task = check_outputs(with_scaling(task, model), model, FEW)
@@ -88,7 +90,9 @@ def _observe(task: Task, factory: ModelFactory, model: nn.Module, batch_size: in
             raise UserError(f"the model of {task.name} has no parameter that requires a gradient")
         if has_weights:
             check_numbers(task, model)
-    behaviour = behaviour_probe.observe(task) if behaviour_probe else {}
+    behaviour = observe_items(task) if is_observed else {}
+    if behaviour_probe:
+        behaviour |= behaviour_probe.observe(task)
     lr = base_lr(optimizer_for(task, model)) if callable(task.optimizer) else None
     passes = measure_passes(task, model)
     try:
@@ -105,6 +109,7 @@ def _observe(task: Task, factory: ModelFactory, model: nn.Module, batch_size: in
         traits = replace(traits, draws=True, draws_in_evaluation=True)
 
     notes, used = [*task.notes, *reused.notes()], [model]
+    notes += behaviour_probe.notes if behaviour_probe else []
     if isinstance(task.train, Items) and not task.train.repeats:
         notes.append("the Dataset has a random generator of its own, so the same seed does not give the same run")
     if task.update and Feature.REMEMBERS in traits.features:

@@ -231,8 +231,6 @@ def _by_behaviour(runs: Sequence[RunView]) -> list[list[RunView]]:
         compared = {name: one for name, one in seen.items() if run.seed == other.seed or "values" not in one}
         return bool(differences(compared, other.behaviour or {}))
 
-    if are_of_one_study(runs):  # it has checked them
-        return [list(runs)]
     parts: list[list[RunView]] = []
     for run in runs:
         if fitting := [part for part in parts if not any(differ(run, other) for other in part)]:
