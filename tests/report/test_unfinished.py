@@ -91,7 +91,9 @@ def test_every_view_tells_every_status(
         assert runs[name]["outcome"] == outcome
         assert runs[name]["accuracy"] == runs[name]["loss"] == runs[name]["seconds"] == ""
     for run in json.loads(texts["test_summary.json"])["runs"]:
-        assert (run["accuracy"] is None) == (run["loss"] is None) == (run["name"] in names)
+        has_no_numbers = run["name"] in names and outcome not in ("stopped", "running")
+        assert (run["accuracy"] is None) == (run["loss"] is None) == has_no_numbers
+        assert (run["status"] != "finished") == (run["name"] in names)
 
 
 @pytest.mark.parametrize("evaluations", [0, 1, 9])

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -66,6 +67,8 @@ def summary(contents: Contents) -> dict[str, Any]:
 
 
 def _run(run: RunView) -> dict[str, Any]:
+    """A run that can go on has the numbers of its last evaluation, which programs read beside its ``status``."""
+    measured = run if run.status == "failed" else replace(run, record=run.record | {"status": "finished"})
     evaluation = run.evaluation or {}
     macro = evaluation.get("report", {}).get("macro", {})
     classes = zip(evaluation.get("classes", ()), evaluation.get("per_class_accuracy", ()), strict=False)
@@ -78,9 +81,9 @@ def _run(run: RunView) -> dict[str, Any]:
         "workers": run.workers,
         "seed": run.seed,
         "clock": run.clock,
-        **{key: BY_KEY[key].of_run(run) for key in ("seconds", "bytes_per_worker", "bytes_received_per_worker")},
-        run.headline.name: SCORE.of_run(run),
-        "loss": finite(evaluation.get("loss", BY_KEY["loss"].of_run(run))),
+        **{key: BY_KEY[key].of_run(measured) for key in ("seconds", "bytes_per_worker", "bytes_received_per_worker")},
+        run.headline.name: SCORE.of_run(measured),
+        "loss": finite(evaluation.get("loss", BY_KEY["loss"].of_run(measured))),
         "samples": sum(map(sum, evaluation.get("confusion", ()))) or None,
         "macro_precision": macro.get("precision"),
         "macro_recall": macro.get("recall"),
