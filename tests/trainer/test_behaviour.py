@@ -82,7 +82,8 @@ def test_the_message_names_the_cause(monkeypatch):
     )
     before = source(task())
     monkeypatch.setitem(SETTINGS, "scale", 1.001)
-    assert own_changes(before, source(task())) == "the outputs in evaluation mode changed"
+    assert own_changes(before, after := source(task())) == "the value of SETTINGS.scale changed"
+    assert "the outputs in evaluation mode" in differences(before["behaviour"], after["behaviour"])
 
 
 def test_a_built_in_task_is_known_by_its_name():
@@ -116,8 +117,10 @@ def test_the_probe_changes_no_result_and_no_stream(tmp_path, monkeypatch):
     def outcome(out):
         torch.manual_seed(0), np.random.seed(0), random.seed(0)
         model = nn.Sequential(Net(), nn.BatchNorm1d(2), nn.Dropout(), nn.Linear(2, 2))
-        run = mh.train(RUN, task=task(model=model, train=Noisy(), loss=Annealed()), out=tmp_path / out)
-        return (run / "model.safetensors").read_bytes(), float(torch.rand(1)), np.random.rand(), random.random()
+        trainer = mh.lab.Trainer(tmp_path / out)
+        experiment = trainer.prepare(RUN, task(model=model, train=Noisy(), loss=Annealed()))
+        draws = float(torch.rand(1)), np.random.rand(), random.random()
+        return (trainer.run(experiment) / "model.safetensors").read_bytes(), draws
 
     probed = outcome("probed")
     observed = RunFolder(tmp_path / "probed").read_run()["source"]["behaviour"]
@@ -141,7 +144,7 @@ def test_a_dataset_that_is_changed_in_place_is_noticed():
 
     same = task(train=(dataset := Scaled(*DATA)))
     before, dataset.scale = source(same), 2
-    assert own_changes(before, source(same)) == "the training items changed"
+    assert "the training items" in differences(before["behaviour"], source(same)["behaviour"])
 
 
 def test_so_is_a_dropout_that_is_switched_on(monkeypatch):
@@ -208,7 +211,7 @@ def test_other_masks_of_dropout_leave_the_evaluation_to_decide(monkeypatch):
     monkeypatch.setattr(F, "dropout", lambda inputs, p, training, _: inputs * torch.rand(4) if training else inputs)
     assert not own_changes(before, source(task(model=dropping)))
     monkeypatch.setitem(SETTINGS, "scale", 2)
-    assert own_changes(before, source(task(model=dropping)))
+    assert "the test loss" in differences(before["behaviour"], source(task(model=dropping))["behaviour"])
 
 
 # ---- a false alarm
@@ -325,3 +328,23 @@ def test_a_study_of_an_earlier_release_takes_more_seeds_until_its_code_changes(t
     assert [len(row.series.runs) for row in study.contents.rows] == [2]
     edited = task(step=lambda model, batch: 2 * F.cross_entropy(model(batch[0]), batch[1]))
     assert mh.compare([RUN], task=edited, out=tmp_path, jobs=1).runs[0].folder != old.folder
+
+
+# ---- what no step shows
+
+
+def test_a_setting_of_a_method_makes_a_new_run_in_a_study_and_a_warning_in_a_run(tmp_path, monkeypatch, capsys):
+    class Scaled(mh.Strategy):
+        async def worker(self, node):
+            async for batch in node.batches():
+                node.step(SETTINGS["step"] * await node.mean_gradient(batch))
+
+    run = mh.Specification(strategy=Scaled(), workers=2, epochs=1, batch_size=8)
+    monkeypatch.setitem(SETTINGS, "step", 1.0)
+    (first,) = mh.compare([run], task=task(), out=tmp_path, jobs=1).runs
+    monkeypatch.setitem(SETTINGS, "step", 0.5)
+    (second,) = mh.compare([run], task=task(), out=tmp_path, jobs=1).runs
+    assert second.history[-1]["test_loss"] != first.history[-1]["test_loss"]
+    assert "again, because the value of SETTINGS.step changed" in capsys.readouterr().err
+    mh.train(run, task=task(), out=first.folder)
+    assert "goes on, although the value of SETTINGS.step changed" in capsys.readouterr().err

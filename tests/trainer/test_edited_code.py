@@ -107,6 +107,17 @@ def test_a_class_from_before_a_reload_is_refused():
         loss(task)
 
 
+def test_so_is_one_with_other_attributes():
+    edit("class Net(torch.nn.Linear):\n", "class Net(torch.nn.Linear):\n    margin = 0.0\n")
+    task = task_of(net := importlib.import_module("edited_net"))
+    importlib.reload(net)
+    loss(task)
+    edit("margin = 0.0", "margin = 0.5")
+    importlib.reload(net)
+    with pytest.raises(mh.UserError, match="restart Python"):
+        loss(task)
+
+
 def test_comments_and_unused_code_need_no_restart(folder):
     net = importlib.import_module("edited_net")
     loss(task_of(net))
@@ -148,6 +159,20 @@ def test_a_running_script_is_only_warned_of_its_own_edit(folder, capsys):
     names = runpy.run_path(str(folder / "main.py"), run_name="__main__")
     assert names["first"].folder == names["second"].folder
     assert "main.py has changed since it started: these runs use its earlier code" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("layout", ["{}", "def main():\n    {}\nmain()"], ids=["top", "main"])
+def test_a_script_may_print_and_take_more_seeds(layout, folder):
+    def run(more, seeds, factor=1):
+        step = "lambda model, batch: FACTORS['a'] * torch.nn.functional.cross_entropy(model(batch[0]), batch[1])"
+        task = f"mh.Task(model=Net, train=data, test=data, step={step})"
+        call = f"mh.compare([mh.Specification(strategy='single', epochs=1)], task={task}, seeds={seeds}, out='out')"
+        setting = f"FACTORS = {{}}\nFACTORS.update(a={factor})\n"
+        (folder / "main.py").write_text(NET + SCRIPT + setting + layout.format(more + call))
+        runpy.run_path(str(folder / "main.py"), run_name="__main__")
+        return len(list(folder.glob("out/*/run.json")))
+
+    assert [run("", [0]), run("print('begins'); ", [0, 1]), run("", [0], factor=2)] == [1, 2, 3]
 
 
 def python(text):
@@ -228,6 +253,24 @@ def test_also_on_real_processes(folder):
     hand_in(folder)
     simulated = losses(["first", "second"], "simulated")
     assert losses(["first", "second"], "real", cluster="processes") == pytest.approx(simulated, rel=1e-4)
+
+
+def test_the_program_keeps_its_own_helper(folder):
+    hand_in(folder, at_the_top="import helper as unused", in_forward="helper = type('', (), {'prepared': abs})")
+    (folder / "helper.py").write_text("")
+    own = importlib.import_module("helper")
+    mh.load_task("second/hand_in.py:task")
+    assert sys.modules["hand_in"].unused.prepared(1) == -3
+    assert losses(["second"], "out")
+    assert importlib.import_module("helper") is own
+
+
+def test_so_a_model_cannot_use_another_one(folder):
+    hand_in(folder)
+    (folder / "helper.py").write_text("")
+    importlib.import_module("helper")
+    with pytest.raises(mh.UserError, match=r"uses both .*helper\.py and .*helper\.py.*rename one"):
+        losses(["second"], "out")
 
 
 def test_one_run_cannot_use_two_helpers(folder):

@@ -34,14 +34,23 @@ class EarlierDigests(NamedTuple):
         return stored | {"in the earlier form": ""}
 
 
-class _WholeFilesForLambdas(OwnFiles):
+class _EarlierFiles(OwnFiles):
+    """A lambda counted with its whole file, and an inner function with its outer one. All other statements counted."""
+
     def names_for(self, code: Code) -> list[str]:
-        return [ALL] if code.__qualname__.startswith("<lambda>") else super().names_for(code)
+        name = code.__qualname__.partition(".")[0]
+        return [ALL if name == "<lambda>" else name]
+
+    def counts_anyway(self, *_: object) -> bool:
+        return True
+
+    def check_namesake(self, *_: object) -> None:
+        """Today's fingerprint checks the files that a run really uses."""
 
 
 def _files(experiment: Experiment) -> dict[str, str]:
-    """A lambda counted with its whole file, and most also with the lines in which they are written."""
-    task, files = experiment.task, _WholeFilesForLambdas()
+    """Most lambdas also counted with the lines in which they are written."""
+    task, files = experiment.task, _EarlierFiles()
     digests = files.digests(codes_of(experiment.specification, task, experiment.architecture.meta_module))
     for name, function in given_functions(task).items():
         code = class_or_function_of(function)

@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from manyhands.utils.config.own_code import is_of_package, is_yours
+from manyhands.utils.config.variables import OF_THE_PROCESS
 
 if TYPE_CHECKING:
     from torch import nn
 
-_OF_THE_PROCESS = ("device", "rank", "local_rank", "training")
 _LARGEST = 100_000
 """numbers in a tensor that counts; larger ones are data or weights"""
 _first_numbers: WeakKeyDictionary[FunctionType, dict[str, Any]] = WeakKeyDictionary()
@@ -57,7 +57,7 @@ class _Reader:
         self._seen: dict[int, object] = {}
 
     def named(self, values: Mapping[str, Any], prefix: str = "", *, opens_modules: bool = True) -> Iterator[str]:
-        for name in sorted(values.keys() - _OF_THE_PROCESS):
+        for name in sorted(values.keys() - OF_THE_PROCESS):
             yield from (f"{prefix}{name}={text}" for text in self.texts(values[name], opens_modules=opens_modules))
 
     def texts(self, value: Any, *, opens_modules: bool = True) -> Iterator[str]:

@@ -18,8 +18,8 @@ from manyhands.trainer.typed_code import Code, TypedCode, WithoutDocstrings, ins
 from manyhands.utils.config import syntax
 from manyhands.utils.config.loaded_source import loaded_text, own_file, present_text
 from manyhands.utils.config.own_code import NEVER_YOURS, is_installed
-from manyhands.utils.config.own_files import from_here, import_root, loaded_files, module_of
-from manyhands.utils.config.reachable import global_names
+from manyhands.utils.config.own_files import file_of_program, from_here, import_root, loaded_files, module_of
+from manyhands.utils.config.reachable import global_names, own_functions
 from manyhands.utils.errors import UserError
 
 ALL = "*"
@@ -40,6 +40,10 @@ class OwnFiles:
     @cached_property
     def _modules(self) -> dict[Path, ModuleType]:
         return loaded_files()
+
+    @cached_property
+    def _script(self) -> Path | None:
+        return own_file(vars(sys.modules["__main__"]))
 
     def _statements(self, file: Path) -> "tuple[_Statement, ...]":
         if file not in self._texts:
@@ -91,15 +95,32 @@ class OwnFiles:
         files: dict[str, Path] = {}
         for (root, file), used in self._used(wanted).items():
             name = file.relative_to(root).as_posix()
-            if self._statements(namesake := files.setdefault(name, file)) != self._statements(file):
-                raise UserError(f"the run uses both {namesake} and {file}, which Python cannot tell apart: rename one")
+            self.check_namesake(files.setdefault(name, file_of_program(name) or file), file)
             digests[name] = short_digest(*(statement.text for statement in self._statements(file) if statement in used))
         return dict(sorted(digests.items()))
 
+    def check_namesake(self, namesake: Path, file: Path) -> None:
+        """Raise UserError if two files that Python imports under one name have different code."""
+        if self._statements(namesake) != self._statements(file):
+            raise UserError(f"the run uses both {namesake} and {file}, which Python cannot tell apart: rename one")
+
     def names_for(self, code: Code) -> list[str]:
-        """Return the names in its file that a class or function stands for. A lambda has none, but uses some."""
+        """Return the names in its file that a class or function stands for.
+
+        A lambda has none, and a function in a script's ``main`` does not stand for all of that. They use some.
+        """
         name = code.__qualname__.partition(".")[0]
-        return [name, *global_names(code.__code__)] if name == "<lambda>" and isinstance(code, FunctionType) else [name]
+        if name != "<lambda>" and not (code.__module__ == "__main__" and "<locals>" in code.__qualname__):
+            return [name]
+        functions = [function for function in own_functions(code) if function.__module__ == code.__module__]
+        return ["", *(used for function in functions for used in global_names(function.__code__))]
+
+    def counts_anyway(self, statement: "_Statement", name: str, file: Path) -> bool:
+        """Whether a statement that is no definition counts for a name. A script also trains, prints and plots."""
+        if file != self._script:
+            return True
+        imported = {module for other in self._statements(file) if other.imports for module in other.defines}
+        return bool(statement.imports) or name in statement.assigns | (statement.calls - imported)
 
     def _used(self, wanted: "list[_Place]") -> "dict[tuple[Path, Path], set[_Statement]]":
         """Return the statements that some names need, by the folder of imports and the file."""
@@ -112,7 +133,8 @@ class OwnFiles:
             root, file, name = place
             chosen = used.setdefault((root, file), set())
             for statement in self._statements(file):
-                if statement not in chosen and (name in (ALL, *statement.defines) or not statement.defines):
+                counts = name in statement.defines if statement.defines else self.counts_anyway(statement, name, file)
+                if statement not in chosen and (counts or name == ALL):
                     chosen.add(statement)
                     left += [(root, file, other) for other in statement.names]
                     left += [found for one in statement.imports if (found := _find(root, file, *one))]
@@ -140,7 +162,11 @@ class _Statement:
 
     text: str
     defines: frozenset[str]
-    """empty if it does more than define names, so that it always counts"""
+    """empty if it does more than define names"""
+    assigns: frozenset[str]
+    """the names that it binds anywhere, or whose attributes or entries it sets"""
+    calls: frozenset[str]
+    """the names whose methods it calls for their effect"""
     names: frozenset[str]
     imports: frozenset[tuple[str, str]]
     """module and name"""
@@ -178,7 +204,25 @@ def _read(node: ast.stmt) -> _Statement:
         case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):
             defines = [name]
     names = [one.id for one in inside if isinstance(one, ast.Name)]
-    return _Statement(ast.unparse(node), frozenset(defines), frozenset(names), frozenset(imports))
+    assigns = [_root_name(one) for one in inside if isinstance(getattr(one, "ctx", None), ast.Store)]
+    assigns += [one.name for one in inside if isinstance(one, ast.ClassDef | ast.FunctionDef)]
+    effects = [one.value.func for one in inside if isinstance(one, ast.Expr) and isinstance(one.value, ast.Call)]
+    calls = [_root_name(function) for function in effects if isinstance(function, ast.Attribute)]
+    return _Statement(
+        text=ast.unparse(node),
+        defines=frozenset(defines),
+        assigns=frozenset(filter(None, assigns)),
+        calls=frozenset(filter(None, calls)),
+        names=frozenset(names),
+        imports=frozenset(imports),
+    )
+
+
+def _root_name(node: ast.AST) -> str:
+    """Return ``a`` for ``a.b[0]``, and "" if an expression begins with no name."""
+    while isinstance(node, ast.Attribute | ast.Subscript):
+        node = node.value
+    return node.id if isinstance(node, ast.Name) else ""
 
 
 def _find(root: Path, file: Path, module: str, name: str) -> tuple[Path, Path, str] | None:

@@ -3,12 +3,12 @@
 import ast
 import dis
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
-from functools import cache
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cache, reduce
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import CodeType, FunctionType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import psutil
 
@@ -17,8 +17,9 @@ from manyhands.trainer.fingerprint import codes_of, parts_of_run
 from manyhands.trainer.typed_code import Code
 from manyhands.utils.config import syntax
 from manyhands.utils.config.loaded_source import Namespace, keep_text, loaded_text, own_file, present_text, read_late
-from manyhands.utils.config.own_files import from_here, loaded_files
-from manyhands.utils.config.reachable import own_functions, with_inner
+from manyhands.utils.config.own_code import is_yours, without_addresses
+from manyhands.utils.config.own_files import from_here, loaded_files, module_of
+from manyhands.utils.config.reachable import own_functions, reachable, with_inner
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal
 
@@ -36,7 +37,8 @@ def check_loaded_code(experiment: "Experiment", *, is_imported_again: bool = Fal
     not hold if its file ``is_imported_again`` by other processes.
     """
     run = experiment.specification, experiment.task, experiment.architecture.meta_module
-    functions, codes = own_functions(*parts_of_run(*run).values()), codes_of(*run)
+    parts = parts_of_run(*run).values()
+    functions, codes = own_functions(*parts), codes_of(*run)
     if not (functions or codes):
         return
     namespaces = {file: vars(module) for file, module in loaded_files().items()}
@@ -47,6 +49,7 @@ def check_loaded_code(experiment: "Experiment", *, is_imported_again: bool = Fal
             namespaces[file] = function.__globals__  # the file may have run again since, in a new module
 
     texts = {file: _running_text(file, namespace, by_file[file]) for file, namespace in namespaces.items()}
+    texts |= dict.fromkeys(_files_of_outdated(reachable(*parts)))
     for file, text in texts.items():
         present = present_text(file)
         if text == present or not _differs_for([*codes, *functions], file, text, present):
@@ -57,6 +60,24 @@ def check_loaded_code(experiment: "Experiment", *, is_imported_again: bool = Fal
                 "Python, or the kernel of your notebook"
             )
         _warn_once(f"{from_here(file)} has changed since it started: these runs use its earlier code")
+
+
+def _files_of_outdated(values: Iterable[object]) -> Iterator[Path]:
+    """Yield the file of each class or function that a reload has replaced by one with other attributes or defaults."""
+
+    def settings(code: Any) -> str:
+        attributes = {name: value for name, value in vars(code).items() if isinstance(value, int | float | tuple)}
+        attributes.pop("__firstlineno__", None)
+        return without_addresses(repr((attributes, getattr(code, "__defaults__", None))))
+
+    for code in values:
+        if (isinstance(code, type) or type(code) is FunctionType) and is_yours(str(code.__module__)):
+            module = module_of(code)
+            successor = reduce(lambda owner, name: getattr(owner, name, None), code.__qualname__.split("."), module)
+            is_replaced = type(successor) is type(code) and successor is not code and code.__module__ != "__main__"
+            file = own_file(vars(module)) if is_replaced else None
+            if file and _was_saved_meanwhile(file) and settings(successor) != settings(code):
+                yield file
 
 
 def _differs_for(codes: Sequence[Code], file: Path, text: bytes | None, present: bytes) -> bool:

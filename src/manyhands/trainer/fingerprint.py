@@ -2,10 +2,11 @@
 
 It has two halves, because each has gaps that the other one closes:
 
-- What the run is made of: digests of its data, of your code (`code_digests`), and of the values that your objects were
-  made with (`arguments`). These show a change that takes effect only late in the training.
+- What the run is made of: digests of its data, of your code (`code_digests`), of the values that your objects were
+  made with (`arguments`), and of those that the code reads (`manyhands.utils.config.variables`). These show a change
+  that takes effect only late in the training.
 - What the task does (`manyhands.learner.inspection.behaviour`). That shows a change wherever it comes from, such as a
-  configuration file or a global variable.
+  file of weights or a library.
 
 The files and the version of manyhands do not count, only its revisions of behaviour (`manyhands._compat.revisions`).
 """
@@ -27,7 +28,8 @@ from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.own_code import NEVER_YOURS, is_of_package, without_addresses
 from manyhands.utils.config.reachable import class_or_function_of, own_functions
 from manyhands.utils.config.values import parts_of
-from manyhands.utils.observations import Observation, Observations, differences
+from manyhands.utils.config.variables import settings_read_by
+from manyhands.utils.observations import VALUE_OF, Observation, Observations, differences
 
 if TYPE_CHECKING:
     from torch import nn
@@ -100,14 +102,17 @@ def _classes_of(specification: Specification) -> list[type]:
 
 
 def _behaviour(specification: Specification, task: "Task", model: "nn.Module") -> Observations:
-    """Return what the task does, after the definitions of all functions of yours that the run can reach."""
+    """Return what the task does, after the functions of yours that the run can reach, and their settings."""
     from manyhands.learner.inspection.behaviour import observe_structure
     from manyhands.tasks.own_parts import is_all_built_in
 
     observations: Observations = {}
-    for name, part in parts_of_run(specification, task, model).items():
+    parts = parts_of_run(specification, task, model)
+    for name, part in parts.items():
         if functions := own_functions(part):
             observations[f"the code of {name}"] = Observation(digest=digest_of_functions(functions))
+    for name, values in settings_read_by(*parts.values()).items():
+        observations[VALUE_OF + name] = Observation(digest=short_digest(*values))
     if not is_all_built_in(task):
         metrics = [(metric.name, metric.higher_is_better) for metric in task.metrics]
         observations["the metrics"] = Observation(digest=short_digest(repr(metrics)))

@@ -9,7 +9,7 @@ from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.fingerprint import fingerprint_of, own_changes
 from manyhands.trainer.specification import own_code
 from manyhands.utils.errors import UserError
-from manyhands.utils.observations import differences
+from manyhands.utils.observations import VALUE_OF, Observations, differences
 from manyhands.utils.system import terminal
 
 
@@ -18,8 +18,9 @@ def check_same_task(
 ) -> None:
     """Raise UserError if the run in the folder has begun with other data, or with other code of the user.
 
-    A difference in behaviour alone can be a false alarm. So it passes if the user says that the task is ``unchanged``,
-    or if the task behaves differently once more when it is prepared again.
+    A difference in behaviour alone can be a false alarm. So it passes if the user says that the task is ``unchanged``.
+    It only gets a warning if the task behaves differently once more when it is prepared again, or if just a variable
+    differs, which may be one for a log.
     """
     legacy = Legacy(folder.read_run())
     experiment = backend_of(experiment.specification.cluster).as_stored(experiment, folder)
@@ -36,13 +37,23 @@ def check_same_task(
     if not own_changes(stored | {"behaviour": {}}, today):
         if unchanged:
             return
-        unsteady = differences(today["behaviour"], fingerprint_of(prepare_again())["behaviour"])
-        if set(differences(stored["behaviour"], today["behaviour"])) <= set(unsteady):
-            cause = f"it gets another result for {unsteady[0]} each time"
-            terminal.warn([f"manyhands cannot tell whether the task of {folder.path} has changed: {cause}"])
+        if doubt := _doubt(differences(stored["behaviour"], today["behaviour"]), today["behaviour"], prepare_again):
+            terminal.warn(
+                [f"{folder.path} goes on, although {doubt}; for a new run, choose another --out"], always=True
+            )
             return
         advice += f". If you have changed nothing, {way_on}"
     raise UserError(f"{folder.path} cannot continue, because {changes}: {advice}")
+
+
+def _doubt(changed: list[str], today: Observations, prepare_again: Callable[[], Experiment]) -> str:
+    """Say why differences in behaviour are no proof that the task has changed; return "" if they are."""
+    if not (observed := [name for name in changed if not name.startswith(VALUE_OF)]):
+        return f"{changed[0]} changed"
+    unsteady = differences(today, fingerprint_of(prepare_again())["behaviour"])
+    if set(observed) <= set(unsteady):
+        return f"its task gives another result for {observed[0]} each time"
+    return ""
 
 
 def adopt_behaviour(folder: RunFolder, experiment: Experiment) -> None:

@@ -18,6 +18,8 @@ class Observation(TypedDict):
 
 Observations = dict[str, Observation]
 """by what they are of, such as ``the frozen parameters``. Causes come before their effects"""
+VALUE_OF = "the value of "
+"""begins the name of a variable's observation. Unlike the others, it may have no effect on the training"""
 
 
 def differences(before: Mapping[str, Observation], now: Mapping[str, Observation]) -> list[str]:

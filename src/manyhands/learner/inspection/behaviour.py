@@ -5,7 +5,7 @@ threads still round differently. So a second copy takes the same steps with slig
 much rounding matters to this model.
 
 The probe leaves no trace. Its copies of the model and the loss share their weights, in which it flips one bit and then
-restores it. It also puts all random generators back. What fails here is left out.
+restores it. It also puts all random generators and global counters back. What fails here is left out.
 """
 
 import warnings
@@ -41,6 +41,7 @@ from manyhands.tasks.task import Task
 from manyhands.utils import seeds
 from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.config.reachable import reachable
+from manyhands.utils.config.variables import keeping_counters
 from manyhands.utils.observations import Observation, Observations
 from manyhands.utils.system.defaults import exact_products
 from manyhands.utils.system.device import CPU
@@ -110,6 +111,11 @@ class BehaviourProbe:
         observations = {"the initial weights": self._weights.observation(least=ROUNDING)}
         plain = _Trial(task, self._models.pop(), is_disturbed=False)
         disturbed = _Trial(task, self._models.pop(), is_disturbed=True)
+        with keeping_counters(plain.model, task.loss, task.step, task.test_step, task.update, task.augmentation):
+            return observations | self._observe(task, plain, disturbed)
+
+    def _observe(self, task: Task, plain: "_Trial", disturbed: "_Trial") -> Observations:
+        observations: Observations = {}
         for observe in (_of_optimizer, _of_schedule):
             with suppress(Exception), plain.leaving_no_trace():
                 observations |= observe(task, plain.model)

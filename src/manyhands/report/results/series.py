@@ -25,7 +25,7 @@ from manyhands.runs.statistics import Estimate, estimate
 from manyhands.utils.config.json_files import Json, flatten
 from manyhands.utils.config.values import write
 from manyhands.utils.measures import Measure
-from manyhands.utils.observations import differences
+from manyhands.utils.observations import VALUE_OF, differences
 
 Bands = Literal["interval", "std", "range", "none"]
 """what charts show of the seeds around their mean: its 95 % interval, ± their standard deviation, or their range"""
@@ -224,12 +224,13 @@ def _grouped(runs: Sequence[RunView]) -> list[list[RunView]]:
 
 
 def _by_behaviour(runs: Sequence[RunView]) -> list[list[RunView]]:
-    """Split runs whose tasks behave differently. A task's numbers may depend on the seed, unlike its digests."""
+    """Split runs whose tasks behave differently. A task's numbers may depend on the seed, unlike its structure."""
 
     def differ(run: RunView, other: RunView) -> bool:
         seen = run.behaviour or {}
-        compared = {name: one for name, one in seen.items() if run.seed == other.seed or "values" not in one}
-        return bool(differences(compared, other.behaviour or {}))
+        if run.seed != other.seed:
+            seen = {name: one for name, one in seen.items() if "digest" in one and not name.startswith(VALUE_OF)}
+        return bool(differences(seen, other.behaviour or {}))
 
     parts: list[list[RunView]] = []
     for run in runs:

@@ -2,14 +2,16 @@
 
 Like a script, such a file can import the modules next to it. It runs as a module under its own name, so other
 processes find its classes. Python knows only one module of each name. So if two folders have a ``helper.py``, the one
-of the folder in use is in ``sys.modules``, and the other one waits here.
+of the folder in use is in ``sys.modules``, and the other one waits here. What your program has imported by itself only
+steps aside while a file runs.
 """
 
 import codecs
 import inspect
 import sys
 from collections import defaultdict
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import MISSING, fields
 from importlib.util import decode_source
 from pathlib import Path
@@ -28,6 +30,8 @@ _WAS_RUN = "__manyhands_was_run__"
 """attribute of the modules that `run_file` has made; it may replace them"""
 _waiting: defaultdict[Path, dict[str, ModuleType]] = defaultdict(dict)
 """for each folder, its modules whose names another folder has taken"""
+_entered: dict[Path, set[str]] = {}
+"""for each folder from which a file has been run, the packages that the program had imported from it by itself"""
 
 
 def load_class(name: str, base: type[T], title: str) -> type[T]:
@@ -102,6 +106,8 @@ def run_file(path: Path, purpose: str) -> ModuleType:
         source = _source(path)
     except OSError as error:
         raise UserError(f"cannot read {path} ({error.strerror}): {purpose}") from None
+    if file.parent not in _entered:
+        _entered[file.parent] = {package for package, home in _homes().items() if home == file.parent}
     _enter(file.parent)
     known = sys.modules.get(name)
     is_imported = known is not None and not hasattr(known, _WAS_RUN)
@@ -116,7 +122,7 @@ def run_file(path: Path, purpose: str) -> ModuleType:
     keep_text(vars(module), file, source)
     sys.modules[name] = module
     try:
-        with errors_name_the_line(path):
+        with _without_namesakes(file.parent), errors_name_the_line(path):
             exec(compile(source, str(path), "exec"), module.__dict__)
     except BaseException:
         del sys.modules[name]
@@ -155,22 +161,57 @@ def use_folders_of(*parts: object) -> None:
             _enter(folder)
 
 
+def file_of_program(name: str) -> Path | None:
+    """Return the file that the program itself has imported under a name such as ``tools/plots.py``, if there is one."""
+    module = sys.modules.get(name.removesuffix(".py").removesuffix("/__init__").replace("/", "."))
+    namespace = getattr(module, "__dict__", {})
+    home = _folder_of(namespace)
+    return own_file(namespace) if home and _is_of_program(namespace["__name__"].partition(".")[0], home) else None
+
+
 def _enter(folder: Path) -> None:
-    """Put the modules of a folder into ``sys.modules``, and take out those that would hide its files."""
-    if is_installed(folder):
-        return
-    homes = {
-        name.partition(".")[0]: home
-        for name, module in list(sys.modules.items())
-        if (home := _folder_of(getattr(module, "__dict__", {})))
-    }
-    hiding = {package: home for package, home in homes.items() if home != folder and _offers(folder, package)}
-    for name in list(sys.modules):
-        if home := hiding.get(name.partition(".")[0]):
-            _waiting[home][name] = sys.modules.pop(name)
-    if hiding or folder in _waiting:
-        sys.modules.update(_waiting.pop(folder, {}))
+    """Put the modules of a folder into ``sys.modules``, in place of those of other folders with files that were run."""
+    hiding = _hiding(folder)
+    others = {package: home for package, home in hiding.items() if not _is_of_program(package, home)}
+    for package, home in others.items():
+        _waiting[home] |= _take_out(package)
+    returning = [name for name in _waiting[folder] if name.partition(".")[0] not in hiding.keys() - others.keys()]
+    sys.modules.update({name: _waiting[folder].pop(name) for name in returning})
+    if others or returning:
         _search_first(folder)
+
+
+@contextmanager
+def _without_namesakes(folder: Path) -> Iterator[None]:
+    """Inside the ``with`` block, the program's own modules do not hide the files of a folder."""
+    hidden = {package: _take_out(package) for package in _hiding(folder)}
+    try:
+        yield
+    finally:
+        for package, modules in hidden.items():
+            _waiting[folder] |= _take_out(package)
+            sys.modules.update(modules)
+
+
+def _take_out(package: str) -> dict[str, ModuleType]:
+    return {name: sys.modules.pop(name) for name in list(sys.modules) if name.partition(".")[0] == package}
+
+
+def _is_of_program(package: str, home: Path) -> bool:
+    return home not in _entered or package in _entered[home]
+
+
+def _hiding(folder: Path) -> dict[str, Path]:
+    """Return the loaded packages of yours that hide files of a folder, each with its own folder."""
+    if is_installed(folder):
+        return {}
+    return {package: home for package, home in _homes().items() if home != folder and _offers(folder, package)}
+
+
+def _homes() -> dict[str, Path]:
+    """Return the folder of each loaded package of yours."""
+    namespaces = {name: getattr(module, "__dict__", {}) for name, module in list(sys.modules.items())}
+    return {name.partition(".")[0]: home for name, space in namespaces.items() if (home := _folder_of(space))}
 
 
 def _offers(folder: Path, package: str) -> bool:

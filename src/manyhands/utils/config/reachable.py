@@ -1,6 +1,7 @@
 """Finds what your objects consist of and refer to, without calling them."""
 
 import dis
+from argparse import Namespace
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -84,7 +85,7 @@ def _entries(value: Any) -> Iterable[object]:
 
 def _attributes(value: Any) -> Iterable[object]:
     kind = type(value)
-    is_used = callable(value) or hasattr(kind, "__getitem__") or kind is SimpleNamespace
+    is_used = callable(value) or hasattr(kind, "__getitem__") or kind in (SimpleNamespace, Namespace)
     with suppress(AttributeError):
         if is_used or is_of_package(kind) or is_yours(str(kind.__module__)):
             return list(object.__getattribute__(value, "__dict__").values())
