@@ -14,7 +14,7 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, ReduceLROnPlateau, StepL
 import manyhands as mh
 from manyhands.cli.main import main
 from manyhands.runs.folder import RunFolder
-from manyhands.strategies.fedavg import FedAvg
+from manyhands.strategies import STRATEGIES, FedAvg, LocalSGD, ParameterServer
 
 INPUTS = torch.randn(80, 4, generator=torch.Generator().manual_seed(0))
 TARGETS = (INPUTS[:, 0] > 0).long()
@@ -198,6 +198,47 @@ def test_your_own_strategy_grows_unless_it_reads_the_length(tmp_path: Path) -> N
 def test_your_own_strategy_that_reads_the_length_is_refused(by: str, tmp_path: Path) -> None:
     train(tmp_path, 3, strategy=Fading(by=by))
     assert_is_refused(tmp_path, "fading reads the length", strategy=Fading(by=by))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Shifted(LocalSGD):
+    def ends_period(self, node: mh.Node, batch: Any, start: int = 0) -> bool:
+        return super().ends_period(node, batch, start=1)
+
+
+@dataclass(frozen=True, kw_only=True)
+class OwnServer(ParameterServer):
+    pass
+
+
+@dataclass(frozen=True, kw_only=True)
+class Delegating(mh.Strategy):
+    joint_steps = False
+    to: str = "local-sgd:period=4"
+
+    async def worker(self, node: mh.Node) -> None:
+        await STRATEGIES.parse(self.to).worker(node)
+
+
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        Shifted(period=3),
+        OwnServer(),
+        Delegating(),
+        Delegating(to="eager-diloco:period=3"),
+        Delegating(to="streaming-sgd:period=2"),
+        Delegating(to="streaming-diloco:period=4"),
+    ],
+    ids=str,
+)
+def test_built_in_code_in_your_strategy_repeats_what_met_the_end(strategy: Any, tmp_path: Path) -> None:
+    assert grow(tmp_path, 3, 6, strategy=strategy) == [3, 4, 5, 6]
+
+
+def test_built_in_code_that_reads_the_length_for_your_strategy_is_refused(tmp_path: Path) -> None:
+    train(tmp_path, 3, strategy=Delegating(to="post-local-sgd"))
+    assert_is_refused(tmp_path, "delegating reads the length", strategy=Delegating(to="post-local-sgd"))
 
 
 @pytest.mark.slow

@@ -42,7 +42,7 @@ from manyhands.nodes.message import NOTHING, Message, Tensors
 from manyhands.nodes.pending_all_reduce import PendingAllReduce
 from manyhands.nodes.pending_swap import PendingSwap
 from manyhands.nodes.trace import Kind
-from manyhands.nodes.watched_plan import READ_LENGTH, WatchedPlan, WatchedProgress
+from manyhands.nodes.watched_plan import MET_END, READ_LENGTH, WatchedPlan, WatchedProgress
 from manyhands.optim.loss_scaling import LossScaler, is_skipped, skipped
 from manyhands.optim.optimizers import Optimizer
 from manyhands.optim.schedule import Tick, TrainingPlan
@@ -1657,7 +1657,7 @@ class Node:
         if self.has_own_code and not self.keeps_weights and (self._has_forgotten or self.holds_weights):
             numbers["forgotten"] = True
         if isinstance(self.plan, WatchedPlan):
-            numbers[READ_LENGTH] = self.plan.was_read
+            numbers |= {READ_LENGTH: self.plan.was_read, MET_END: self.plan.has_met_end}
         return numbers
 
     def saved_tensors(self) -> dict[str, Tensor]:
@@ -1682,6 +1682,7 @@ class Node:
         self._has_forgotten = numbers.get("forgotten", False)
         if isinstance(self.plan, WatchedPlan):
             self.plan.was_read |= numbers.get(READ_LENGTH, True)  # earlier releases did not watch
+            self.plan.has_met_end |= numbers.get(MET_END, False)
         self.keeps_weights |= self.has_own_code and "weights" in tensors
         self.account = replace(NodeAccount.from_state(numbers), trace=self.account.trace)
         if self.sampler:

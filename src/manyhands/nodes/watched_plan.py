@@ -9,14 +9,21 @@ from manyhands.optim.schedule import TrainingPlan
 
 READ_LENGTH = "read_length"
 """the entry of `Node.saved_numbers` that has `WatchedPlan.was_read`"""
+MET_END = "met_end"
+"""the entry that has `WatchedPlan.has_met_end`"""
 _OF_THE_LENGTH = frozenset({"total", "steps", "warm_up", "lr_at"})
 
 
 class WatchedPlan(TrainingPlan):
-    """The plan of nodes that run your own code. Built-in code states what it does with the length: `settled_steps`."""
+    """The plan of nodes that run your own code.
+
+    Built-in strategies are watched too: your code may call them in ways that their `settled_steps` does not describe.
+    """
 
     was_read = False
-    """whether your code has read the length, or a value that follows from it"""
+    """whether a strategy has read the length, or a value that follows from it"""
+    has_met_end = False
+    """whether `ends_after` or `ends_before` has given an answer that a longer run may not give"""
 
     @classmethod
     def of(cls, plan: TrainingPlan) -> Self:
@@ -27,8 +34,17 @@ class WatchedPlan(TrainingPlan):
             self.note_reader(sys._getframe(1))
         return super().__getattribute__(name)
 
+    def ends_after(self, steps: int) -> bool:
+        self.has_met_end |= steps >= self.steps
+        return super().ends_after(steps)
+
+    def ends_before(self, steps: int) -> bool:
+        self.has_met_end |= steps > self.steps
+        return super().ends_before(steps)
+
     def note_reader(self, reader: FrameType) -> None:
-        if reader.f_globals.get("__name__", "").partition(".")[0] != "manyhands":
+        module = reader.f_globals.get("__name__", "")
+        if module.startswith("manyhands.strategies.") or not module.startswith("manyhands."):
             self.was_read = True
 
 

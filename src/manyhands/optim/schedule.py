@@ -160,6 +160,14 @@ class TrainingPlan:
         """Steps of each worker in the whole training."""
         return self.total * self.steps_per_epoch
 
+    def ends_after(self, steps: int) -> bool:
+        """Whether the training ends after exactly so many steps. Unlike reading `steps`, this lets a run grow."""
+        return steps == self.steps
+
+    def ends_before(self, steps: int) -> bool:
+        """Whether the training has fewer steps than these. Unlike reading `steps`, this lets a run grow."""
+        return self.steps < steps
+
     def lr_at(self, progress: float) -> float:
         """The learning rate at this progress of the training, from 0 to 1."""
         return self.lr * self.schedule.factor(progress) * warm_up(progress, self.warm_up, self.warm_up_start)

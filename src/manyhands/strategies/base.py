@@ -267,7 +267,7 @@ class Strategy(Component):
     def settled_steps(self, plan: "TrainingPlan") -> int:
         """The number of first steps that are the same in every longer run. A run that grows repeats the others.
 
-        This is for built-in strategies. If your own code reads the length, the run notices that, and cannot grow.
+        This is for built-in strategies. With your own code, the run also watches what is read of `Node.plan`.
         """
         return plan.steps
 

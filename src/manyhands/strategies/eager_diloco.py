@@ -38,7 +38,7 @@ class EagerDiLoCo(OuterNesterov):
             await node.learn(batch)
             if not self.ends_period(node, batch):
                 continue
-            anchor, over = self.anchor(node)[: len(velocity)], batch.step + 1 == node.plan.steps
+            anchor, over = self.anchor(node)[: len(velocity)], node.plan.ends_after(batch.step + 1)
             progress = anchor - node.parameters
             share = progress if over else progress / (len(node.workers) / node.mean_factor)
             others = (await node.finish_mean())[1] - sent if node.mean_started else nothing

@@ -38,7 +38,7 @@ class Periodic(Strategy):
         if self.period == "epoch":
             return batch.ends_epoch
         steps = batch.step + 1
-        return (steps - start) % self.period == 0 or steps == node.plan.steps
+        return (steps - start) % self.period == 0 or node.plan.ends_after(steps)
 
     def length(self, node: "Node") -> int:
         """Steps of a period."""

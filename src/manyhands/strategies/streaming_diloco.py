@@ -45,7 +45,7 @@ class StreamingDiLoCo(OuterNesterov):
             leaving = self.due(node, step)
             if node.mean_started and (leaving or self.due(node, step - overlap)):
                 await self.merge(node)
-            if leaving and step + overlap <= node.plan.steps:
+            if leaving and not node.plan.ends_before(step + overlap):
                 await node.start_mean(self.anchor(node)[leaving] - node.sliced_parameters[leaving], overlap, leaving)
                 if not overlap:
                     await self.merge(node)

@@ -50,7 +50,7 @@ class StreamingSGD(Strategy):
                 merge_until=batch.step - self.overlap,
                 with_statistics=batch.step % max(self.period, self.overlap) == 0,
             )
-            if batch.step + 1 == node.plan.steps:
+            if node.plan.ends_after(batch.step + 1):
                 await stream.flush(self.outer_lr)
 
     async def finish(self, node: "Node") -> None:

@@ -13,7 +13,7 @@ import numpy as np
 from manyhands._compat.legacy import Legacy
 from manyhands.learner.lightning import trainer_of
 from manyhands.learner.torch_optimizer import TorchOptimizer
-from manyhands.nodes.watched_plan import READ_LENGTH
+from manyhands.nodes.watched_plan import MET_END, READ_LENGTH
 from manyhands.optim.schedule import TrainingPlan
 from manyhands.runs.folder import HISTORY, RunFolder
 from manyhands.runs.shorter import remove_results
@@ -162,7 +162,8 @@ class _Past:
         if trainer_of(self.shorter.architecture.meta_module) and not self._has_same_steps():
             yield "the steps of its LightningModule depend on the length"
         if self.shared_checkpoint is None and self._done > specification.evaluation_period:
-            if self._settled_steps < (self._done - specification.evaluation_period) * self.shorter.plan.steps_per_epoch:
+            before_last = (self._done - specification.evaluation_period) * self.shorter.plan.steps_per_epoch
+            if self._settled_steps < before_last or any(map(_has_met_end, self._checkpoints[1:])):
                 yield f"{strategy.name} plans its steps by the length"
             yield "the checkpoint from before its last steps is missing or damaged"
 
@@ -176,7 +177,7 @@ class _Past:
     def _is_shared(self, state: Json) -> bool:
         completed, nodes = state["completed"], state["nodes"].values()
         steps = self._steps_at(state)
-        if steps > self._settled_steps:
+        if steps > self._settled_steps or _has_met_end(state):
             return False
         if completed == self._specification.total and not self._longer.specification.evaluates_after(completed):
             return False
@@ -222,12 +223,16 @@ class _Past:
         if None in reads:
             yield f"an earlier version of manyhands did not record whether {name} reads the length"
         if any(reads):
-            yield f"{name} reads the length of the run, in node.plan or node.progress"
+            yield f"{name} reads the length of the run, in node.plan or node.progress, or calls a strategy that does"
 
     def _has_same_steps(self) -> bool:
         """Whether a model that knows the length has the same losses with both, for a few batches of the past."""
         epochs = np.unique(np.linspace(0, max(0, self._done - 1), PROBED_EPOCHS).round()).astype(int).tolist()
         return np.array_equal(_losses(self.shorter, epochs), _losses(self._longer, epochs), equal_nan=True)
+
+
+def _has_met_end(state: Json) -> bool:
+    return any(numbers.get(MET_END) for numbers in state["nodes"].values())
 
 
 def _have_same_rates(first: TrainingPlan, second: TrainingPlan, steps: range) -> bool:
