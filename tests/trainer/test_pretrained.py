@@ -65,11 +65,15 @@ FILES: dict[str, Callable[[Path], None]] = {
 @pytest.mark.parametrize("name", FILES)
 def test_a_file_gives_the_run_of_a_model_with_its_weights(name: str, tmp_path: Path) -> None:
     FILES[name](tmp_path / name)
+    without_draws = {"strategy": "fedavg", "batch_size": 8, "rounds": 1}
     module = model()
     module.load_state_dict(STATE)
-    expected = train(tmp_path / "expected", mh.Task(model=module, train=TASK.train, test=TASK.test), rounds=1)
-    run = train(tmp_path / "run", pretrained=tmp_path / name, rounds=1)
-    assert read(run, "model.safetensors") == read(expected, "model.safetensors")
+    expected = train(tmp_path / "expected", mh.Task(model=module, train=TASK.train, test=TASK.test), **without_draws)
+    run = train(tmp_path / "run", pretrained=tmp_path / name, **without_draws)
+    torch.testing.assert_close(RunFolder(run).read_model(), RunFolder(expected).read_model())
+    save_file(STATE, tmp_path / "same")
+    same = train(tmp_path / "from-same", pretrained=tmp_path / "same", **without_draws)
+    assert RunFolder(run).read_run()["generation"] == RunFolder(same).read_run()["generation"]
 
 
 def test_tied_weights_need_only_be_stored_once(tmp_path: Path) -> None:
@@ -131,6 +135,26 @@ def test_each_run_of_a_chain_draws_new_clients_and_keeps_the_partition(tmp_path:
     assert read(again, "model.safetensors") == read(runs[1], "model.safetensors")
 
 
+def test_a_chain_through_copied_files_draws_new_clients(tmp_path: Path) -> None:
+    runs, file = [train(tmp_path / "0")], tmp_path / "copy.safetensors"
+    for number, is_copied in enumerate((False, False, True, False, True, True), 1):
+        file.write_bytes(read(runs[-1], "model.safetensors"))
+        runs.append(train(tmp_path / str(number), pretrained=file if is_copied else runs[-1]))
+    assert len({str(cohorts(run)) for run in runs}) == len(runs)
+    assert cohorts(train(tmp_path / "again", pretrained=file)) == cohorts(runs[-1])
+
+
+def test_another_seed_warns_of_another_partition(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    first = train(tmp_path / "first", partition="dirichlet:1", seed=3)
+    train(tmp_path / "kept", partition="dirichlet:1", seed=3, pretrained=first)
+    train(tmp_path / "other", OTHER_DATA, partition="dirichlet:1", pretrained=first)
+    train(tmp_path / "iid", pretrained=first)
+    assert "to keep its partition" not in capsys.readouterr().err
+    second = train(tmp_path / "second", partition="dirichlet:1", pretrained=first)
+    assert capsys.readouterr().err.count("to keep its partition, use --seed 3") == 1
+    assert RunFolder(second).read_run()["warnings"][-1].endswith("--seed 3")
+
+
 def test_it_draws_new_batches_and_masks(tmp_path: Path) -> None:
     task = replace(TASK, model=lambda: nn.Sequential(nn.Dropout(0.5), nn.Linear(4, 2)))
     options = {"strategy": "single", "workers": 1, "rounds": None, "epochs": 1, "lr": 1e-20}
@@ -166,8 +190,7 @@ def test_a_run_of_an_earlier_release_goes_on_as_it_began(tmp_path: Path, monkeyp
 
     first = train(tmp_path / "first")
     with monkeypatch.context() as earlier:
-        for module in ("preparation", "earlier_runs"):
-            earlier.setattr(f"manyhands.trainer.{module}.generation_of", lambda specification, task: 0)
+        earlier.setattr("manyhands.trainer.earlier_runs.may_have_had_the_data", lambda run, task: False)
         whole = train(tmp_path / "whole", pretrained=first)
         with pytest.raises(KeyboardInterrupt):
             train(tmp_path / "run", pretrained=first, observer=stop)

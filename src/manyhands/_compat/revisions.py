@@ -371,9 +371,9 @@ def _scaled_for_augmentation(specification: Specification, task: "Task", model: 
 
 
 def _repeated_its_draws(specification: Specification, task: "Task", model: "nn.Module") -> bool:
-    from manyhands.trainer.earlier_runs import generation_of
+    from manyhands.trainer.earlier_runs import earlier_runs, may_have_had_the_data
 
-    return generation_of(specification, task) > 0
+    return any(may_have_had_the_data(run, task) for run in earlier_runs(specification))
 
 
 def _kept_derived_values(specification: Specification, task: "Task", model: "nn.Module") -> bool:

@@ -3,13 +3,21 @@
 Each ``run.json`` lists all runs that came before, so a chain of runs needs only the folder of its last link.
 """
 
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
+
+import numpy as np
 
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.format import EarlierRunRecord
 from manyhands.tasks.task import Task
 from manyhands.trainer.earlier_privacy import client_privacy, clients_of
+from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.split import split_data
+from manyhands.trainer.weight_files import checksum_of_values, read_weights
+from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
 
 MODELS_OF_A_RUN = ("model.safetensors", "model.pth")
@@ -49,17 +57,41 @@ def earlier_runs(specification: Specification) -> list[EarlierRunRecord]:
 
 
 def generation_of(specification: Specification, task: Task) -> int:
-    """Return the number of earlier runs if one of them may have had these data, and otherwise 0.
+    """Return a number that no earlier run has had, if one of them may have had these data, and otherwise 0.
 
-    Each generation draws its own clients, batches and noise. The test is generous, because new random numbers do no
-    harm: data count as the same if their name or their size is, and a server of sites knows neither.
+    Each generation draws its own clients, batches and noise. The number is that of the earlier runs. A file does not
+    tell how many runs have made it, so then the number follows from the weights.
     """
-
-    def may_have_had_the_data(run: EarlierRunRecord) -> bool:
-        if "task" not in run:
-            return False
-        has_same_name = run["task"] == task.name and not task.name.startswith("custom/")
-        return has_same_name or not task.has_data or run.get("epoch_length") in (None, task.epoch_length)
-
     runs = earlier_runs(specification)
-    return len(runs) if any(map(may_have_had_the_data, runs)) else 0
+    if not any(may_have_had_the_data(run, task) for run in runs):
+        return 0
+    if all("task" in run for run in runs):
+        return len(runs)
+    return checksum_of_values(read_weights(Path(specification.pretrained)))
+
+
+def may_have_had_the_data(run: EarlierRunRecord, task: Task) -> bool:
+    """Whether the name or the size of the data is the same, or is unknown. New random numbers do no harm."""
+    if "task" not in run or not task.has_data:
+        return True
+    has_same_name = run["task"] == task.name and not task.name.startswith("custom/")
+    return has_same_name or run.get("epoch_length") in (None, task.epoch_length)
+
+
+def other_split_warnings(experiment: Experiment, record: Json) -> list[str]:
+    """Return a warning if only the seed keeps a run from having the partition of its ``--pretrained``."""
+    specification, task = experiment.specification, experiment.task
+    if not (specification.pretrained and task.has_data and (run := run_of(Path(specification.pretrained)))):
+        return []
+    earlier = run.read_run()
+    before, now = earlier["specification"], record["specification"]
+    has_same_data = (earlier.get("source") or {}).get("data") == record["source"]["data"]
+    has_same_options = all(before.get(option) == now[option] for option in ("workers", "partition"))
+    if not (has_same_data and has_same_options) or (seed := before.get("seed", 0)) == specification.seed:
+        return []
+    with suppress(UserError):  # then this strategy cannot have that split
+        split = split_data(replace(specification, seed=seed), task, experiment.mesh)
+        if not all(map(np.array_equal, map(np.sort, split.train), map(np.sort, experiment.split.train))):
+            problem = f"the workers have other samples than in {run.path}"
+            return [f"--pretrained: {problem}; to keep its partition, use --seed {seed}"]
+    return []

@@ -1,34 +1,27 @@
 """The weights of ``--pretrained``: those of a finished run, or those in a file."""
 
-import pickle
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-import torch
-from safetensors import SafetensorError
-from torch import Tensor
 from torch.nn import Module
 from torch.nn.parameter import is_lazy
 
 from manyhands.learner.inspection.model_factory import ModelFactory
 from manyhands.runs.client_models import has_own_models, only_shared
-from manyhands.runs.folder import RunFolder, weights_file
+from manyhands.runs.folder import weights_file
 from manyhands.runs.tensor_file import TensorFile
 from manyhands.tasks.schema import SCHEMA, Schema
 from manyhands.tasks.task import Task
 from manyhands.trainer.earlier_runs import run_of
+from manyhands.trainer.weight_files import State, is_safetensors, read_weights
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.files import read_tensors
 from manyhands.utils.system.paging import is_paging
 
 WRAPPERS = ("module.", "_orig_mod.")
 """what DDP and torch.compile put before the names of a model's tensors"""
-_HOW_TO_SAVE = "give the folder of a run, a .safetensors file, or a file from torch.save(model.state_dict(), …)"
-
-State = Mapping[str, Tensor]
 
 
 def with_pretrained_weights(factory: ModelFactory, path: Path) -> Task:
@@ -39,14 +32,14 @@ def with_pretrained_weights(factory: ModelFactory, path: Path) -> Task:
             task = replace(task, notes=(*task.notes, f"--pretrained: {only_shared(run.path)}"))
         check_pretrained(run.path, task)
 
-    stored = _read(path)
+    stored = read_weights(path)
     names = _stored_names(stored, expected)
     if difference := next(_differences(stored, names, expected), ""):
         advice = "choose the weights of the same model" if path.is_file() else "choose a run of the same model"
         raise UserError(f"--pretrained {path} has a different model from {task.name} ({difference}): {advice}")
 
     state: State = {name: stored[own] for name, own in names.items()}
-    if is_paging() and _is_safetensors(weights_file(path)):  # each process reads it
+    if is_paging() and is_safetensors(weights_file(path)):  # each process reads it
         state = TensorFile(weights_file(path).resolve()).under(names)
     return task.with_model(partial(_load, state=state))
 
@@ -71,56 +64,6 @@ def _load(model: Module, state: State) -> Module:
     if not any(tensor.is_meta for tensor in model.state_dict().values()):
         model.load_state_dict(state)
     return model
-
-
-# ---- reading
-
-
-def _read(path: Path) -> State:
-    """Return the named tensors of a run or a file. No code in the file is run."""
-    if not path.is_file():
-        return RunFolder(path).read_model()
-    try:
-        return read_tensors(path) if _is_safetensors(path) else _read_pickled(path)
-    except OSError as error:
-        raise UserError(f"cannot read --pretrained {path}: {error.strerror or error}") from None
-    except SafetensorError as error:
-        raise UserError(f"--pretrained {path} is damaged, or has no weights ({error}): {_HOW_TO_SAVE}") from None
-
-
-def _is_safetensors(file: Path) -> bool:
-    """Whether a header of JSON follows the first eight bytes, whatever the file is called."""
-    with file.open("rb") as opened:
-        return opened.read(9)[8:] == b"{"
-
-
-def _read_pickled(file: Path) -> State:
-    """Return the ``state_dict`` in a file of ``torch.save``. It may be one entry of a checkpoint."""
-    try:
-        content = torch.load(file, map_location="cpu", weights_only=True)
-    except pickle.UnpicklingError:
-        problem = "has more than tensors and plain values, or is no file of weights"
-        raise UserError(f"--pretrained {file} {problem}: {_HOW_TO_SAVE}") from None
-    except Exception:  # torch raises many kinds of errors for a file that it cannot parse
-        raise UserError(f"--pretrained {file} is damaged, or has no weights: {_HOW_TO_SAVE}") from None
-
-    if _is_state(content):
-        return dict(content)
-    entries = content.items() if isinstance(content, Mapping) else ()
-    states = {name: entry for name, entry in entries if _is_state(entry)}
-    if len(states) > 1:
-        several = " and ".join(map(repr, list(states)[:2]))
-        raise UserError(f"--pretrained {file} has several sets of weights, such as {several}: save one of them alone")
-    if not states:
-        raise UserError(f"--pretrained {file} has no state_dict: {_HOW_TO_SAVE}")
-    (state,) = states.values()
-    return dict(state)
-
-
-def _is_state(content: object) -> bool:
-    if not (isinstance(content, Mapping) and content):
-        return False
-    return all(isinstance(name, str) and isinstance(tensor, Tensor) for name, tensor in content.items())
 
 
 # ---- matching them with the model

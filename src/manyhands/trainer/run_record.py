@@ -17,7 +17,7 @@ from manyhands.strategies.single import Single
 from manyhands.tasks.keras_models import AdaptedModel
 from manyhands.trainer.baselines import POOR_RESULT
 from manyhands.trainer.earlier_privacy import uncounted_runs_warnings, with_earlier_rounds
-from manyhands.trainer.earlier_runs import earlier_runs
+from manyhands.trainer.earlier_runs import earlier_runs, other_split_warnings
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.own_strategy import must_earn_epsilon, privacy_warnings
 from manyhands.trainer.runtime import Runtime
@@ -72,13 +72,18 @@ def describe_run(runtime: Runtime, fingerprint: Json, backend_entries: Json, pat
     if specification.pretrained:
         record |= {"earlier_runs": earlier_runs(specification), "generation": beginning.generation}
         record["facts"] = _with_earlier_privacy(record, specification)
-        record["warnings"] += uncounted_runs_warnings(record)
+        record["warnings"] += pretrained_warnings(experiment, record)
     if late_statistics := beginning.statistics:
         record["late_statistics"] = list(late_statistics)
     is_in_files = all(name.endswith(".py") or " " in name for name in fingerprint["files"])  # and not in a notebook
     if is_in_files and not specification.task.startswith("custom/"):
         record["command"] = command_for(record, "--from", path / "run.json")
     return record
+
+
+def pretrained_warnings(experiment: Experiment, record: Json) -> list[str]:
+    """What a run does not take over from its ``--pretrained``, although you may expect it."""
+    return [*other_split_warnings(experiment, record), *uncounted_runs_warnings(record)]
 
 
 def describe_longer_run(record: Json, shorter: Experiment, longer: Experiment) -> Json:

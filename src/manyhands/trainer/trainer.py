@@ -19,7 +19,6 @@ from manyhands.trainer.baselines import POOR_RESULT
 from manyhands.trainer.callback import Observer, as_callback, check_observer
 from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.display import RunBar, SummaryCallback
-from manyhands.trainer.earlier_privacy import uncounted_runs_warnings
 from manyhands.trainer.edited_code import check_loaded_code
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.fingerprint import fingerprint_of
@@ -27,7 +26,13 @@ from manyhands.trainer.growth import Growth, complete_growth, length_in_words, r
 from manyhands.trainer.own_strategy import privacy_warnings
 from manyhands.trainer.preparation import Preparations, prepare
 from manyhands.trainer.recognition import adopt_behaviour, check_same_task
-from manyhands.trainer.run_record import changed_options, describe_copy, describe_run, with_chosen_hardware
+from manyhands.trainer.run_record import (
+    changed_options,
+    describe_copy,
+    describe_run,
+    pretrained_warnings,
+    with_chosen_hardware,
+)
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.understood import understood
@@ -191,7 +196,7 @@ class Trainer:
             try:
                 runtime = self._start(backend, run, experiment, prepared)
                 if warns:
-                    terminal.warn(uncounted_runs_warnings(run.folder.read_run()))
+                    terminal.warn(pretrained_warnings(experiment, run.folder.read_run()))
                 with self._finishing(run.folder, keeps_folder=was_begun), runtime.hardware.in_use():
                     run.callback.on_start(run.folder.read_run(), resumed=run.resume)
                     backend.run(runtime, run)
