@@ -147,6 +147,25 @@ def test_a_dataset_that_is_changed_in_place_is_noticed():
     assert "the training items" in differences(before["behaviour"], source(same)["behaviour"])
 
 
+def test_so_is_one_label_among_many_but_not_a_cache():
+    class Many(torch.utils.data.Dataset):
+        def __init__(self, wrong=(), caches=False):
+            self.answers, self.seen = torch.arange(2000) % 2, torch.zeros(2000 if caches else 0)
+            self.answers[list(wrong)] = 1
+
+        def __len__(self):
+            return 2000
+
+        def __getitem__(self, row):
+            self.seen[row : row + 1] += 1
+            return X[row % 32], self.answers[row]
+
+    changed = own_changes(source(task(train=Many())), source(task(train=Many([100]))))
+    assert changed == "the value of a tensor in the training data changed"
+    caching = Many(caches=True)
+    assert not own_changes(source(task(train=caching)), source(task(train=caching)))
+
+
 def test_so_is_a_dropout_that_is_switched_on(monkeypatch):
     class Dropping(Net):
         def forward(self, inputs):

@@ -73,7 +73,9 @@ def _files_of_outdated(values: Iterable[object]) -> Iterator[Path]:
     for code in values:
         if (isinstance(code, type) or type(code) is FunctionType) and is_yours(str(code.__module__)):
             module = module_of(code)
-            successor = reduce(lambda owner, name: getattr(owner, name, None), code.__qualname__.split("."), module)
+            successor: Any = reduce(
+                lambda owner, name: getattr(owner, name, None), code.__qualname__.split("."), module
+            )
             is_replaced = type(successor) is type(code) and successor is not code and code.__module__ != "__main__"
             file = own_file(vars(module)) if is_replaced else None
             if file and _was_saved_meanwhile(file) and settings(successor) != settings(code):

@@ -42,7 +42,7 @@ from manyhands.utils import seeds
 from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.config.reachable import reachable
 from manyhands.utils.config.variables import keeping_counters
-from manyhands.utils.observations import Observation, Observations
+from manyhands.utils.observations import VALUE_OF, Observation, Observations
 from manyhands.utils.system.defaults import exact_products
 from manyhands.utils.system.device import CPU
 from manyhands.utils.system.tensors import evaluation_mode, trainable
@@ -52,6 +52,8 @@ ROUNDING = 2e-5
 GRADIENT, GRADIENT_OF_OTHER_BITS = 1e-3, 0.1
 """the same for the gradient. If the forward pass has other bits, a ReLU or a maximum may switch, and then it jumps"""
 ITEMS = {"training": 64, "validation": 16, "test": 16}
+MOST_BYTES = 2**25
+"""of a Dataset's tensor that is digested whole"""
 AUGMENTATIONS = 16
 SCHEDULED_STEPS = 100
 _HOW_TO_COMPUTE = ("params", "param_names", "fused", "foreach", "capturable", "differentiable")
@@ -74,13 +76,23 @@ def observe_structure(model: nn.Module) -> Observations:
 
 
 def observe_items(task: Task) -> Observations:
-    """Return sketches of some items of the task's Datasets. Each is read with its own seed."""
+    """Return sketches of some items of the task's Datasets, each read with its own seed, and of their tensors."""
     observations: Observations = {}
     for name, source in sources_of(task).items():
         if isinstance(source, Items) and is_read_lazily(source):
             with suppress(Exception):
+                held = _digest_of_tensors(source.dataset)
                 observations[f"the {name} items"] = _of_items(source, ITEMS[name])
+                if held == _digest_of_tensors(source.dataset):  # otherwise it has a cache
+                    observations[f"{VALUE_OF}a tensor in the {name} data"] = Observation(digest=held)
     return observations
+
+
+def _digest_of_tensors(dataset: object) -> str:
+    """Return a digest of the tensors and arrays that a Dataset holds in memory, such as all its labels."""
+    tensors = [value for value in reachable(dataset) if type(value) in (Tensor, np.ndarray)]
+    dense = [tensor for tensor in tensors if getattr(tensor, "layout", torch.strided) == torch.strided]
+    return digest_of([tensor for tensor in dense if tensor.nbytes <= MOST_BYTES])
 
 
 def _of_items(source: Items, count: int) -> Observation:
