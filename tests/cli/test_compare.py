@@ -477,3 +477,29 @@ def test_terminal_page_and_pdf_begin_with_the_named_network(
     pdf, page = map(Path, shown.splitlines()[-2:])
     assert f'<h1 class="sentence">{first.partition(". ")[0]}' in " ".join(page.read_text(encoding="utf-8").split())
     assert first[:40] in " ".join(PdfReader(pdf).pages[0].extract_text().split())[:120]
+
+
+FAULTY = """
+from manyhands.strategies import FedAvg
+
+class Faulty(FedAvg):
+    async def client(self, node, received):
+        if node.seed == 1: raise KeyError("x")
+        return await super().client(node, received)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("jobs", ["1", "2"])
+def test_an_exception_of_your_strategy_fails_only_its_run(
+    jobs: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file, out = tmp_path / f"faulty{jobs}.py", tmp_path / "study"
+    file.write_text(FAULTY.replace("Faulty", f"Faulty{jobs}"))
+    words = ["compare", "--task", "mnist-mini/logistic", "--strategy", f"{file}:Faulty{jobs}", "fedavg"]
+    words += ["--seed", "0", "1", "--workers", "2", "--rounds", "1", "--jobs", jobs, "--out", str(out)]
+    assert main(words) == 2
+    assert f"KeyError: 'x' ({file}, line 6)" in capsys.readouterr().err.splitlines()[-1]
+    statuses = [json.loads(record.read_text())["status"] for record in out.glob("*/run.json")]
+    assert sorted(statuses) == ["failed", "finished", "finished", "finished"]
+    assert "KeyError" in (out / "report.html").read_text()

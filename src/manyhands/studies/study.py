@@ -34,7 +34,7 @@ from manyhands.trainer.growth import Growth, with_stored_length
 from manyhands.trainer.preparation import Preparations
 from manyhands.trainer.run_record import describe_copy
 from manyhands.trainer.specification import Specification, with_defaults
-from manyhands.trainer.trainer import Trainer
+from manyhands.trainer.trainer import Trainer, describe_failure
 from manyhands.utils.errors import BusyError, RunError, UserError
 from manyhands.utils.system import terminal
 from manyhands.utils.system.capacity import most_processes
@@ -340,6 +340,9 @@ class _Run:
         except RunError:
             if not (self.folder.path / "run.json").exists():
                 raise
+        except Exception as error:
+            if not (self.folder.is_begun() and self.folder.read_run().get("error") == describe_failure(error)):
+                raise  # it has not come from the training
 
     def check_if_of_others(self) -> None:
         """Raise UserError if another command has begun this run meanwhile, with a task that behaves differently."""

@@ -37,6 +37,7 @@ from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.understood import understood
 from manyhands.trainer.writer import Run
+from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.errors import LateChange, RunError, UserError
 from manyhands.utils.system import jupyter, launcher, terminal
 from manyhands.utils.system.defaults import plain_modes
@@ -241,7 +242,7 @@ class Trainer:
                 folder.discard()
             else:
                 with suppress(UserError, RunError):  # the disk may be the reason for the failure
-                    folder.update_run(status="failed", error=str(error) or type(error).__name__)
+                    folder.update_run(status="failed", error=describe_failure(error))
             raise
         folder.update_run(status="finished", error=None)
 
@@ -270,6 +271,11 @@ class Trainer:
                 yield self._observer
             else:
                 yield SummaryCallback()
+
+
+def describe_failure(error: Exception) -> str:
+    """Return the ``error`` of ``run.json``. That of an unexpected exception names the line of your code."""
+    return str(error) if isinstance(error, UserError | RunError) else in_one_line(error)
 
 
 def _check_options(folder: RunFolder, legacy: Legacy, experiment: Experiment) -> None:
