@@ -48,6 +48,7 @@ from manyhands.studies.grid import (
     with_known_rates,
     with_searched_adamw,
 )
+from manyhands.studies.left_out import other_options
 from manyhands.studies.study import StudyTasks, run_study
 from manyhands.tasks.partition import Dirichlet, Iid
 from manyhands.tasks.task import Samples, Task
@@ -305,6 +306,15 @@ def test_a_study_keeps_its_runs_together(tmp_path: Path) -> None:
     assert {run.read_run()["status"] for run in runs_of(tmp_path / "study")} == {"finished"}
 
 
+def test_the_options_of_runs_that_are_left_out_are_named() -> None:
+    rates = {"gossip": 0.003, "local-sgd": 0.01}
+    tuned = [Specification(strategy=name, optimizer="adamw", epochs=10, lr=lr) for name, lr in rates.items()]
+    planned = [Specification(strategy=name, optimizer="sgd", epochs=12, lr=0.1).to_json() for name in rates]
+    options = other_options([one.to_json() for one in tuned], planned)
+    assert sorted(options.split(", ")) == ["--epochs 10", "--lr 0.003 or 0.01", "--optimizer adamw"]
+    assert not other_options(planned, planned)
+
+
 def test_what_cannot_be_done_is_found_before_the_first_run(tmp_path: Path) -> None:
     runs = [Specification(workers=2, epochs=1), Specification(workers=41, epochs=1)]
     with pytest.raises(UserError, match="--workers 41 is more than the 40 training samples"):
@@ -335,7 +345,7 @@ def test_only_what_is_missing_is_computed_and_the_report_has_what_the_command_na
     assert shown.labels == ["local-sgd seed 0", "gossip seed 1"]
     assert shown.told == [
         f"1 of 3 runs are already in {out}",
-        f"the report does not show 1 other run in {out} (other options or earlier code)",
+        f"the report does not show 1 other run in {out}, with --strategy all-reduce",
     ]
     assert [run.path.name.partition("-x")[0] for run in runs_of(out)] == ["local-sgd", "gossip", "gossip"]
     assert len(list(out.glob("*/run.json"))) == 4, "all-reduce is kept for later"

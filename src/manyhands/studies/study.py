@@ -20,6 +20,7 @@ from manyhands.runs.migrations import NewerFormatError, stamped
 from manyhands.runs.shorter import copy_state
 from manyhands.studies.grid import StudyPlan, factors, labels
 from manyhands.studies.jobs import count_jobs, side_by_side
+from manyhands.studies.left_out import other_options
 from manyhands.tasks.names import is_fine_tuning, plain_name
 from manyhands.tasks.partition import Iid, Partition
 from manyhands.tasks.registry import load_task, outline_task, recorded_task
@@ -480,9 +481,10 @@ class _Kept:
             elif not run.has_grown and (reason := self.why_again(run.planned)):
                 yield f"{run.label}: again, because {reason}"
         known = {run.folder.path for run in runs} | self.damaged.keys()
-        if others := len({file.parent for file in self.out.glob("*/run.json")} - known):
-            some = "1 other run" if others == 1 else f"{others} other runs"
-            yield f"the report does not show {some} in {self.out} (other options or earlier code)"
+        if others := [record["specification"] for path, record in self.records.items() if path not in known]:
+            some = "1 other run" if len(others) == 1 else f"{len(others)} other runs"
+            options = other_options(others, [run.planned.content for run in runs])
+            yield f"the report does not show {some} in {self.out}, with {options or 'earlier code or data'}"
 
     def why_again(self, planned: _Planned) -> str:
         """Why a run is repeated that the folder has already; empty if it is new, or continues."""
