@@ -347,3 +347,24 @@ def test_environments_that_cannot_be_saved_are_refused(tmp_path: Path) -> None:
     mh.train(specification, out=tmp_path, quiet=True)
     with pytest.raises(mh.UserError, match="because its environments cannot save their state"):
         mh.train(replace(specification, epochs=2), out=tmp_path, quiet=True)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Exploding(FedAvg):
+    async def client(self, node: mh.Node, received: Any) -> Any:
+        factor = torch.nan if node.round_number == 2 else 1
+        return tuple(vector * factor for vector in await super().client(node, received))
+
+
+def test_a_run_that_diverges_while_it_grows_points_to_its_shorter_results(tmp_path: Path) -> None:
+    run = tmp_path / "run"
+    train(run, 2, strategy=Exploding())
+    with pytest.raises(mh.RunError, match="diverged"):
+        train(run, 4, strategy=Exploding())
+    with pytest.raises(mh.UserError, match=r"its results after 2 rounds are in \S*shorter/2-rounds$"):
+        train(run, 2, strategy=Exploding())
+    with pytest.raises(mh.UserError, match=r"and has diverged: choose another --out$"):
+        train(run, 3, strategy=Exploding())
+    with pytest.raises(mh.UserError, match=r"has diverged; train it again .* model in \S*shorter/2-rounds$"):
+        train(tmp_path / "next", 1, pretrained=run)
+    assert train(tmp_path / "next", 1, pretrained=run / "shorter/2-rounds")[-1] == 1

@@ -1,6 +1,7 @@
 """``--pretrained``: files of weights, and what a run inherits from the runs before it."""
 
 import json
+import shutil
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import replace
@@ -16,6 +17,7 @@ import manyhands as mh
 from manyhands.runs.folder import RunFolder
 from manyhands.studies.networks import NetworkKind
 from manyhands.studies.retime import retime
+from manyhands.trainer.specification import read_specification
 from manyhands.updates.privacy import epsilon
 
 INPUTS = torch.randn(100, 4, generator=torch.Generator().manual_seed(0))
@@ -181,6 +183,33 @@ def test_such_a_run_grows_and_is_retimed_with_its_own_clients(tmp_path: Path) ->
     cluster = mh.Specification().cluster
     retimed = retime(whole, NetworkKind("same", cluster.bandwidth, cluster.latency), out=tmp_path / "same", task=TASK)
     assert read(retimed, "history.jsonl") == read(whole, "history.jsonl")
+
+
+@pytest.mark.parametrize("name", ["", "model.safetensors"])
+def test_a_run_finds_its_weights_after_the_earlier_run_has_grown(name: str, tmp_path: Path) -> None:
+    weights = train(tmp_path / "a") / name
+    run, whole = train(tmp_path / "b", pretrained=weights), train(tmp_path / "whole", pretrained=weights, rounds=5)
+    train(tmp_path / "a", rounds=4)
+    kept = tmp_path / "a/shorter/3-rounds" / name
+    assert read_specification(RunFolder(run)).pretrained == str(kept)
+    mh.resume(run, task=TASK, quiet=True)
+    for rounds, pretrained in ((3, weights), (4, kept), (5, weights)):
+        train(run, pretrained=pretrained, rounds=rounds)
+    assert read(run, "model.safetensors") == read(whole, "model.safetensors")
+
+    shutil.rmtree(tmp_path / "a/shorter")
+    with pytest.raises(mh.UserError, match=r"because the weights of --pretrained .* changed: restore them"):
+        train(run, pretrained=weights, rounds=5)
+
+
+def test_a_run_without_a_digest_is_told_where_its_weights_may_be(tmp_path: Path) -> None:
+    run = train(tmp_path / "b", pretrained=train(tmp_path / "a"))
+    record = RunFolder(run).read_run()
+    del record["pretrained_digest"]
+    (run / "run.json").write_text(json.dumps(record))
+    with pytest.raises(mh.UserError, match=r"repeat its command with --pretrained \S*a/shorter/3-rounds,"):
+        train(run, pretrained=train(tmp_path / "a", rounds=4))
+    train(run, pretrained=tmp_path / "a/shorter/3-rounds")
 
 
 def test_a_run_of_an_earlier_release_goes_on_as_it_began(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,6 +13,7 @@ from manyhands._compat import revisions
 from manyhands._compat.earlier_fingerprints import EarlierDigests
 from manyhands._compat.earlier_guesses import assigned_buffers, left_bytes_alone
 from manyhands._compat.stored_tables import stored_table, with_stored_columns
+from manyhands.runs.shorter import are_of_one_run
 from manyhands.tasks.classes import as_given
 from manyhands.tasks.data import ClientDatasets, class_names
 from manyhands.tasks.names import is_table, names_data, parse_name
@@ -140,6 +141,9 @@ class Legacy:
         stored: Json = self.record["specification"]
         if "memory" in today.get("cluster", {}) and isinstance(stored.get("cluster"), dict):
             stored = stored | {"cluster": stored["cluster"] | {"memory": today["cluster"]["memory"]}}
+        before, now = stored.get("pretrained"), today.get("pretrained")
+        if before and now and self.record.get("source") and are_of_one_run(before, now):
+            stored = stored | {"pretrained": now}  # the fingerprint compares the weights
         if "source" not in self.record:  # the first release offered no choice
             stored = stored | {"evaluate_untrained": today["evaluate_untrained"]}
         return stored

@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import hashlib
 import json
 import os
 import re
@@ -35,6 +36,8 @@ SITES = "sites.json"
 EPISODE = "episode.json"
 TUNING = "tuning"
 """the folder in a study that has the trials of its tuning"""
+SHORTER = "shorter"
+"""the folder in a run that has a folder for each length at which the run has finished before"""
 TENSORS = "tensors.safetensors"
 """in the folder of a checkpoint"""
 CHECKPOINTS = 2
@@ -183,6 +186,15 @@ class RunFolder:
         except UserError:
             return False
 
+    def has_diverged(self) -> bool:
+        """Whether the folder has a run that would only diverge again if it were resumed."""
+        return self.is_begun() and has_diverged(self.read_run())
+
+    def shorter_runs(self) -> list[Path]:
+        """The folders with the results that this run had before it grew, the longest last."""
+        folders = [record.parent for record in self.path.glob(f"{SHORTER}/[0-9]*-*/run.json")]
+        return sorted(folders, key=lambda folder: (len(folder.name), folder.name))
+
     def write_json(self, name: str, data: Any) -> None:
         self.write_bytes(name, (json.dumps(data, indent=1) + "\n").encode())
 
@@ -247,7 +259,12 @@ class RunFolder:
             if self.is_finished():
                 require_task(self.read_run(), self.path)
                 raise UserError(f"{path} is missing: train the run again with --from {self.path}") from None
-            raise UserError(f"{path} is missing: the run has not finished; use --resume {self.path}") from None
+            problem = f"the run has not finished; use --resume {self.path}"
+            if self.has_diverged():
+                problem = "the run has diverged; train it again with a smaller --lr"
+            if kept := self.shorter_runs():
+                problem += f", or take its earlier model in {kept[-1]}"
+            raise UserError(f"{path} is missing: {problem}") from None
         except (OSError, SafetensorError) as error:
             raise UserError(f"{path} is damaged ({error}): run again") from None
 
@@ -369,6 +386,18 @@ def require_task(record: Mapping[str, Any], place: Path) -> None:
 def weights_file(path: Path) -> Path:
     """Return the file with the weights of ``--pretrained``, which names a file or the folder of a run."""
     return path if path.is_file() else path / "model.safetensors"
+
+
+def digest_of_weights(path: Path) -> str:
+    """Return the digest of the `weights_file`; empty if it cannot be read."""
+    with contextlib.suppress(OSError), weights_file(path).open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+    return ""
+
+
+def has_diverged(record: Mapping[str, Any]) -> bool:
+    """Whether the run of this ``run.json`` has failed because its loss or weights were no longer finite."""
+    return record.get("status") == "failed" and "the training diverged" in str(record.get("error"))
 
 
 def _compact(data: dict[str, Any]) -> bytes:

@@ -332,6 +332,7 @@ class RunRecord(Formatted):
     kept: NotRequired[Whole]
     earlier_runs: NotRequired[list[EarlierRunRecord]]
     generation: NotRequired[Whole]
+    pretrained_digest: NotRequired[str]
     grown_from: NotRequired[list[Whole]]
     growing: NotRequired[GrowingRecord]
     spilled: NotRequired[Whole]

@@ -33,7 +33,7 @@ from manyhands.runs.files import (
     read_part,
     workers_row,
 )
-from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, OPERATIONS, SITES, WORKERS, read_record
+from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, OPERATIONS, SITES, WORKERS, has_diverged, read_record
 from manyhands.runs.format import RunRecord, StudyRecord, clock_of, identity
 from manyhands.runs.guessing import POOR_RESULT, beats_frequencies, has_rare_class, tells_classes_apart
 from manyhands.runs.pace import RunPace, read_pace
@@ -171,7 +171,7 @@ class RunView:
     @property
     def outcome(self) -> str:
         """The `status`, but ``diverged`` if the run failed because its loss or weights were no longer finite."""
-        if self.status == "failed" and "the training diverged" in str(self.record.get("error")):
+        if self.status == "failed" and has_diverged(self.record):
             return "diverged"
         return self.status
 

@@ -1,17 +1,27 @@
 """Copies a run's state and results before it trains for longer."""
 
 import os
+import re
 import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
 from manyhands.runs.client_models import CLIENT_MODELS
-from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, HISTORY, OPERATIONS, ORDER, WORKERS, RunFolder, disk_errors
+from manyhands.runs.folder import (
+    CLIENTS,
+    EARLY,
+    EPISODE,
+    HISTORY,
+    OPERATIONS,
+    ORDER,
+    SHORTER,
+    WORKERS,
+    RunFolder,
+    digest_of_weights,
+    disk_errors,
+)
 from manyhands.runs.saved_model import BESIDE_THE_WEIGHTS
 from manyhands.utils.config.json_files import Json
-
-SHORTER = "shorter"
-"""the folder in a run that has a folder for each length at which the run has finished before"""
 
 _STATE = ("partition.json", HISTORY, EARLY, ORDER, CLIENTS, WORKERS, "checkpoints/[0-9]*/*")
 _RESULTS = (
@@ -37,6 +47,22 @@ def keep_shorter(run: RunFolder, target: Path, record: Json) -> None:
         copy_state(run, scratch, record)
         shutil.rmtree(target, ignore_errors=True)  # of a command that was killed before it changed the run
         scratch.rename(target)
+
+
+def first_weights(pretrained: str, record: Json) -> str:
+    """Return where the weights of a stored run's ``--pretrained`` are now: those of a run that has grown have moved."""
+    path = Path(pretrained)
+    if not (pretrained and (digest := record.get("pretrained_digest"))):
+        return pretrained
+    run, name = (path, "") if path.is_dir() else (path.parent, path.name)
+    kept = (shorter / name for shorter in RunFolder(run).shorter_runs())
+    return next((str(place) for place in kept if digest_of_weights(place) == digest), pretrained)
+
+
+def are_of_one_run(first: str, second: str) -> bool:
+    """Whether two values of ``--pretrained`` name the same run, perhaps at different lengths."""
+    first, second = (re.sub(rf"/{SHORTER}/\d+-[a-z]+", "", Path(path).as_posix()) for path in (first, second))
+    return first == second
 
 
 def remove_results(run: RunFolder) -> None:

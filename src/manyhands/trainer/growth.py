@@ -36,7 +36,9 @@ PROBED_EPOCHS = 8
 def refusal(folder: RunFolder, longer: Specification, reason: str) -> UserError:
     """Return the error for a run that cannot grow. ``reason`` follows the word "because"."""
     advice = f": choose another --out, and add --pretrained {folder.path} to start from its weights"
-    if not folder.is_finished():
+    if folder.has_diverged():
+        advice = ": it has diverged, so choose another --out"
+    elif not folder.is_finished():
         advice = f": finish it with --resume {folder.path} and go on with --pretrained, or choose another --out"
     return UserError(f"{folder.path} cannot go on to {length_in_words(longer)}, because {reason}", advice=advice)
 

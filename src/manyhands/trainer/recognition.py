@@ -1,9 +1,10 @@
 """Decides whether a stored run may go on with the code and the data of today."""
 
 from collections.abc import Callable
+from pathlib import Path
 
 from manyhands._compat.legacy import Legacy
-from manyhands.runs.folder import RunFolder
+from manyhands.runs.folder import RunFolder, digest_of_weights
 from manyhands.trainer.backend import backend_of
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.fingerprint import fingerprint_of, own_changes
@@ -29,6 +30,8 @@ def check_same_task(
     if not (stored and (changes := own_changes(stored, today))):
         return
 
+    if stored["model"] != today["model"] and experiment.specification.pretrained:
+        _check_pretrained(folder, Path(experiment.specification.pretrained))
     trust = " --trust" if own_code(legacy.record) else ""
     advice, way_on = "start again with another --out", f"call resume({str(folder.path)!r}, task=…, unchanged=True)"
     if legacy.record.get("command"):
@@ -54,6 +57,21 @@ def _doubt(changed: list[str], today: Observations, prepare_again: Callable[[], 
     if set(observed) <= set(unsteady):
         return f"its task gives another result for {observed[0]} each time"
     return ""
+
+
+def _check_pretrained(folder: RunFolder, pretrained: Path) -> None:
+    """Raise UserError unless these are known to be the weights with which the run has begun."""
+    digest = folder.read_run().get("pretrained_digest")
+    if digest == digest_of_weights(pretrained):
+        return
+    cause, advice = f"the weights of --pretrained {pretrained}", "restore them"
+    if not digest:  # earlier releases have one digest for both
+        cause = f"the model or {cause}"
+        if kept := RunFolder(pretrained).shorter_runs():
+            advice = f"repeat its command with --pretrained {' or '.join(map(str, kept))}"
+    raise UserError(
+        f"{folder.path} cannot continue, because {cause} changed: {advice}, or choose another --out to start anew"
+    )
 
 
 def adopt_behaviour(folder: RunFolder, experiment: Experiment) -> None:

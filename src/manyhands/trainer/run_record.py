@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from manyhands.runs.environment import hardware, revision, versions
-from manyhands.runs.folder import RunFolder
+from manyhands.runs.folder import RunFolder, digest_of_weights
 from manyhands.runs.format import timestamp
 from manyhands.runs.reading import OWN_MODELS
 from manyhands.strategies.auto import AUTO, short_run_warning
@@ -71,6 +71,7 @@ def describe_run(runtime: Runtime, fingerprint: Json, backend_entries: Json, pat
     }
     if specification.pretrained:
         record |= {"earlier_runs": earlier_runs(specification), "generation": beginning.generation}
+        record["pretrained_digest"] = digest_of_weights(Path(specification.pretrained))
         record["facts"] = _with_earlier_privacy(record, specification)
         record["warnings"] += pretrained_warnings(experiment, record)
     if late_statistics := beginning.statistics:

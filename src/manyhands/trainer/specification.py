@@ -18,6 +18,7 @@ from manyhands.optim.schedule import Constant, LrScaling, Schedule
 from manyhands.runs.folder import RunFolder, read_record, require_task
 from manyhands.runs.format import RunRecord
 from manyhands.runs.migrations import migrated_specification, with_former_options
+from manyhands.runs.shorter import first_weights
 from manyhands.strategies import STRATEGIES, AllReduce, Strategy
 from manyhands.tasks.partition import Iid, Partition
 from manyhands.tasks.recipes import recipe_of
@@ -515,6 +516,8 @@ def read_specification(
     record = read_record(stored, "run", RunRecord)
     require_task(record, place)
     data = record["specification"]
+    if isinstance(pretrained := data.get("pretrained"), str):
+        data = data | {"pretrained": first_weights(pretrained, record)}
     if task:  # its file is not that of the folder, and is run only when the task is loaded
         data, record = data | {"task": task}, record | {"specification": data | {"task": ""}}
     if not trained:

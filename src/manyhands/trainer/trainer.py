@@ -8,10 +8,10 @@ from functools import partial
 from pathlib import Path
 
 from manyhands._compat.legacy import Legacy
-from manyhands.runs.folder import RunFolder, Stage, new_run_path, require_task
+from manyhands.runs.folder import SHORTER, RunFolder, Stage, new_run_path, require_task
 from manyhands.runs.reading import RunPath
 from manyhands.runs.run_summary import RunSummary
-from manyhands.runs.shorter import SHORTER, forget_shorter_checkpoints, keep_shorter
+from manyhands.runs.shorter import first_weights, forget_shorter_checkpoints, keep_shorter
 from manyhands.tasks.task import Task
 from manyhands.trainer import checks
 from manyhands.trainer.backend import Backend, backend_of
@@ -100,6 +100,7 @@ class Trainer:
         if folder and folder.is_begun():  # first, because it refuses a folder with other files
             legacy = Legacy(folder.read_run())
             specification = legacy.restore_defaults(specification)
+            specification = replace(specification, pretrained=first_weights(specification.pretrained, legacy.record))
             task = legacy.restore_task(specification, task, data_dir)
         if shared and task:
             is_as_given = task is shared.task  # a stored run may need another form of it
@@ -175,7 +176,7 @@ class Trainer:
         news = f"{folder.path} {growth}"
         if folder.is_finished():
             length = length_in_words(growth.shorter.specification)
-            kept = folder.path / SHORTER / length.replace(" ", "-")
+            kept = _place_of_shorter(folder, growth.shorter.specification)
             keep_shorter(folder, kept, describe_copy(folder.read_run(), kept))
             news += f"; its results after {length} are in {kept}"
         growth.apply(folder)
@@ -243,6 +244,8 @@ class Trainer:
             else:
                 with suppress(UserError, RunError):  # the disk may be the reason for the failure
                     folder.update_run(status="failed", error=describe_failure(error))
+                if (kept := folder.shorter_runs()) and not self._quiet:
+                    terminal.tell(f"the results from before {folder.path} grew are in {kept[-1]}")
             raise
         folder.update_run(status="finished", error=None)
 
@@ -278,6 +281,10 @@ def describe_failure(error: Exception) -> str:
     return str(error) if isinstance(error, UserError | RunError) else in_one_line(error)
 
 
+def _place_of_shorter(folder: RunFolder, shorter: Specification) -> Path:
+    return folder.path / SHORTER / length_in_words(shorter).replace(" ", "-")
+
+
 def _check_options(folder: RunFolder, legacy: Legacy, experiment: Experiment) -> None:
     """Raise UserError if the run in the folder has other options, apart from a length that can grow."""
     require_task(legacy.record, folder.path)
@@ -295,7 +302,11 @@ def _check_options(folder: RunFolder, legacy: Legacy, experiment: Experiment) ->
         problem += f", which has {length_in_words(stored)} already"
     elif experiment.choice and any(option.startswith("--strategy") for option in changed):
         problem += f", because auto now chooses {specification.strategy}"
-    if not folder.is_finished():
+    if stored and (kept := _place_of_shorter(folder, specification)).exists():
+        advice = f"its results after {length_in_words(specification)} are in {kept}"
+    elif folder.has_diverged():
+        problem += ", and has diverged"
+    elif not folder.is_finished():
         advice += f", or continue that run with --resume {folder.path}"
     elif not stored:
         advice += f", and add --pretrained {folder.path} to start from its weights"
