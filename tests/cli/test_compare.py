@@ -501,5 +501,5 @@ def test_an_exception_of_your_strategy_fails_only_its_run(
     assert main(words) == 2
     assert f"KeyError: 'x' ({file}, line 6)" in capsys.readouterr().err.splitlines()[-1]
     statuses = [json.loads(record.read_text())["status"] for record in out.glob("*/run.json")]
-    assert sorted(statuses) == ["failed", "finished", "finished", "finished"]
+    assert sorted(statuses) == ["failed", *["finished"] * 5], "two of them are the baseline"
     assert "KeyError" in (out / "report.html").read_text()
