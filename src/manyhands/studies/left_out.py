@@ -23,7 +23,7 @@ def other_options(stored: Sequence[Json], planned: Sequence[Json]) -> str:
 
 def _differences(stored: Json, planned: Json, prefix: str = "--") -> dict[str, str]:
     """Return the stored values that differ, by their flags. Of another kind of component, only the name counts."""
-    found = {}
+    found: dict[str, str] = {}
     for name, value in stored.items():
         flag, other = prefix + name.replace("_", "-"), planned.get(name)
         if isinstance(value, dict) and isinstance(other, dict) and value.get("name") == other.get("name"):
