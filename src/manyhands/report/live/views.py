@@ -139,7 +139,7 @@ class Views:
             "nodes": [figure.to_json() for figure in accounts_figures(nodes, so_far=run.ledger is None)],
             "facts": [[key, plain(value)] for key, value in flatten(run.specification).items()],
             "command": commands.repeating(run.record, folder),
-            "resumable": run.status in ("stopped", "failed") and any((folder / "checkpoints").glob("[0-9]*")),
+            "resumable": run.outcome in ("stopped", "failed") and any((folder / "checkpoints").glob("[0-9]*")),
         }
 
     def _compared(self, ids: Sequence[str], studies: Sequence[str], scale: str, target: float | None) -> Json:
