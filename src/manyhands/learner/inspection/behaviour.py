@@ -51,7 +51,8 @@ ROUNDING = 2e-5
 """the least relative tolerance of anything that a forward pass computes"""
 GRADIENT, GRADIENT_OF_OTHER_BITS = 1e-3, 0.1
 """the same for the gradient. If the forward pass has other bits, a ReLU or a maximum may switch, and then it jumps"""
-ITEMS = {"training": 64, "validation": 16, "test": 16}
+READS = {"training": 64, "validation": 16, "test": 16}
+"""of a Dataset's `Items.probed`. Each has its own seed, so that a rare augmentation shows too"""
 MOST_BYTES = 2**25
 """of a Dataset's tensor that is digested whole"""
 AUGMENTATIONS = 16
@@ -82,7 +83,7 @@ def observe_items(task: Task) -> Observations:
         if isinstance(source, Items) and is_read_lazily(source):
             with suppress(Exception):
                 held = _digest_of_tensors(source.dataset)
-                observations[f"the {name} items"] = _of_items(source, ITEMS[name])
+                observations[f"the {name} items"] = _of_items(source, READS[name])
                 if held == _digest_of_tensors(source.dataset):  # otherwise it has a cache
                     observations[f"{VALUE_OF}a tensor in the {name} data"] = Observation(digest=held)
     return observations
@@ -96,7 +97,7 @@ def _digest_of_tensors(dataset: object) -> str:
 
 
 def _of_items(source: Items, count: int) -> Observation:
-    places = np.linspace(0, len(source) - 1, min(count, len(source))).astype(np.int64)
+    places = np.resize(source.probed, count)
     generators = seeds.generators_among(reachable(source.dataset, source.collate))
 
     def read() -> Sketch:
