@@ -388,6 +388,16 @@ def weights_file(path: Path) -> Path:
     return path if path.is_file() else path / "model.safetensors"
 
 
+def first_weights(pretrained: str, record: Json) -> str:
+    """Return where the weights of a stored run's ``--pretrained`` are now: those of a run that has grown have moved."""
+    path = Path(pretrained)
+    if not (pretrained and (digest := record.get("pretrained_digest"))):
+        return pretrained
+    run, name = (path, "") if path.is_dir() else (path.parent, path.name)
+    kept = (shorter / name for shorter in RunFolder(run).shorter_runs())
+    return next((str(place) for place in kept if digest_of_weights(place) == digest), pretrained)
+
+
 def digest_of_weights(path: Path) -> str:
     """Return the digest of the `weights_file`; empty if it cannot be read."""
     with contextlib.suppress(OSError), weights_file(path).open("rb") as file:

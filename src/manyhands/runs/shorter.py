@@ -17,7 +17,6 @@ from manyhands.runs.folder import (
     SHORTER,
     WORKERS,
     RunFolder,
-    digest_of_weights,
     disk_errors,
 )
 from manyhands.runs.saved_model import BESIDE_THE_WEIGHTS
@@ -47,16 +46,6 @@ def keep_shorter(run: RunFolder, target: Path, record: Json) -> None:
         copy_state(run, scratch, record)
         shutil.rmtree(target, ignore_errors=True)  # of a command that was killed before it changed the run
         scratch.rename(target)
-
-
-def first_weights(pretrained: str, record: Json) -> str:
-    """Return where the weights of a stored run's ``--pretrained`` are now: those of a run that has grown have moved."""
-    path = Path(pretrained)
-    if not (pretrained and (digest := record.get("pretrained_digest"))):
-        return pretrained
-    run, name = (path, "") if path.is_dir() else (path.parent, path.name)
-    kept = (shorter / name for shorter in RunFolder(run).shorter_runs())
-    return next((str(place) for place in kept if digest_of_weights(place) == digest), pretrained)
 
 
 def are_of_one_run(first: str, second: str) -> bool:

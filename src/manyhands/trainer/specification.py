@@ -15,10 +15,9 @@ from manyhands.learner.mesh import Mesh
 from manyhands.nodes.faults import Fault, check_faults
 from manyhands.optim.optimizers import OPTIMIZERS, AdamW, Optimizer
 from manyhands.optim.schedule import Constant, LrScaling, Schedule
-from manyhands.runs.folder import RunFolder, read_record, require_task
+from manyhands.runs.folder import RunFolder, first_weights, read_record, require_task
 from manyhands.runs.format import RunRecord
 from manyhands.runs.migrations import migrated_specification, with_former_options
-from manyhands.runs.shorter import first_weights
 from manyhands.strategies import STRATEGIES, AllReduce, Strategy
 from manyhands.tasks.partition import Iid, Partition
 from manyhands.tasks.recipes import recipe_of

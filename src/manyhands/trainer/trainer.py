@@ -8,10 +8,10 @@ from functools import partial
 from pathlib import Path
 
 from manyhands._compat.legacy import Legacy
-from manyhands.runs.folder import SHORTER, RunFolder, Stage, new_run_path, require_task
+from manyhands.runs.folder import SHORTER, RunFolder, Stage, first_weights, new_run_path, require_task
 from manyhands.runs.reading import RunPath
 from manyhands.runs.run_summary import RunSummary
-from manyhands.runs.shorter import first_weights, forget_shorter_checkpoints, keep_shorter
+from manyhands.runs.shorter import forget_shorter_checkpoints, keep_shorter
 from manyhands.tasks.task import Task
 from manyhands.trainer import checks
 from manyhands.trainer.backend import Backend, backend_of
