@@ -56,7 +56,7 @@ def test_the_transform_is_hadamards():
 def test_a_message_has_its_bits_and_a_mean_keeps_only_a_counter(bits):
     workers = Workers(f"eden:{bits}", 2, [(10, 256), (16, 8)])
     workers.mean([vector(seed, 21 * 128) for seed in range(2)])
-    assert workers.sent[0][0].nbytes == 4 + 21 * (16 * bits + 2) + 16 // 8
+    assert workers.sent[0][0].nbytes == 4 + 21 * (16 * bits + 2) + 2 * (10 + 256 + 16 + 8)
     assert [kept.numel() for kept in workers.states[0].values()] == [1]
 
 

@@ -1,32 +1,29 @@
 """The messages of the compression ``eden``, in PyTorch. The kernels for CPUs and GPUs give the same bits.
 
-A message has a seed of 4 bytes, the blocks, and then the marks of rows.
+A message has a seed of 4 bytes, the scales of all matrices (see `eden_scales`), and then the blocks.
 
 - Each tensor fills its own blocks of 128 numbers, so that its neighbours' noise does not reach it. A block has a plane
   of 16 bytes for the signs, one for each further bit, and a scale in bfloat16. Bit i of a plane's byte j belongs to
   number 16 i + j.
 - The rotation flips random signs and applies the Hadamard transform, twice. After only one round, a large number would
-  hide the small ones of its block, whatever the signs are.
+  hide the small ones of its block, whatever the signs are. The signs depend on the seed and on the block's place in the
+  model. So it does not matter which tensors share a message.
 - A block of zeros has the scale 0.0, or -0.0 if all its numbers have that sign (see `without_gradient`). A block that
   is not finite has the scale NaN, so that all workers see an overflow.
-- Where rows share blocks, a bit for each row marks whether it has any number but zero. The others stay zeros, because
-  Adam would turn the noise in an embedding's unused rows into whole steps.
 
 Decoding rotates small whole numbers, which is exact. All other sums have a fixed order.
 """
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import accumulate
 from math import prod
 from typing import NamedTuple
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor
 
-from manyhands.updates import chunks
-from manyhands.updates.compiled import code_kernels
+from manyhands.updates import chunks, eden_scales
 from manyhands.updates.quantisation import bit_places
 from manyhands.updates.signs import sums_by_halves
 
@@ -52,22 +49,40 @@ LEVELS = {1: Levels(128.0, 1, 0), 2: Levels(104.0, 3, 7), 4: Levels(305.0, 1, 2)
 """by bits: the best ones for normal numbers; with four bits, the best evenly spaced ones (Max 1960)"""
 
 
+class CodedTensor(NamedTuple):
+    """A tensor of a model, or some of its rows, within a vector."""
+
+    shape: tuple[int, ...]
+    start: int
+    """the index of its first number in the vector"""
+    place: int
+    """the index of that number in the model"""
+    strides: tuple[int, ...] | None = None
+    """its order in the vector, if that may not be the contiguous one"""
+
+    def view_in(self, vector: Tensor) -> Tensor:
+        numbers = vector[self.start : self.start + prod(self.shape)]
+        return numbers.as_strided(self.shape, self.strides) if self.strides else numbers.view(self.shape)
+
+
 class TensorPlace(NamedTuple):
-    """Where a tensor is in the vector, among the blocks, and in the bytes of the message."""
+    """Where a tensor is in the vector, the model, the blocks and the message. The kernels read these fields."""
 
     start: int
     size: int
+    place: int
     first_block: int
-    width: int
-    """of its rows; 0 if they need no marks"""
-    first_mark: int
+    rows: int
+    columns: int
+    first_measure: int
 
     @property
-    def marks(self) -> slice:
-        return slice(self.first_mark, self.first_mark + -(-self.size // (8 * self.width)))
+    def numbers(self) -> slice:
+        return slice(self.start, self.start + self.size)
 
-    def rows_in(self, vector: Tensor) -> Tensor:
-        return vector[self.start : self.start + self.size].view(-1, self.width)
+    @property
+    def measures(self) -> slice:
+        return slice(self.first_measure, self.first_measure + 2 * (self.rows + self.columns))
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -76,62 +91,85 @@ class CodeLayout:
 
     bits: int
     tensors: tuple[TensorPlace, ...]
+    permuted: tuple[CodedTensor, ...]
+    """the tensors that are not contiguous"""
     size: int
+    """the length of the shortest vector that holds all tensors"""
     blocks: int
-    message_bytes: int
+    blocks_start: int
 
-    def marked_tensors(self) -> Iterator[TensorPlace]:
-        return (tensor for tensor in self.tensors if tensor.width)
+    @property
+    def message_bytes(self) -> int:
+        return self.blocks_start + self.blocks * _block_bytes(self.bits)
 
     def blocks_in(self, message: Tensor) -> Tensor:
-        """A view, uint8 [blocks, bytes]."""
-        length = _block_bytes(self.bits)
-        return message[SEED_BYTES : SEED_BYTES + self.blocks * length].view(self.blocks, length)
+        """Return a view, uint8 [blocks, bytes]."""
+        return message[self.blocks_start :].view(self.blocks, _block_bytes(self.bits))
+
+
+@lru_cache(maxsize=1024)
+def layout_at(tensors: tuple[CodedTensor, ...], bits: int) -> CodeLayout:
+    """Lay out the message for some tensors of a vector, in any order."""
+    places, permuted = [], []
+    blocks, length = 0, SEED_BYTES
+    for tensor in tensors:
+        if not (size := prod(tensor.shape)):
+            continue
+        rows, columns = eden_scales.matrix_shape(tensor.shape)
+        places.append(TensorPlace(tensor.start, size, tensor.place, blocks, rows, columns, length))
+        blocks, length = blocks + _blocks(size), places[-1].measures.stop
+        if tensor.strides and not torch.empty_strided(tensor.shape, tensor.strides, device="meta").is_contiguous():
+            permuted.append(tensor)
+    size = max((place.numbers.stop for place in places), default=0)
+    return CodeLayout(
+        bits=bits, tensors=tuple(places), permuted=tuple(permuted), size=size, blocks=blocks, blocks_start=length
+    )
 
 
 @lru_cache(maxsize=1024)
 def layout_of(shapes: tuple[tuple[int, ...], ...], bits: int) -> CodeLayout:
-    blocks = sum(-(-prod(shape) // BLOCK) for shape in shapes)
-    length = SEED_BYTES + blocks * _block_bytes(bits)
-    tensors = []
-    start = first_block = 0
-    for shape in filter(prod, shapes):
-        width = prod(shape[1:])
-        rows_share_blocks = len(shape) > 1 and width % BLOCK != 0
-        tensor = TensorPlace(start, prod(shape), first_block, width if rows_share_blocks else 0, length)
-        tensors.append(tensor)
-        start += tensor.size
-        first_block += -(-tensor.size // BLOCK)
-        if rows_share_blocks:
-            length = tensor.marks.stop
-    return CodeLayout(bits=bits, tensors=tuple(tensors), size=start, blocks=blocks, message_bytes=length)
+    """Lay out the message for a whole model."""
+    starts = list(accumulate(map(prod, shapes), initial=0))
+    return layout_at(tuple(map(CodedTensor, shapes, starts, starts)), bits)
+
+
+def code_bytes(shape: tuple[int, ...], bits: int) -> int:
+    """Return what a tensor adds to a message."""
+    return _blocks(prod(shape)) * _block_bytes(bits) + 2 * sum(eden_scales.matrix_shape(shape))
+
+
+def _blocks(size: int) -> int:
+    return -(-size // BLOCK)
 
 
 def _block_bytes(bits: int) -> int:
     return bits * PLANE_BYTES + 2
 
 
-def encode(numbers: Tensor, layout: CodeLayout, seed: int, message: Tensor) -> None:
+def encode(vector: Tensor, layout: CodeLayout, seed: int, message: Tensor) -> None:
     """Write the message for a vector of any floating type. The lowest 31 bits of the seed choose the rotations."""
-    numbers = numbers.detach().float().contiguous()
+    vector = vector.detach()[: layout.size].contiguous()
+    numbers = vector.to(torch.float32, copy=bool(layout.permuted))
+    for tensor in layout.permuted:
+        tensor._replace(strides=None).view_in(numbers).copy_(tensor.view_in(vector))
     seed %= 2**31
-    kernels = code_kernels(numbers)
-    if not (kernels and kernels.encode_eden(numbers, layout, seed, message)):
-        encode_in_pytorch(numbers, layout, seed, message)
+    encode_in_pytorch(numbers, layout, seed, message)
 
 
 def decode_mean(messages: Tensor, layout: CodeLayout, out: Tensor) -> None:
-    """Write the mean of the vectors in some messages, uint8 [workers, bytes], to a vector of any floating type."""
+    """Write the mean of some messages, uint8 [workers, bytes], to their tensors in a vector of any floating type."""
     if messages.dtype != torch.uint8 or messages.shape[1:] != (layout.message_bytes,):  # they come from other machines
         raise RuntimeError(
             f"eden expected {layout.message_bytes} bytes, not {messages.dtype} {list(messages[0].shape)}"
         )
+    out = out[: layout.size]
     mean = out if out.dtype == torch.float32 else torch.empty_like(out, dtype=torch.float32)
-    kernels = code_kernels(mean)
-    if not (kernels and kernels.decode_eden(messages, layout, mean)):
-        decode_in_pytorch(messages, layout, mean)
+    decode_in_pytorch(messages, layout, mean)
     if mean is not out:
-        out.copy_(mean)
+        for place in layout.tensors:
+            out[place.numbers] = mean[place.numbers]
+    for tensor in layout.permuted:
+        tensor.view_in(out).copy_(tensor._replace(strides=None).view_in(out).clone())
 
 
 # ---- PyTorch. It has each block as a column, so that all operations work on long rows.
@@ -141,33 +179,42 @@ def encode_in_pytorch(numbers: Tensor, layout: CodeLayout, seed: int, message: T
     message[:SEED_BYTES] = message.new_full((1,), seed, dtype=torch.int32).view(torch.uint8)
     if not layout.size:
         return
-    padding = numbers.new_zeros(BLOCK).neg_()
-    tensors = numbers.split_with_sizes([tensor.size for tensor in layout.tensors])
-    pieces = [piece for tensor in tensors for piece in (tensor, padding[: -len(tensor) % BLOCK])]
-    blocks = torch.cat(pieces).view(-1, BLOCK)
+    blocks = numbers.new_zeros(layout.blocks, BLOCK).neg_()
+    for tensor in layout.tensors:
+        scaled = blocks[tensor.first_block :].view(-1)[: tensor.size].copy_(numbers[tensor.numbers])
+        if tensor.rows:
+            message[tensor.measures] = eden_scales.measure(scaled.view(tensor.rows, -1))
+            scaled *= _scales(message, tensor).clamp_(min=2.0**-63).reciprocal_()
+    places = _places_of_blocks(layout, numbers.device)
     for chunk in _chunks_of_blocks(layout, numbers):
-        codes = _encode_blocks(blocks[chunk].T.contiguous(), _random_signs(message, chunk), layout.bits)
+        codes = _encode_blocks(blocks[chunk].T.contiguous(), _random_signs(message, places[chunk]), layout.bits)
         layout.blocks_in(message)[chunk] = codes.T
-    for tensor in layout.marked_tensors():
-        is_used = (tensor.rows_in(numbers) != 0).any(1)
-        message[tensor.marks] = packed(F.pad(is_used, (0, -len(is_used) % 8)).view(-1, 8).T)
 
 
 def decode_in_pytorch(messages: Tensor, layout: CodeLayout, mean: Tensor) -> None:
     if not layout.size:
         return
-    mean.zero_().neg_()
-    blocks = mean.new_empty(layout.blocks, BLOCK)
+    blocks, total = mean.new_empty(layout.blocks, BLOCK), mean.new_zeros(layout.blocks, BLOCK).neg_()
+    places = _places_of_blocks(layout, mean.device)
     for message in messages.unbind():
         for chunk in _chunks_of_blocks(layout, mean):
             codes = layout.blocks_in(message)[chunk].T.contiguous()
-            blocks[chunk] = _decode_blocks(codes, _random_signs(message, chunk), layout.bits).T
-        numbers = torch.cat([blocks[tensor.first_block :].view(-1)[: tensor.size] for tensor in layout.tensors])
-        for tensor in layout.marked_tensors():
-            rows = tensor.rows_in(numbers)
-            rows *= unpacked(message[tensor.marks]).T.reshape(-1, 1)[: len(rows)]
-        mean += numbers
-    mean *= 1 / len(messages)
+            blocks[chunk] = _decode_blocks(codes, _random_signs(message, places[chunk]), layout.bits).T
+        for tensor in layout.tensors:
+            if tensor.rows:
+                blocks[tensor.first_block :].view(-1)[: tensor.size] *= _scales(message, tensor)
+        total += blocks
+    total *= 1 / len(messages)
+    for tensor in layout.tensors:
+        mean[tensor.numbers] = total[tensor.first_block :].view(-1)[: tensor.size]
+
+
+def _scales(message: Tensor, tensor: TensorPlace) -> Tensor:
+    return eden_scales.scales_of(message[tensor.measures], tensor.rows).view(-1)
+
+
+def _places_of_blocks(layout: CodeLayout, device: torch.device) -> Tensor:
+    return torch.cat([torch.arange(_blocks(tensor.size), device=device) + tensor.place for tensor in layout.tensors])
 
 
 def _chunks_of_blocks(layout: CodeLayout, like: Tensor) -> list[slice]:
@@ -204,12 +251,10 @@ def _decode_blocks(codes: Tensor, signs: Tensor, bits: int) -> Tensor:
     return torch.where(scale == 0, scale, numbers * scale)
 
 
-def _random_signs(message: Tensor, blocks: slice) -> Tensor:
-    """Those of both rounds, ±1 as float32 [2, 128, blocks]. The seed is read on its device, which needs no wait."""
-    lanes = torch.arange(
-        blocks.start * PLANE_BYTES, blocks.stop * PLANE_BYTES, dtype=torch.int32, device=message.device
-    )
-    hashes = lanes.view(-1, PLANE_BYTES).T.flatten() ^ message[:SEED_BYTES].clone().view(torch.int32)
+def _random_signs(message: Tensor, places: Tensor) -> Tensor:
+    """Return ±1 for both rounds, float32 [2, 128, blocks]. The seed is read on its device, which needs no wait."""
+    lanes = places * PLANE_BYTES + torch.arange(PLANE_BYTES, device=places.device)[:, None]
+    hashes = lanes.int().flatten() ^ message[:SEED_BYTES].clone().view(torch.int32)
     for multiplier in MULTIPLIERS:
         hashes = (hashes ^ hashes >> 15 & 0x1FFFF) * multiplier
     rounds = [unpacked((hashes >> shift & 255).to(torch.uint8)) for shift in (16, 24)]
