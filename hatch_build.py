@@ -32,7 +32,7 @@ FLAGS = (  # never -ffast-math: it may lose the NaN by which a run notices that 
     "-ffp-contract=off",  # the code says where products and sums are fused, so that every compiler gives the same bits
 )
 INSTRUCTIONS = {
-    "x86_64": {"avx2": ("-mavx2", "-mfma"), "avx512": ("-mavx512f", "-mfma")},
+    "x86_64": {"avx2": ("-mavx2", "-mfma"), "avx512": ("-mavx512f", "-mavx512bw", "-mfma")},
     "aarch64": {"neon": ()},
 }
 """by processor: the variants of the library, of which `native.py` loads one, and what they need from the compiler"""

@@ -2,16 +2,17 @@
 
 A message has a seed of 4 bytes, the scales of all matrices (see `eden_scales`), and then the blocks.
 
-- Each tensor fills its own blocks of 128 numbers, so that its neighbours' noise does not reach it. A block has a plane
-  of 16 bytes for the signs, one for each further bit, and a scale in bfloat16. Bit i of a plane's byte j belongs to
-  number 16 i + j.
+- Each tensor fills its own blocks of 128 numbers, so that its neighbours' noise does not reach it. A block has 16 words
+  of as many bytes as a number has bits, and then a scale in bfloat16. Field i of word j belongs to number 16 i + j. It
+  holds the code of the magnitude, with all bits inverted if the number is negative.
 - The rotation flips random signs and applies the Hadamard transform, twice. After only one round, a large number would
   hide the small ones of its block, whatever the signs are. The signs depend on the seed and on the block's place in the
   model. So it does not matter which tensors share a message.
 - A block of zeros has the scale 0.0, or -0.0 if all its numbers have that sign (see `without_gradient`). A block that
   is not finite has the scale NaN, so that all workers see an overflow.
 
-Decoding rotates small whole numbers, which is exact. All other sums have a fixed order.
+Decoding rotates whole numbers. They fit into 16 bits, because their norm is at most 128 · 15 · √128. All other
+sums have a fixed order.
 """
 
 from dataclasses import dataclass
@@ -24,16 +25,19 @@ import torch
 from torch import Tensor
 
 from manyhands.updates import chunks, eden_scales
+from manyhands.updates.compiled import code_kernels
 from manyhands.updates.quantisation import bit_places
 from manyhands.updates.signs import sums_by_halves
 
-BLOCK, PLANE_BYTES, SEED_BYTES = 128, 16, 4
+BLOCK, WORDS, SEED_BYTES = 128, 16, 4
 NEGATIVE_ZERO, NAN = 0x8000, 0x7FC0
 """as scales"""
 SMALLEST = 2.0**-80
 """sum of a rotated block's magnitudes. Less counts as zero, because devices treat subnormal numbers differently"""
 MULTIPLIERS = (0x21F0AAAD, 0x735A2D97)
 """of the hash that gives the random signs, from C. Wellons's hash prospector"""
+SIGN_BITS = ((15, 14, 13, 12, 31, 30, 29, 28), (11, 10, 9, 8, 27, 26, 25, 24))
+"""for each round and each field, its bit in a word's hash"""
 
 
 class Levels(NamedTuple):
@@ -143,7 +147,7 @@ def _blocks(size: int) -> int:
 
 
 def _block_bytes(bits: int) -> int:
-    return bits * PLANE_BYTES + 2
+    return bits * WORDS + 2
 
 
 def encode(vector: Tensor, layout: CodeLayout, seed: int, message: Tensor) -> None:
@@ -153,7 +157,9 @@ def encode(vector: Tensor, layout: CodeLayout, seed: int, message: Tensor) -> No
     for tensor in layout.permuted:
         tensor._replace(strides=None).view_in(numbers).copy_(tensor.view_in(vector))
     seed %= 2**31
-    encode_in_pytorch(numbers, layout, seed, message)
+    kernels = code_kernels(numbers)
+    if not (kernels and kernels.encode_eden(numbers, layout, seed, message)):
+        encode_in_pytorch(numbers, layout, seed, message)
 
 
 def decode_mean(messages: Tensor, layout: CodeLayout, out: Tensor) -> None:
@@ -164,7 +170,9 @@ def decode_mean(messages: Tensor, layout: CodeLayout, out: Tensor) -> None:
         )
     out = out[: layout.size]
     mean = out if out.dtype == torch.float32 else torch.empty_like(out, dtype=torch.float32)
-    decode_in_pytorch(messages, layout, mean)
+    kernels = code_kernels(mean)
+    if not (kernels and kernels.decode_eden(messages, layout, mean)):
+        decode_in_pytorch(messages, layout, mean)
     if mean is not out:
         for place in layout.tensors:
             out[place.numbers] = mean[place.numbers]
@@ -184,7 +192,7 @@ def encode_in_pytorch(numbers: Tensor, layout: CodeLayout, seed: int, message: T
         scaled = blocks[tensor.first_block :].view(-1)[: tensor.size].copy_(numbers[tensor.numbers])
         if tensor.rows:
             message[tensor.measures] = eden_scales.measure(scaled.view(tensor.rows, -1))
-            scaled *= _scales(message, tensor).clamp_(min=2.0**-63).reciprocal_()
+            scaled *= _scales(message, tensor).clamp_(min=eden_scales.LEAST_SCALE).reciprocal_()
     places = _places_of_blocks(layout, numbers.device)
     for chunk in _chunks_of_blocks(layout, numbers):
         codes = _encode_blocks(blocks[chunk].T.contiguous(), _random_signs(message, places[chunk]), layout.bits)
@@ -198,13 +206,12 @@ def decode_in_pytorch(messages: Tensor, layout: CodeLayout, mean: Tensor) -> Non
     places = _places_of_blocks(layout, mean.device)
     for message in messages.unbind():
         for chunk in _chunks_of_blocks(layout, mean):
-            codes = layout.blocks_in(message)[chunk].T.contiguous()
-            blocks[chunk] = _decode_blocks(codes, _random_signs(message, places[chunk]), layout.bits).T
+            codes, signs = layout.blocks_in(message)[chunk].T.contiguous(), _random_signs(message, places[chunk])
+            blocks[chunk] = _decode_blocks(codes, signs, layout.bits, 1 / len(messages)).T
         for tensor in layout.tensors:
             if tensor.rows:
                 blocks[tensor.first_block :].view(-1)[: tensor.size] *= _scales(message, tensor)
         total += blocks
-    total *= 1 / len(messages)
     for tensor in layout.tensors:
         mean[tensor.numbers] = total[tensor.first_block :].view(-1)[: tensor.size]
 
@@ -232,33 +239,38 @@ def _encode_blocks(numbers: Tensor, signs: Tensor, bits: int) -> Tensor:
     factor = torch.full_like(total, levels.intervals) / total
     magnitudes = (rotated.abs() * factor).where(is_coded, 0)
     codes = magnitudes.clamp(max=2 ** (bits - 1) - 1).to(torch.uint8)
-    rounded = levels.lowest + levels.spacing * codes
-    exact_scale = _sums(magnitudes * magnitudes) / (_sums(magnitudes * rounded) * factor) * (1 / BLOCK**2)
+    products = levels.lowest * levels.intervals + levels.spacing * _sums(magnitudes * codes)
+    exact_scale = _sums(magnitudes * magnitudes) / (products * factor) * (1 / BLOCK**2)
     scale = exact_scale.view(torch.int32) + 0x8000 >> 16
     scale = scale.where(is_coded, NEGATIVE_ZERO * numbers.signbit().all(0)).where(total.isfinite(), NAN)
-    planes = [rotated.signbit() & is_coded, *(codes >> bit & 1 for bit in range(bits - 1))]
-    planes = [packed(plane.view(8, -1)).view(PLANE_BYTES, -1) for plane in planes]
-    return torch.cat([*planes, torch.stack([scale & 255, scale >> 8]).to(torch.uint8)])
+    fields = codes.where(~(rotated.signbit() & is_coded), 2**bits - 1 - codes)
+    octets = (fields.view(bits, 8 // bits, WORDS, -1) << _field_shifts(bits, fields)).sum(1, dtype=torch.uint8)
+    return torch.cat([octets.transpose(0, 1).flatten(0, 1), torch.stack([scale & 255, scale >> 8]).to(torch.uint8)])
 
 
-def _decode_blocks(codes: Tensor, signs: Tensor, bits: int) -> Tensor:
+def _decode_blocks(codes: Tensor, signs: Tensor, bits: int, share: float) -> Tensor:
     levels = LEVELS[bits]
     scale = (codes[-2].int() << 16 | codes[-1].int() << 24).view(torch.float32)
-    is_negative, *planes = (unpacked(plane).view(BLOCK, -1) for plane in codes[:-2].view(bits, -1).unbind())
-    magnitudes = levels.lowest + levels.spacing * sum(plane << bit for bit, plane in enumerate(planes))
-    rotated = (1 - 2 * is_negative.float()) * magnitudes
+    octets = codes[:-2].view(WORDS, bits, 1, -1).permute(1, 2, 0, 3)
+    fields = (octets >> _field_shifts(bits, codes) & 2**bits - 1).reshape(BLOCK, -1)
+    magnitudes = levels.lowest + levels.spacing * fields.minimum(2**bits - 1 - fields)
+    rotated = (1 - 2 * (fields >> bits - 1).short()) * magnitudes
     numbers = _hadamard(_hadamard(rotated) * signs[1]) * signs[0]
-    return torch.where(scale == 0, scale, numbers * scale)
+    return torch.where(scale == 0, scale, numbers * (scale * share))
+
+
+def _field_shifts(bits: int, like: Tensor) -> Tensor:
+    return torch.arange(0, 8, bits, dtype=torch.uint8, device=like.device)[:, None, None]
 
 
 def _random_signs(message: Tensor, places: Tensor) -> Tensor:
-    """Return ±1 for both rounds, float32 [2, 128, blocks]. The seed is read on its device, which needs no wait."""
-    lanes = places * PLANE_BYTES + torch.arange(PLANE_BYTES, device=places.device)[:, None]
+    """Return ±1 for both rounds, int16 [2, 128, blocks]. The seed is read on its device, which needs no wait."""
+    lanes = places * WORDS + torch.arange(WORDS, device=places.device)[:, None]
     hashes = lanes.int().flatten() ^ message[:SEED_BYTES].clone().view(torch.int32)
     for multiplier in MULTIPLIERS:
         hashes = (hashes ^ hashes >> 15 & 0x1FFFF) * multiplier
-    rounds = [unpacked((hashes >> shift & 255).to(torch.uint8)) for shift in (16, 24)]
-    return 1 - 2 * torch.stack(rounds).view(2, BLOCK, -1).float()
+    is_flipped = torch.stack([hashes >> bit for bits in SIGN_BITS for bit in bits]) & 1
+    return 1 - 2 * is_flipped.view(2, BLOCK, -1).short()
 
 
 def _hadamard(columns: Tensor) -> Tensor:

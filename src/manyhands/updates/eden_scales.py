@@ -17,7 +17,7 @@ from torch import Tensor
 LEVEL_SHIFT, HIGHEST_LEVEL = 21, 1023
 LOWEST_BASE = 108
 """the level of 2⁻¹⁰⁰. Less counts as zero, and so does less than 2⁻⁶³ of a matrix's largest number"""
-MOST_EXCESS = 127
+LEAST_SCALE, MOST_EXCESS = 2.0**-63, 127
 FEW_BYTES = 2**14
 
 

@@ -68,15 +68,19 @@ def encode_eden(numbers: Tensor, layout: CodeLayout, seed: int, message: Tensor)
     if not (functions := _functions()):
         return False
     destination = vector_address(message, layout.message_bytes, torch.uint8)
-    functions.manyhands_encode_eden(_as_structure(layout), vector_address(numbers, layout.size), seed, destination)
+    most_lines = max((tensor.rows + tensor.columns for tensor in layout.tensors), default=0)
+    levels = numbers.new_empty(3 * (most_lines + BLOCK), dtype=torch.int16)
+    source = vector_address(numbers, layout.size)
+    functions.manyhands_encode_eden(_as_structure(layout), source, seed, levels.data_ptr(), destination)
     return True
 
 
 def decode_eden(messages: Tensor, layout: CodeLayout, mean: Tensor) -> bool:
     if not (functions := _functions()):
         return False
-    source = address(messages, TensorForm(len(messages) * layout.message_bytes, torch.uint8))
-    functions.manyhands_decode_eden(_as_structure(layout), source, len(messages), vector_address(mean, layout.size))
+    first, stride = vector_address(messages[0], layout.message_bytes, torch.uint8), messages.stride(0)
+    destination = vector_address(mean, layout.size)
+    functions.manyhands_decode_eden(_as_structure(layout), first, stride, len(messages), destination)
     increment_version(mean)
     return True
 
@@ -85,7 +89,7 @@ def decode_eden(messages: Tensor, layout: CodeLayout, mean: Tensor) -> bool:
 def _as_structure(layout: CodeLayout) -> "_CodeLayout":
     numbers = [number for tensor in layout.tensors for number in tensor]
     table = (ctypes.c_int64 * len(numbers))(*numbers)
-    return _CodeLayout(table, len(layout.tensors), layout.bits, layout.message_bytes, *LEVELS[layout.bits])
+    return _CodeLayout(table, len(layout.tensors), layout.bits, layout.blocks_start, *LEVELS[layout.bits])
 
 
 def _addresses(messages: Sequence[Tensor], length: int) -> "ctypes.Array[ctypes.c_void_p]":
@@ -190,7 +194,7 @@ class _CodeLayout(ctypes.Structure):
 
     _fields_: ClassVar = [
         ("tensors", ctypes.POINTER(ctypes.c_int64)),
-        *fields(ctypes.c_int64, "tensor_count bits message_bytes"),
+        *fields(ctypes.c_int64, "tensor_count bits blocks_start"),
         *fields(ctypes.c_float, "intervals lowest spacing"),
     ]
 
@@ -207,6 +211,7 @@ def _functions() -> ctypes.CDLL | None:
     functions.manyhands_uniform.argtypes = [ctypes.c_uint32, pointer, number]
     functions.manyhands_nesterov.argtypes = [pointer, pointer, pointer, number, ctypes.c_float, ctypes.c_float]
     functions.manyhands_exchange_progress.argtypes = [ctypes.POINTER(_Exchange)]
-    functions.manyhands_encode_eden.argtypes = [ctypes.POINTER(_CodeLayout), pointer, ctypes.c_uint32, pointer]
-    functions.manyhands_decode_eden.argtypes = [ctypes.POINTER(_CodeLayout), pointer, number, pointer]
+    layout = ctypes.POINTER(_CodeLayout)
+    functions.manyhands_encode_eden.argtypes = [layout, pointer, ctypes.c_uint32, pointer, pointer]
+    functions.manyhands_decode_eden.argtypes = [layout, pointer, number, number, pointer]
     return functions
