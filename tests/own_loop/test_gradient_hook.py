@@ -17,7 +17,6 @@ from ddp_scripts import IMPORTED, adam, assert_same_bits, bits, listening, loss_
 from hosts import on_hosts, own_rank
 from manyhands import RunView
 from manyhands.own_loop.drop_in.training import DropInTraining
-from manyhands.updates.eden_columns import has_uneven_columns
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
 TWO_BITS = "all-reduce:compression=eden:2"
@@ -33,9 +32,9 @@ USED_ROWS = 6
 class Net(nn.Module):
     def __init__(self):
         super().__init__()
-        self.stem = nn.Sequential(nn.Conv2d(2, 8, 2), nn.Flatten())
-        self.words = nn.Embedding(50, 8)
-        self.head = nn.Sequential(nn.BatchNorm1d(8), nn.Linear(8, 1))
+        self.stem = nn.Sequential(nn.Conv2d(2, 32, 2), nn.Flatten())
+        self.words = nn.Embedding(50, 32)
+        self.head = nn.Sequential(nn.BatchNorm1d(32), nn.Linear(32, 1))
 
     def forward(self, images, words, features=None):
         features = self.stem(images) if features is None else features
@@ -257,13 +256,6 @@ def test_large_features_do_not_hide_the_gradients_of_small_ones(ranks):
     assert_same_bits(ours, ranks[1]["unlike"][0])
 
 
-def test_one_small_feature_is_enough_for_scales():
-    gradient = torch.randn(64, 40, generator=torch.Generator().manual_seed(0))
-    assert not has_uneven_columns(gradient)
-    gradient[:, 7] /= 100
-    assert has_uneven_columns(gradient)
-
-
 def test_a_large_buffer_travels_only_if_it_differs(ranks):
     assert [rank["buffer"][:2] for rank in ranks] == [(1, [0, 0, 40_000, 0])] * 2
     assert "buffers differ" in ranks[0]["buffer"][2]
@@ -275,7 +267,7 @@ def test_a_late_hook_takes_over(ranks):
 
 def test_the_last_line_and_the_folder_have_the_bytes_and_steps(ranks):
     said, steps = ranks[0]["folder"]
-    assert "has sent 34 kB" in said  # ten times 100 blocks of 34 bytes
+    assert "has sent 38.6 kB" in said  # ten times 100 blocks of 34 bytes, 228 scales of 2, and a note of 4
     assert "DDP would have sent 512 kB" in said
     assert steps == 10
 
@@ -285,6 +277,6 @@ def test_hosts_of_two_ranks_compress_only_their_mean(tmp_path):
     ranks = [rank.result for rank in hosts]
     assert_the_error_of_two_bits(ranks)
     assert_same_bits(*(rank["join()"][0][0] for rank in ranks))
-    assert "has sent 34 kB" in ranks[0]["folder"][0]
+    assert "has sent 38.6 kB" in ranks[0]["folder"][0]
     for habits in COMBINATIONS[:2]:
         assert_one_model_that_learns_as_with_ddp(habits, ranks)

@@ -83,7 +83,15 @@ def test_changing_buffers_lengthen_the_period_and_are_named():
 
 def test_a_link_that_is_a_little_too_slow_gets_compressed_gradients():
     assert chosen(0.2, eden_seconds=1e-3).strategy == "all-reduce:compression=eden:4"
-    assert strategy(0.2, eden_seconds=1e-3, ranks_per_worker=2).name == "streaming-sgd"
+    assert chosen(0.2, eden_seconds=1e-3, ranks_per_worker=2).strategy == "all-reduce:compression=eden:4"
+
+
+def test_the_backward_pass_hides_compressed_gradients_under_distribute_too():
+    backward = DdpConditions(buckets=pack_buckets([1] * 8, [layer / 120 for layer in range(8)], 1))
+    assert strategy(5, eden_seconds=1e-3).name == "streaming-sgd"
+    assert "eden" in chosen(5, eden_seconds=1e-3, backward=backward).strategy
+    with_many_scales = dict.fromkeys((1, 2, 4), 10**6)
+    assert strategy(5, eden_seconds=1e-3, backward=backward, eden_bytes=with_many_scales).name == "streaming-sgd"
 
 
 def test_only_a_very_slow_encoder_gets_smaller_slices():

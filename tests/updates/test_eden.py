@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy.linalg import hadamard
 
-from manyhands.updates import eden_codes
+from manyhands.updates import eden_coder, eden_codes
 from manyhands.updates.compression import COMPRESSIONS
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.tensors import without_gradient
@@ -17,6 +17,12 @@ from manyhands.utils.system.tensors import without_gradient
 each_width = pytest.mark.parametrize("bits", [1, 2, 4])
 SQUARED_ERRORS = {1: 1 - 2 / pi, 2: 0.1175, 4: 0.01154}
 """of rounding a standard normal number: Max 1960, Quantizing for minimum distortion, tables I and II"""
+
+
+@pytest.fixture(autouse=True)
+def small_tensors_are_coded(monkeypatch):
+    monkeypatch.setattr(eden_coder, "_exact_tensors", lambda shapes: set())
+    monkeypatch.setattr(eden_coder, "_parts", eden_coder._parts.__wrapped__)
 
 
 def mean_of(bits, *vectors, shapes=None):

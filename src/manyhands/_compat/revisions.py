@@ -386,6 +386,10 @@ def _own_strategy(specification: Specification, task: "Task", model: "nn.Module"
     return not is_of_package(type(specification.strategy))
 
 
+def _eden(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    return specification.strategy.compression.name == "eden"
+
+
 IN_BLOCKS = 4
 """a run that began before this revision goes on with one block, because the shares in its checkpoints are of that"""
 OBSERVED_SCALING = 9
@@ -458,6 +462,7 @@ REVISIONS: dict[int, Revision] = {
     KERAS_BYTES: Revision("does not divide the augmented inputs of a Keras model by 255", _scaled_for_augmentation),
     39: Revision("checks the options of your own strategies, and counts the time of their computing", _own_strategy),
     40: Revision("draws new clients, batches and noise after --pretrained on the same data", _repeated_its_draws),
+    41: Revision("gives eden scales for all rows and columns, and sends its gradients during the backward pass", _eden),
 }
 
 

@@ -10,34 +10,28 @@ from manyhands.advice.stand_in import StandInModel, StrategyCost
 from manyhands.advice.step import exchange_seconds, steps_between_exchanges
 from manyhands.clusters.simulated.gpus import PAYLOAD
 from manyhands.own_loop.choosing import GPU_COMPRESSION
-from manyhands.own_loop.coding_time import PER_STEP
 from manyhands.own_loop.suitability import Usage, check_usage
 from manyhands.strategies import AllReduce, DiLoCo, LocalSGD, Strategy, StreamingDiLoCo, StreamingSGD, parse_strategy
 from manyhands.strategies.auto import (
     CHOICES,
     COMPRESSED,
     AutoStrategy,
-    DdpConditions,
     StrategyChoice,
     TrainingConditions,
-    bucket_bytes,
     choose,
-    pack_buckets,
 )
 from manyhands.strategies.capabilities import capabilities_of
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.networks import NetworkKind
 from manyhands.updates.chunks import GPU_CHUNK
+from manyhands.updates.eden import bits_in_buckets
+from manyhands.updates.eden_coder import bytes_by_bits
 from manyhands.utils.config.units import bytes_per_second, format_size, nanoseconds
 from manyhands.utils.errors import UserError
 
 TOO_SHORT = "The training is too short for local steps."
 OFFLOAD_RATE = 12e9
 """bytes/s between a GPU and its host's memory; an assumption, which is half the rate of PCIe 4"""
-GPU_EDEN = 4e-11
-"""seconds to encode or decode a weight with Triton; an assumption, which is two copies of it at 400 GB/s"""
-HOOK_BYTES = 1
-"""for each weight, at most, that the messages of compressed gradients take in an unchanged DDP script"""
 WORKING_CHUNKS = 8
 """that an exchange in chunks holds at once"""
 
@@ -52,8 +46,6 @@ class AutoChoice:
     is_auto: bool
     """whether ``auto`` takes it. Otherwise ``auto`` takes all-reduce"""
     workers: int
-    hook_seconds: float | None = None
-    """what it adds to a step of an unchanged DDP script; None if it is meant for `manyhands.distribute`"""
 
     def extra_steps(self, published: ExtraSteps) -> ExtraSteps:
         """Neither the rule nor the studies know many workers."""
@@ -79,8 +71,8 @@ class HostWorkers:
     """in which the ranks of a host gather their parts after an exchange; 0 if they shard the model"""
     intervals: tuple[int, ...]
     """the steps between the script's evaluations, and between its saves"""
-    gradients: Sequence[tuple[float, float]] = ()
-    """the weights of each layer, and the seconds from its gradient to the last one; empty if the script has no DDP"""
+    whole: StandInModel | None
+    """the model that DDP has at each rank; None if the ranks shard it"""
 
     def choices_of_auto(self, steps: float | None, *, is_adaptive: bool, is_plain: bool) -> Iterator[AutoChoice]:
         """The choice for a training of so many steps, and then those for devices that have no room for it.
@@ -103,13 +95,15 @@ class HostWorkers:
         if self.on_gpus:
             fixed, per_weight = GPU_COMPRESSION
             conditions = replace(conditions, compression_seconds=fixed + per_weight * self.weights / self.ranks)
-        in_hook = self._compressed_in_hook(conditions)
-        for allowed in (CHOICES, CHOICES - {COMPRESSED}, CHOICES - {COMPRESSED, StreamingSGD.name}):
+        candidates = [CHOICES - {COMPRESSED}, CHOICES - {COMPRESSED, StreamingSGD.name}]
+        if self.whole:
+            backward, sizes = self.whole.coded_buckets(self.step_seconds), bytes_by_bits(self.whole.shapes)
+            coding = self.whole.profile.eden_ns(self.weights, self.hosts) / 1e9
+            conditions = replace(conditions, backward=backward, eden_bytes=sizes, eden_seconds=coding)
+            candidates.insert(0, CHOICES)
+        for allowed in candidates:
             choice = choose(replace(conditions, allowed=allowed - {AllReduce.name}))
             is_auto = choose(replace(conditions, allowed=allowed)).strategy == choice.strategy
-            if in_hook and in_hook.worth > choice.worth:
-                hook_seconds = in_hook.seconds_per_step - self.step_seconds
-                yield replace(self._advised(in_hook, is_auto=True), hook_seconds=hook_seconds)
             if choice.strategy == AllReduce.name:
                 return
             yield self._advised(choice, is_auto=is_auto)
@@ -120,19 +114,11 @@ class HostWorkers:
         speedup = self.hosts * self.step_seconds / choice.seconds_per_step
         return AutoChoice(parse_strategy(choice.strategy), speedup / choice.worth, is_auto, self.hosts)
 
-    def _compressed_in_hook(self, conditions: TrainingConditions) -> StrategyChoice | None:
-        """The best bits for an unchanged DDP script, each of whose ranks decodes the whole gradient."""
-        if not self.gradients:
-            return None
-        weights, leads = zip(*self.gradients, strict=True)
-        full = bucket_bytes(self.weights, self.gradient_bytes, self.hosts, conditions.bandwidth, conditions.latency)
-        ddp = DdpConditions(buckets=pack_buckets(weights, leads, full / self.gradient_bytes * self.weights))
-        coding = GPU_EDEN * (1 + self.hosts) * self.weights + PER_STEP if self.on_gpus else None
-        whole = replace(conditions, ranks_per_worker=1, eden_seconds=coding)
-        return choose(replace(whole, ddp=ddp, allowed=frozenset({COMPRESSED})))
-
     def predict(self, strategy: Strategy, parts: Iterable[StandInModel]) -> StrategyCost:
         """What a strategy costs if the ranks of a host have such parts. See `StandInModel.predict`."""
+        if self.whole and is_coded_in_ddp(strategy):  # one rank of each host sends the whole model
+            cluster = Simulated(bandwidth=f"{self._bandwidth}B/s", latency=self.network.latency)
+            return self.whole.predict(strategy, self.hosts, cluster, self.step_seconds)
         cluster = Simulated(bandwidth=f"{self._bandwidth / self.ranks}B/s", latency=self.network.latency)
         seconds, kept = max(part.predict(strategy, self.hosts, cluster, self.step_seconds) for part in parts)
         seconds += self.gather_seconds / steps_between_exchanges(strategy, self.hosts)
@@ -183,11 +169,19 @@ def can_offload(strategy: Strategy) -> bool:
     return True
 
 
-def working_bytes(strategy: Strategy, part: float) -> float:
-    """What a rank holds during an exchange of so many weights, besides the state that the strategy keeps.
+def is_coded_in_ddp(strategy: Strategy) -> bool:
+    """Whether it is all-reduce with eden and no other option, which an unchanged DDP script can use too."""
+    return bool(bits_in_buckets(strategy.compression)) and strategy == AllReduce(compression=strategy.compression)
+
+
+def working_bytes(strategy: Strategy, weights: float, ranks: int, *, is_sharded: bool) -> float:
+    """What each of a host's ranks holds during an exchange of so many weights, besides the strategy's state.
 
     The numbers of float32 vectors are those that ``tests/advice/test_allocations.py`` finds.
     """
+    part = weights / ranks
+    if is_coded_in_ddp(strategy) and not is_sharded:  # the messages, and buckets unless the host has some already
+        return (1 if ranks > 1 else 5) * weights
     if can_offload(strategy):
         return 4 * WORKING_CHUNKS * min(part, GPU_CHUNK)
     if isinstance(strategy, StreamingSGD):  # one more byte stands for its messages, and for a model's rounding errors

@@ -9,7 +9,6 @@ from functools import cached_property
 from math import ceil, prod
 
 from manyhands.advice.between_hosts import (
-    HOOK_BYTES,
     TOO_SHORT,
     AutoChoice,
     HostWorkers,
@@ -249,12 +248,8 @@ class _ScriptModel:
         check_usage(strategy, Usage(length="steps", ranks_per_worker=ranks, is_sharded=self._shards, sizes=sizes))
         workers = self._host_workers(network)
         parts = self._whole_layers if ranks > 1 and capabilities_of(strategy).needs_whole_layers else self._equal_parts
-        if choice and choice.hook_seconds is not None:
-            buckets = script.gradient_bytes if ranks == 1 else 0  # otherwise `_room` has counted them
-            waiting, kept, working = choice.hook_seconds, 0, float(HOOK_BYTES * script.parameters + buckets)
-        else:
-            waiting, kept = workers.predict(strategy, parts)
-            working = working_bytes(strategy, script.parameters / ranks)
+        waiting, kept = workers.predict(strategy, parts)
+        working = working_bytes(strategy, script.parameters, ranks, is_sharded=self._shards)
         offloaded = kept if kept + working > self._room and can_offload(strategy) else 0
         if (added := kept + working - offloaded) > self._room:
             raise UserError(f"it needs {numbers.size(added)} more on each GPU, which do not fit")
@@ -373,14 +368,8 @@ class _ScriptModel:
             step_seconds=self._host_seconds + self._round_trip_seconds(network),
             gather_seconds=gathered / bytes_per_second(self.inside.bandwidth),
             intervals=self._intervals,
-            gradients=() if self._shards else self._gradients,
+            whole=None if self._shards else self._whole,
         )
-
-    @cached_property
-    def _gradients(self) -> list[tuple[float, float]]:
-        computing = self._computing(self.resources.size).value
-        tensors = zip(self._whole.shapes, self._whole.leads, strict=True)
-        return [(prod(shape), lead * computing) for shape, lead in tensors]
 
     @cached_property
     def _equal_parts(self) -> list[StandInModel]:

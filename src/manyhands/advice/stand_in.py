@@ -18,12 +18,14 @@ from manyhands.learner.learner import UNPROFILED
 from manyhands.optim.optimizers import SGD, Optimizer
 from manyhands.runs.format import StepRecord
 from manyhands.strategies import AllReduce, DiLoCo, LocalSGD, Single, Strategy, StreamingSGD
+from manyhands.strategies.auto import DdpConditions, pack_buckets
 from manyhands.tasks.cost import Cost, buckets
 from manyhands.tasks.profile import Profile, State
 from manyhands.tasks.sources import Samples
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.specification import Specification
+from manyhands.updates.eden import USUAL_BUCKET, bits_in_buckets, coded_bucket_bytes
 from manyhands.utils.errors import RunError, UserError
 
 LEAST_STEPS = 4
@@ -104,13 +106,21 @@ class StandInModel:
         backward = min(max(self.leads) * computing, LONGEST_BACKWARD * passes)
         profile = replace(self.profile, overhead_seconds=passes, backward_to_forward=backward / (passes - backward))
         outline = self._outline(strategy, workers, cluster, 2 * steps + 1)
+        info = self._info
+        if bits_in_buckets(strategy.compression):  # the simulation fills smaller buckets
+            info = info._replace(cost=Cost(0, self._buckets(first=0, size=0)))
         try:
-            result = dry_run(outline, profile, self._info, steps=[steps, 2 * steps])
+            result = dry_run(outline, profile, info, steps=[steps, 2 * steps])
         except RunError as error:
             raise UserError(f"it cannot be predicted without training: {error}") from None
         waiting = (result.steps[2 * steps] - result.steps[steps]) / steps - passes - self._update_seconds
         lag = lag_of_slowest(workers) * self._deviation(cycle)
         return StrategyCost(exchanges * max(0.0, waiting) + lag, result.kept)
+
+    def coded_buckets(self, computing: float) -> DdpConditions:
+        """Describe the buckets of eden for the rule of ``auto``, if a step computes for so many seconds."""
+        sizes, leads = [self.itemsize * prod(shape) for shape in self.shapes], [one * computing for one in self.leads]
+        return DdpConditions(buckets=pack_buckets(sizes, leads, coded_bucket_bytes(sum(sizes))))
 
     def _deviation(self, steps: int) -> float:
         """The standard deviation of the mean of so many steps. Beyond what was measured, steps count as independent."""
@@ -149,15 +159,15 @@ class StandInModel:
         task = replace(self._task, train=_blank_samples(steps * workers))
         return Outline(run, task, counts_activations=False, in_hosts=True)
 
-    def _buckets(self) -> tuple[tuple[int, float], ...]:
+    def _buckets(self, first: int = 2**20, size: int = USUAL_BUCKET) -> tuple[tuple[int, float], ...]:
         """The numbers in each of DDP's buckets, and the share of the backward pass after which it can leave.
 
         Under `manyhands.distribute`, DDP fills them from the first parameter on, and sends them from the last.
         """
         longest, width = max(self.leads) or 1.0, self.itemsize / 4
         sizes = list(map(prod, self.shapes))
-        places = tuple((round(size * width), float(place)) for place, size in enumerate(sizes, 1))
-        ends = [0, *(int(place) for _, place in buckets(places))]
+        places = tuple((round(count * width), float(place)) for place, count in enumerate(sizes, 1))
+        ends = [0, *(int(place) for _, place in buckets(places, first, size))]
         parts = [slice(start, end) for start, end in pairwise(ends)][::-1]
         shares = accumulate((1 - min(self.leads[part]) / longest for part in parts), max)
         return tuple((sum(sizes[part]), share) for part, share in zip(parts, shares, strict=True))

@@ -48,8 +48,20 @@ from manyhands.optim.optimizers import Optimizer
 from manyhands.optim.schedule import Tick, TrainingPlan
 from manyhands.tasks.rollouts import Actor
 from manyhands.tasks.sampler import Batch, Sampler, TurnSampler
+from manyhands.tasks.shapes import hooks_on
 from manyhands.updates.chunks import Piece, Sliced, chunks, is_elementwise, on_device, put, within
-from manyhands.updates.compression import Coder, Compression, MeanOver, Uncompressed, Use, UseKind, is_residual
+from manyhands.updates.compression import (
+    Coder,
+    Compression,
+    MeanOver,
+    Uncompressed,
+    Use,
+    UseKind,
+    is_residual,
+    next_count,
+)
+from manyhands.updates.eden import bits_in_buckets
+from manyhands.updates.eden_coder import EdenCoder
 from manyhands.updates.effects import note_effect
 from manyhands.updates.exchange import Carrier, ChunkedMean, Started, Update, WholeCarrier, done
 from manyhands.updates.statistics import attach, detach, join, split
@@ -534,17 +546,18 @@ class Node:
     async def mean_gradient(self, batch: Batch, collective: Collective = NATIVE) -> Tensor:
         """Compute the gradient on this worker's batch, and return the mean over all workers, float32 [T].
 
-        With the default ``collective`` and no compression, communication can overlap with the backward pass, as in DDP.
-        Otherwise it starts after that pass.
+        With the default ``collective``, and with ``eden`` or no compression, communication can overlap with the
+        backward pass, as in DDP. Otherwise it starts after that pass.
         """
         await self._begin_gradient(batch)
         if self.groups:
             gradient = await self.weighted(await self.part_gradient(batch), batch)
             return await self.clip(await self._mean_on_wire(gradient, collective))
-        if not isinstance(self.compression, Uncompressed):  # its error feedback must never see an overflow
-            return await self._mean_on_wire(await self.weighted(await self.gradient(batch), batch), collective)
-        if isinstance(collective, Native) and not (self.synced or self.global_mean):
+        is_exact, may_overlap = isinstance(self.compression, Uncompressed), not (self.synced or self.global_mean)
+        if may_overlap and isinstance(collective, Native) and (is_exact or self._gradient_coder()):
             return self._finite(await self._overlapped_mean_gradient(batch))
+        if not is_exact:  # its error feedback must never see an overflow
+            return await self._mean_on_wire(await self.weighted(await self.gradient(batch), batch), collective)
         return self._finite(
             await self._mean_on_wire(await self.weighted(await self._raw_gradient(batch), batch), collective)
         )
@@ -1015,6 +1028,19 @@ class Node:
             decay=decay,
         )
 
+    def _gradient_coder(self) -> EdenCoder | None:
+        """Return the coder of the buckets in `mean_gradient`, if they travel coded. Tensors with hooks get masks."""
+        if not (bits := bits_in_buckets(self.compression)) or len(self.workers) == 1:
+            return None
+        note_effect("compression")
+        parameters = self.tester.state.parameters if self.tester else ()
+        masked = frozenset(number for number, parameter in enumerate(parameters) if hooks_on(parameter)[0])
+        return EdenCoder(shapes=self.layout.shapes, bits=bits, seed=self.seed, worker=self.place, masked=masked)
+
+    def _next_coded_step(self) -> int:
+        """Count a gradient that travels coded. Checkpoints have this count."""
+        return next_count(self.state, "update/draws")
+
     # ---- a mean that travels while the node computes
 
     async def start_mean(self, vector: Tensor, steps: int, part: slice = EVERYTHING) -> None:
@@ -1402,7 +1428,12 @@ class Node:
 
     async def _overlapped_mean_gradient(self, batch: Batch) -> Tensor:
         """The mean gradient. A cluster that can do so averages each part while it computes the next one."""
-        return await self._mean_on_wire(await self._raw_gradient(batch))
+        gradient = await self._raw_gradient(batch)
+        if not (coder := self._gradient_coder()):
+            return await self._mean_on_wire(gradient)
+        with self.compressing("mean", len(gradient)):
+            message = coder.encode(gradient * self.mean_factor, self._next_coded_step())
+            return await self.all_combine(message, coder.mean_of)
 
     async def _even_mean(self, tensor: Tensor, collective: Collective) -> Tensor:
         """`all_reduce` without the `mean_factor`. A cluster that sets that factor must override both."""

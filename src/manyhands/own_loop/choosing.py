@@ -16,6 +16,8 @@ from typing import Any, NamedTuple
 from torch import Tensor
 from torch.optim import LBFGS
 
+from manyhands.clusters.processes.account import Timestamp
+from manyhands.clusters.processes.ddp import sparse_bytes
 from manyhands.clusters.processes.notices import inform
 from manyhands.learner.state import checksum
 from manyhands.own_loop.accounts import Overheads
@@ -27,15 +29,25 @@ from manyhands.own_loop.link_follower import LinkFollower, is_other_link
 from manyhands.own_loop.mean import WorkersMean
 from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.steps.step import LoopStep
-from manyhands.own_loop.torch_private import count_compilations, has_gradient_hooks, local, tree_leaves
+from manyhands.own_loop.torch_private import count_compilations, local, tree_leaves
 from manyhands.own_loop.watchers.optimizer_kind import OptimizerKind
 from manyhands.own_loop.watchers.second_copies import why_replicas_must_be_equal
 from manyhands.own_loop.watchers.step_times import memory_at_peak
 from manyhands.strategies import parse_strategy
-from manyhands.strategies.auto import CHOICES, COMPRESSED, StrategyChoice, TrainingConditions, choose
+from manyhands.strategies.auto import (
+    CHOICES,
+    COMPRESSED,
+    DdpConditions,
+    StrategyChoice,
+    TrainingConditions,
+    choose,
+    pack_buckets,
+)
 from manyhands.strategies.capabilities import capabilities_of
-from manyhands.updates.eden_columns import has_uneven_columns
+from manyhands.updates.eden import coded_bucket_bytes
+from manyhands.updates.eden_coder import bytes_by_bits
 from manyhands.utils.config.units import format_rate
+from manyhands.utils.system.cores import busy_seconds
 from manyhands.utils.system.machine_memory import free_memory_of_rank
 
 CALL = "the choice of its strategy"
@@ -45,6 +57,8 @@ TRIAL_STEPS, MOST_TRIAL_STEPS = 4, 20
 """the first is not timed. The trial goes on until two steps agree, see `_has_settled`"""
 PAUSE = 0.5
 """seconds by which two steps may always differ, so that a busy machine does not change the length of the trial"""
+BUSY = 0.75
+"""the share of a step for which a processor works, at least, if it waits for no device"""
 ROOM_FOR_CHUNKS = 2**29
 GPU_COMPRESSION = 7e-4, 5e-10
 """estimated seconds of an exchange, and for each weight"""
@@ -57,6 +71,7 @@ class _Moment(NamedTuple):
     elapsed: float
     overflows: float
     compilations: int
+    processor_seconds: float
 
 
 def _has_settled(told: Sequence[Mapping[str, Any]]) -> bool:
@@ -94,10 +109,14 @@ class StrategyChooser:
         """replace it if the step has only a stand-in for the script's optimizer"""
         self._offloads = self._node.offloads
         """whether the script has asked for that"""
-        sends_float32 = not self._weights.is_whole
-        self._gradient_bytes = sum(
-            parameter.numel() * (4 if sends_float32 else parameter.itemsize) for parameter in self._weights.parameters
-        )
+        self._gradient_bytes = self._bytes_of(self._weights.parameters)
+        self.bucket_bytes = coded_bucket_bytes(sum(parameter.nbytes for parameter in self._weights.parameters))
+        """of the buckets in which eden would travel"""
+        self.allows_eden = not (self._weights.is_sharded or self._offloads or isinstance(step.optimizer, LBFGS))
+        """Shards would need a further copy, and LBFGS compares the gradients of several passes."""
+        self._gradients: dict[Tensor, Timestamp] = {}
+        """when each parameter has got its gradient in the present step of a trial"""
+        self._sparse_bytes: dict[Tensor, int] = {}
         self.choice: StrategyChoice | None = None
         """None during the first trial, and for as long as there is only one worker"""
         self._running = ALL_REDUCE
@@ -116,6 +135,10 @@ class StrategyChooser:
             self.link = measure_link(self._weights.ranks, self._weights.device, self._gradient_bytes)
             self._trial = self._strategy_of_trial(self.link)
         self.begin_trial()
+
+    def _bytes_of(self, parameters: Sequence[Tensor]) -> int:
+        """Return the size of their gradients in all-reduce. A worker of several ranks sends float32."""
+        return sum(one.numel() * (one.itemsize if self._weights.is_whole else 4) for one in parameters)
 
     def _strategy_of_trial(self, link: WorkersLink) -> str:
         if not all(self._job.gather(CALL, 4 * len(self._weights.part) <= self._free_host_memory())):
@@ -153,6 +176,12 @@ class StrategyChooser:
         """Whether the rule knows what evaluations and saves cost, or has yet to choose. Then no warning is due."""
         return bool(self._intervals) or not self.choice
 
+    def note_gradient(self, parameter: Tensor) -> None:
+        """Note that a parameter has got its gradient in a step of the trial."""
+        self._gradients[parameter] = self._node.timer.timestamp()
+        if parameter.grad is not None and parameter.grad.is_sparse:
+            self._sparse_bytes[parameter] = sparse_bytes(parameter.grad)
+
     def after_step(self) -> None:
         """Follow the link, or else time a step of the trial, and choose if it was the last one."""
         node = self._node
@@ -165,6 +194,7 @@ class StrategyChooser:
                 self._say("auto has nothing to choose, because there is only one worker")
         elif self.is_in_trial:
             self._time_step()
+            self._gradients.clear()
         elif node.capabilities.keeps_replicas_equal or (self._streams and not self._step.overflows.scaler):
             # A scaler lets one worker skip its update, and the script may then wait for the others outside of a step.
             self._follow_link(self.link)
@@ -198,7 +228,7 @@ class StrategyChooser:
         account = node.account
         overflows = account.figures.get("overflows", 0)
         computing, elapsed = account.ledger.compute / 1e9, node.watch.now() / 1e9
-        self._moments.append(_Moment(computing, elapsed, overflows, count_compilations()))
+        self._moments.append(_Moment(computing, elapsed, overflows, count_compilations(), busy_seconds()))
         if len(self._moments) >= TRIAL_STEPS:
             self._end_trial()
             node.timer.lap("waiting", "for all")
@@ -218,7 +248,7 @@ class StrategyChooser:
             return
         needs_equal_replicas = capabilities_of(parse_strategy(choice.strategy)).keeps_replicas_equal
         if self._running == LOCAL_STEPS and needs_equal_replicas and not self._make_replicas_equal():
-            choice = self._agree_on_choice([rank | {"can_compress": False} for rank in told])
+            choice = self._agree_on_choice([rank | {"allows_eden": False} for rank in told])
             if parse_strategy(choice.strategy).name == ALL_REDUCE:
                 reason = "the link is fast enough for all-reduce, but the workers' optimizers differ by now"
                 choice = replace(choice, strategy=EVERY_STEP, reason=reason)
@@ -244,6 +274,8 @@ class StrategyChooser:
         """What this rank tells the others about the trial."""
         steps = list(pairwise(self._moments))
         buffers = zip(self._buffers(), self._first_buffers, strict=True)
+        first, last = self._moments[0], self._moments[-1]
+        is_busy = last.processor_seconds - first.processor_seconds > BUSY * (last.computing - first.computing)
         return {
             "computing": [end.computing - start.computing for start, end in steps],
             "elapsed": [end.elapsed - start.elapsed for start, end in steps],
@@ -252,21 +284,25 @@ class StrategyChooser:
             "free_memory": self._free_memory(),
             "free_host_memory": self._free_host_memory(),
             "buffer_bytes": sum(4 * buffer.numel() for buffer, first in buffers if checksum(buffer) != first),
-            "can_compress": (can_compress := self._can_compress()),
-            "eden_seconds": self._time_eden() if can_compress else 0.0,
+            "allows_eden": self.allows_eden,
+            "eden_seconds": self._time_eden() if self.allows_eden else 0.0,
+            "sparse_bytes": sum(self._sparse_bytes.values()),
+            "buckets": self._buckets(),
+            "is_busy": is_busy and self._weights.device.type == "cpu",
         }
 
     def _buffers(self) -> list[Tensor]:
         return self._weights.tensors()[len(self._weights.parameters) :]
 
-    def _can_compress(self) -> bool:
-        """Whether the optimizer and the present gradients suit eden."""
-        if isinstance(self._step.optimizer, LBFGS) or not self._weights.is_whole or self._offloads:
-            return False
-        gradients = [parameter.grad for parameter in self._weights.parameters if parameter.grad is not None]
-        if any(gradient.is_sparse for gradient in gradients) or any(map(has_gradient_hooks, self._weights.parameters)):
-            return False
-        return not (self.optimizer_kind.is_adaptive and any(map(has_uneven_columns, gradients)))
+    def _buckets(self) -> tuple[tuple[float, float], ...]:
+        """See `DdpConditions.buckets`. A parameter without a gradient counts as the last."""
+        now = self._node.timer.timestamp()
+        self._node.timer.catch_up()
+        moments = {parameter: timestamp.before(now) for parameter, timestamp in self._gradients.items()}
+        last, parameters = max(moments.values(), default=0), self._weights.parameters
+        leads = [(last - moments.get(parameter, last)) / 1e9 for parameter in parameters]
+        sizes = [self._sparse_bytes.get(parameter, parameter.nbytes) for parameter in parameters]
+        return pack_buckets(sizes, leads, self.bucket_bytes)
 
     def _time_eden(self) -> float:
         """0 on a fast link, where an estimate is enough, and a GPU need not compile the kernels."""
@@ -311,6 +347,8 @@ class StrategyChooser:
             exposed = min(min(rank["elapsed"]) - min(rank["computing"]) for rank in told)
             hidden = max(0.0, self.link.exchange_seconds - exposed)
         fixed, per_weight = GPU_COMPRESSION
+        slowest, sparse = max(told, key=lambda rank: min(rank["computing"])), max(one["sparse_bytes"] for one in told)
+        dense = [parameter for parameter in self._weights.parameters if parameter not in self._sparse_bytes]
         return TrainingConditions(
             workers=grid.workers,
             ranks_per_worker=grid.ranks_per_worker,
@@ -320,7 +358,9 @@ class StrategyChooser:
             latency=self.link.latency,
             overlap_seconds=hidden,
             weights=sum(parameter.numel() for parameter in self._weights.parameters),
-            gradient_bytes=self._gradient_bytes,
+            gradient_bytes=self._bytes_of(dense) + grid.world * sparse // 2,  # Gloo gathers sparse gradients
+            eden_bytes=bytes_by_bits([parameter.shape for parameter in dense], uncoded=sparse),
+            backward=DdpConditions(buckets=slowest["buckets"], is_processor_busy=slowest["is_busy"]),
             compression_seconds=fixed + per_weight * node.layout.parameters if is_on_gpu else None,
             eden_seconds=max(rank["eden_seconds"] for rank in told) or None,
             buffer_bytes=max(rank["buffer_bytes"] for rank in told),
@@ -342,7 +382,7 @@ class StrategyChooser:
             allowed &= {ALL_REDUCE, COMPRESSED}
         if self._offloads:
             allowed -= {STREAMING_SGD}  # its state cannot leave the device
-        if not all(rank["can_compress"] for rank in told):
+        if not all(rank["allows_eden"] for rank in told):
             allowed -= {COMPRESSED}
         return allowed
 

@@ -25,7 +25,7 @@ class AllReduce(Strategy):
 
     One worker is plain SGD, and N workers with batch size b equal one worker with batch size N · b; with padding or
     class weights, that needs ``--loss-mean global``. The native collective overlaps with the backward pass, in buckets,
-    as DistributedDataParallel does. Other collectives and compression start when the whole gradient is ready.
+    as DistributedDataParallel does. So does eden. Other collectives and compressions wait for the whole gradient.
 
     With Adasum, every worker takes a step of its own optimizer with its own gradient. The workers then combine these
     steps, and all of them take the result.

@@ -5,7 +5,7 @@ with the best *worth*: the time that one host needs for the same final loss, div
 The constants of the outer steps and of the efficiencies are from ``benchmarks/worth_search.py`` and ``worth.py``.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import product
 from math import cbrt, ceil, gcd, inf, isqrt, log2, sqrt
@@ -16,7 +16,7 @@ from manyhands.strategies.diloco import DiLoCo
 from manyhands.strategies.local_sgd import LocalSGD
 from manyhands.strategies.streaming_sgd import StreamingSGD
 from manyhands.updates.compression import Uncompressed
-from manyhands.updates.eden import VARIANCES, Eden
+from manyhands.updates.eden import USUAL_BUCKET, VARIANCES, Eden
 from manyhands.utils.config.units import format_seconds, format_size
 from manyhands.utils.errors import UserError
 
@@ -58,14 +58,12 @@ NOISE_COST = 0.3
 """the share of further steps that make up for noise as large as the gradient"""
 EDEN_WORK = {1: 0.9, 2: 1.0, 4: 1.4}
 """by bits: the processor's time for coding and sending, against that with two"""
-COMPRESSING_VECTORS = 3
-"""of float32 that a worker holds while it compresses its whole gradient at once"""
 WORTH_TWO_MODELS = 1.15
 """the factor by which streaming SGD must raise the worth, before an unchanged script gets a second set of weights"""
 MESSAGE_BYTES = 400
 """that each message adds on the link: Gloo announces it in both directions, and TCP acknowledges that"""
-MOST_BUCKETS, SHORTEST_MESSAGE, USUAL_BUCKET = 16, 4e-3, 25 * 2**20
-"""of a small model; the seconds for which a bucket should keep the link busy; and the bytes of PyTorch's buckets"""
+MOST_BUCKETS, SHORTEST_MESSAGE = 16, 4e-3
+"""of a small model; and the seconds for which a bucket should keep the link busy"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -85,7 +83,7 @@ STRATEGIES.placeholders[AUTO] = AutoStrategy
 
 @dataclass(frozen=True, kw_only=True)
 class DdpConditions:
-    """What is special about an unchanged DDP script, whose compressed gradients travel during the backward pass."""
+    """How DDP hands over the gradients during the backward pass."""
 
     buckets: tuple[tuple[float, float], ...]
     """in their order: the share of each in the gradient, and the seconds by which it is ready before the last one"""
@@ -116,6 +114,10 @@ class TrainingConditions:
     """what e3m0 adds to the computation of one exchange; default: its time on one CPU core for each rank"""
     eden_seconds: float | None = None
     """the same for eden, if it was measured"""
+    eden_bytes: Mapping[int, int] | None = None
+    """a worker's messages by their bits, with scales, exact tensors and sparse gradients; default: only the blocks"""
+    backward: DdpConditions = DdpConditions(buckets=((1.0, 0.0),))
+    """the buckets in which eden would travel, unless `ddp` has them; default: one, after the pass"""
     buffer_bytes: int = 0
     """of the buffers that change in training, which streaming SGD sends uncompressed"""
     ddp: DdpConditions | None = None
@@ -184,7 +186,7 @@ def choose(conditions: TrainingConditions) -> StrategyChoice:
         return every_step
     longest = (conditions.steps or ASSUMED_STEPS) // FEWEST_EXCHANGES
     choices = [every_step] if AllReduce.name in allowed else []
-    if COMPRESSED in allowed and _can_compress(conditions):
+    if COMPRESSED in allowed:
         choices += [_compressed(conditions, bits) for bits in VARIANCES]
     least_worth = WORTH_TWO_MODELS * max(choice.worth for choice in choices) if choices and conditions.ddp else 0
     prefers_diloco = conditions.optimizer_is_plain and conditions.workers <= FEW_WORKERS and DiLoCo.name in allowed
@@ -316,22 +318,14 @@ def _all_reduce(conditions: TrainingConditions) -> StrategyChoice:
     return StrategyChoice(strategy="all-reduce", reason=reason, seconds_per_step=seconds, worth=worth)
 
 
-def _can_compress(conditions: TrainingConditions) -> bool:
-    """Outside of DDP, the ranks of a worker would cut embeddings within rows, whose zeros would then get noise."""
-    if conditions.ddp:
-        return True
-    return conditions.ranks_per_worker == 1 and _fits(conditions, COMPRESSING_VECTORS, conditions.free_memory)
-
-
 def _compressed(conditions: TrainingConditions, bits: int) -> StrategyChoice:
-    others = conditions.workers - 1
-    messages = len(conditions.ddp.buckets) if conditions.ddp else 1
-    sending = others * (_eden_bytes(conditions.weights, bits) + messages * MESSAGE_BYTES) / conditions.bandwidth
-    if conditions.ddp:
-        sending = _after_backward_pass(conditions.ddp, sending)
+    others, ddp = conditions.workers - 1, conditions.ddp or conditions.backward
+    size = conditions.eden_bytes[bits] if conditions.eden_bytes else _eden_bytes(conditions.weights, bits)
+    messages = len(ddp.buckets)
+    sending = _after_backward_pass(ddp, others * (size + messages * MESSAGE_BYTES) / conditions.bandwidth)
     waiting = sending + others * conditions.latency + _broadcast_seconds(conditions)
     seconds = conditions.step_seconds + EDEN_WORK[bits] * _eden_seconds(conditions) + waiting
-    if conditions.ddp and conditions.ddp.is_processor_busy:
+    if ddp.is_processor_busy:
         seconds += messages * conditions.message_seconds
     return StrategyChoice(
         strategy=f"{AllReduce.name}:compression={Eden.name}:{bits}",
@@ -356,7 +350,7 @@ def _broadcast_seconds(conditions: TrainingConditions) -> float:
 
 
 def _eden_bytes(weights: int, bits: int) -> float:
-    return weights * (bits / 8 + 1 / 64)  # with the scales
+    return weights * (bits / 8 + 1 / 64)  # with the scales of the blocks
 
 
 def _eden_seconds(conditions: TrainingConditions) -> float:

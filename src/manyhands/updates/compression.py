@@ -74,13 +74,8 @@ class Stream:
 
     def draw(self, *, shared: bool = False) -> int:
         """A random number of 63 bits, different in each call. With ``shared``, all ranks draw the same numbers."""
-        import torch
-
         who = "all" if shared else self.rank
-        counter = "shared-draws" if shared else "draws"
-        kept = self.kept(counter)
-        count = 0 if kept is None else int(kept)
-        self.keep(counter, torch.full((1,), count + 1, dtype=torch.int64, device="cpu"))
+        count = next_count(self.state, f"{self.name}/{'shared-draws' if shared else 'draws'}")
         return seeds.entropy(self.seed, "compression", self.name, who, count) >> 65
 
     def uniform(self, like: "Tensor") -> "Tensor":
@@ -126,6 +121,15 @@ class Stream:
             return like.new_empty(count)
         generator = torch.Generator().manual_seed(self.draw(shared=True))  # on the CPU: devices draw different numbers
         return torch.randn(count, generator=generator, dtype=torch.float32, device="cpu").to(like.device)
+
+
+def next_count(state: "dict[str, Tensor]", name: str) -> int:
+    """Return the next number, from 0, of a counter in a node's state."""
+    import torch
+
+    count = int(state.get(name, 0))
+    state[name] = torch.full((1,), count + 1, dtype=torch.int64, device="cpu")
+    return count
 
 
 @dataclass(frozen=True)

@@ -1,18 +1,22 @@
-"""EDEN: a random rotation, and then a few bits for each number. `eden_codes` describes its messages."""
+"""EDEN: a random rotation, and then a few bits for each number. `eden_coder` describes its messages."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import pi
 from typing import TYPE_CHECKING
 
-from manyhands.updates.compression import COMPRESSIONS, Stream, UnbiasedCompression
+from manyhands.updates.compression import COMPRESSIONS, Compression, Stream, UnbiasedCompression
 from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from torch import Tensor
 
+    from manyhands.updates.eden_coder import EdenCoder
+
 VARIANCES = {1: pi / 2 - 1, 2: 0.1331, 4: 0.0117}
 """by bits: E‖C(v) − v‖² / ‖v‖². It is D / (1 − D), where D is the squared error of rounding a standard normal number"""
+BUCKETS, SMALLEST_BUCKET, USUAL_BUCKET = 8, 2**17, 25 * 2**20
+"""the buckets of a small model; and the least and the most bytes of gradients in one. The most is PyTorch's default"""
 
 
 @COMPRESSIONS.register("eden")
@@ -23,7 +27,8 @@ class Eden(UnbiasedCompression):
         C(v) = ‖v‖² / ⟨Rv, Q(Rv)⟩ · R⁻¹ Q(Rv)
 
     The rotation R makes the numbers nearly normal, and the factor makes the result nearly unbiased. A block takes
-    16 · bits + 2 bytes. Tensors and rows of zeros stay zeros.
+    16 · bits + 2 bytes, and each row and column 2 more for its scale. Rows and columns of zeros stay zeros. Vectors
+    and small matrices travel exactly, as far as that costs few bytes.
     """
 
     bits: int = 2
@@ -41,23 +46,22 @@ class Eden(UnbiasedCompression):
         return 1 - VARIANCES[self.bits]
 
     def encode(self, vector: "Tensor", stream: Stream) -> "Tensor":
-        import torch
-
-        from manyhands.updates import eden_codes
-
-        layout = eden_codes.layout_of(stream.shapes, self.bits)
-        message = vector.new_empty(layout.message_bytes, dtype=torch.uint8)
-        if not vector.is_meta:
-            eden_codes.encode(vector, layout, stream.draw(), message)
-        return message
+        return self._coder(stream).encode(vector, step=0 if vector.is_meta else stream.draw())
 
     def mean_of(self, payloads: "Sequence[Tensor]", stream: Stream) -> "Tensor":
-        import torch
+        return self._coder(stream).mean_of(payloads)
 
-        from manyhands.updates import eden_codes
+    def _coder(self, stream: Stream) -> "EdenCoder":
+        from manyhands.updates.eden_coder import EdenCoder
 
-        mean = payloads[0].new_empty(stream.size, dtype=torch.float32)
-        if not mean.is_meta:
-            layout = eden_codes.layout_of(stream.shapes, self.bits)
-            eden_codes.decode_mean(torch.stack(list(payloads)), layout, mean)
-        return mean
+        return EdenCoder(shapes=stream.shapes, bits=self.bits, is_gradient=False)
+
+
+def bits_in_buckets(compression: Compression) -> int:
+    """Return the bits with which DDP's buckets carry this compression; 0 if they cannot, as for your own subclass."""
+    return compression.bits if type(compression) is Eden else 0
+
+
+def coded_bucket_bytes(gradient_bytes: float) -> float:
+    """Return the size of DDP's buckets for eden. Nothing hides the last one, so a small model gets small buckets."""
+    return min(max(gradient_bytes / BUCKETS, SMALLEST_BUCKET), USUAL_BUCKET)

@@ -5,6 +5,7 @@ from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from math import isfinite
 
+from manyhands.advice.between_hosts import is_coded_in_ddp
 from manyhands.advice.commands import launch_command
 from manyhands.advice.evidence import verdict
 from manyhands.advice.plan import commands
@@ -113,6 +114,7 @@ class PlanAnswer:
         assert way.strategy
         assert way.steps
         rival = self._ways.best_exact
+        is_unchanged = way.choice and is_coded_in_ddp(way.choice.strategy) and not way.job.shares
         return self._figures(way.plan) | {
             "name": way.name,
             "strategy": str(way.strategy),
@@ -122,7 +124,7 @@ class PlanAnswer:
             "steps": asdict(way.steps),
             "verdict": verdict(way.seconds, rival.seconds, way.steps),
             "distribute": way.calls(self._ways.steps)["distribute"],
-            "unchanged": launch_command(way.job.machines.hosts) if way.choice and way.choice.hook_seconds else None,
+            "unchanged": launch_command(way.job.machines.hosts) if is_unchanged else None,
             "offloaded": round(way.plan.offloaded),
             "remarks": {"distribute": commands.remarks_for(way.job, way.plan.layout, way.ranks_per_worker)},
         }

@@ -9,8 +9,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import accumulate, product
+from math import isqrt
 
-from manyhands.advice.between_hosts import HOOK_BYTES, AutoChoice, HostWorkers, can_offload, working_bytes
+from manyhands.advice.between_hosts import AutoChoice, HostWorkers, can_offload, working_bytes
 from manyhands.advice.plan.job import TrainingJob
 from manyhands.advice.plan.layout import ParallelLayout
 from manyhands.advice.plan.search import TIGHT, PredictedPlan, best_with
@@ -87,28 +88,14 @@ def among_machines(job: TrainingJob, strategy: Strategy) -> PredictedPlan:
     part_weights = job.model.trained / ranks
     part = _stand_in(job, part_weights)
     kept = part.predict(strategy, machines.size // ranks, Simulated(), computing=1.0).kept  # the same for any step
-    inside = _within_machine(job, kept, working_bytes(strategy, part_weights), may_offload=can_offload(strategy))
+    working = working_bytes(strategy, job.model.trained, ranks, is_sharded=False)
+    inside = _within_machine(job, kept, working, may_offload=can_offload(strategy))
     is_sharded = bool(inside.layout.sharded)
     check_usage(
         strategy, Usage(length="steps", ranks_per_worker=ranks, is_sharded=is_sharded, is_weighted=bool(job.shares))
     )
     workers = _host_workers(job, inside)
     waiting = workers.predict(strategy, [part]).seconds + workers.offload_seconds(strategy, inside.offloaded)
-    return _on_all_machines(job, inside, waiting)
-
-
-def with_choice(job: TrainingJob, choice: AutoChoice) -> PredictedPlan:
-    """Like `among_machines`, for one of the `choices_of_auto`."""
-    if choice.hook_seconds is None:
-        return among_machines(job, choice.strategy)
-    buckets = job.state_itemsize if job.machines.per_machine == 1 else 0  # a plan for one GPU has no DDP
-    inside = _within_machine(job, 0.0, (HOOK_BYTES + buckets) * job.model.trained, may_offload=False)
-    if inside.layout.sharded:
-        raise UserError("a machine has no room for DDP")
-    return _on_all_machines(job, inside, choice.hook_seconds)
-
-
-def _on_all_machines(job: TrainingJob, inside: PredictedPlan, waiting: float) -> PredictedPlan:
     stragglers = inside.seconds * max(job.machines.factors) - inside.seconds
     time = inside.time._replace(data=inside.time.data + waiting, stragglers=stragglers)
     return replace(inside, layout=replace(inside.layout, data=job.machines.size), time=time)
@@ -119,7 +106,8 @@ def choices_of_auto(job: TrainingJob, steps: float | None) -> list[AutoChoice]:
     inside = _within_machine(job, KEPT * job.model.trained / job.machines.per_machine, 0.0, may_offload=True)
     is_sgd = isinstance(job.optimizer, SGD)
     is_plain = isinstance(job.optimizer, SGD) and not job.optimizer.momentum
-    return list(_host_workers(job, inside).choices_of_auto(steps, is_adaptive=not is_sgd, is_plain=is_plain))
+    workers = replace(_host_workers(job, inside), whole=_in_ddp(job, inside))
+    return list(workers.choices_of_auto(steps, is_adaptive=not is_sgd, is_plain=is_plain))
 
 
 def _host_workers(job: TrainingJob, inside: PredictedPlan) -> HostWorkers:
@@ -135,17 +123,23 @@ def _host_workers(job: TrainingJob, inside: PredictedPlan) -> HostWorkers:
         step_seconds=inside.seconds * max(machines.factors),
         gather_seconds=0.0 if inside.layout.sharded else machines.fabric.gather_seconds(ranks, 1, gradient_bytes),
         intervals=job.intervals,
-        gradients=() if job.shares else _gradients(job, inside),
+        whole=None if inside.layout.sharded else _in_ddp(job, inside),
     )
 
 
-def _gradients(job: TrainingJob, inside: PredictedPlan) -> list[tuple[float, float]]:
-    """See `HostWorkers.gradients`. Only the last backward pass of a step counts."""
-    blocks, machines = job.model.blocks, job.machines
+def _in_ddp(job: TrainingJob, inside: PredictedPlan) -> StandInModel:
+    """The stand-in for the whole model, with a square matrix for each block. Only a step's last pass sends them."""
+    blocks, machines = [block for block in job.model.blocks if block.parameters], job.machines
     passes = inside.layout.accumulate(job.batch // machines.size * machines.per_machine)
-    backward = machines.profile.backward_share * inside.time.compute / passes
+    backward = machines.profile.backward_share * inside.time.compute / passes / inside.seconds
     *earlier, total = accumulate((block.flops for block in blocks), initial=0.0)
-    return [(block.parameters, backward * flops / (total or 1)) for block, flops in zip(blocks, earlier, strict=True)]
+    shapes = [(isqrt(round(block.parameters)),) * 2 for block in blocks]
+    return _with_leads(job, tuple(shapes), tuple(backward * flops / (total or 1) for flops in earlier))
+
+
+@lru_cache(maxsize=16)
+def _with_leads(job: TrainingJob, shapes: tuple[tuple[int, ...], ...], leads: tuple[float, ...]) -> StandInModel:
+    return StandInModel(shapes=shapes, leads=leads, profile=job.machines.profile)
 
 
 @lru_cache(maxsize=16)

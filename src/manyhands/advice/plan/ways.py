@@ -6,13 +6,13 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from math import inf
 
-from manyhands.advice.between_hosts import AutoChoice
+from manyhands.advice.between_hosts import AutoChoice, is_coded_in_ddp
 from manyhands.advice.commands import script_lines
 from manyhands.advice.evidence import ExtraSteps, extra_steps
 from manyhands.advice.plan.alternatives import SmallerCluster, on_fewer_gpus, what_would_fit
 from manyhands.advice.plan.job import TrainingJob
 from manyhands.advice.plan.layout import ParallelLayout
-from manyhands.advice.plan.methods import among_machines, choices_of_auto, with_choice
+from manyhands.advice.plan.methods import among_machines, choices_of_auto
 from manyhands.advice.plan.search import TIGHT, PredictedPlan, SearchResult, advisable, fastest, search, simplest, tuned
 from manyhands.advice.plan.step import StepModel, StepTime
 from manyhands.advice.plan.uncertainty import range_of
@@ -167,7 +167,9 @@ class Ways:
         for choice in choices:
             steps = choice.extra_steps(self._published_steps(choice.strategy))
             with suppress(UserError):
-                return Way(self.job, with_choice(self.job, choice), choice.strategy, steps, choice)
+                plan = among_machines(self.job, choice.strategy)
+                if not (plan.layout.sharded and is_coded_in_ddp(choice.strategy)):  # see `allows_eden`
+                    return Way(self.job, plan, choice.strategy, steps, choice)
         return None
 
     def _published_steps(self, strategy: Strategy) -> ExtraSteps:

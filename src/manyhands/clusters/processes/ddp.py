@@ -2,61 +2,98 @@
 
 import warnings
 import weakref
-from functools import lru_cache
+from collections.abc import Callable, Sequence
+from functools import cached_property, lru_cache, partial
+from itertools import filterfalse
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch._C._distributed_c10d import GradBucket
+from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
 from manyhands.clusters.processes.account import Timer, Timestamp, Transfer
+from manyhands.clusters.processes.code_exchange import HostGroups
+from manyhands.clusters.processes.coded_mean import CodedMean
 from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.clusters.processes.memory import trim_heap
-from manyhands.clusters.processes.wire import expecting, future_sum
+from manyhands.clusters.processes.wire import expecting, future_sum, in_thread
 from manyhands.learner.learner import Learner
 from manyhands.learner.mesh import Ranks
-from manyhands.nodes.collectives import NATIVE, HalfRing, Native
+from manyhands.nodes.collectives import ALL_GATHER, NATIVE, HalfRing, Native
 from manyhands.nodes.node import Node
 from manyhands.tasks.profile import Feature
 from manyhands.tasks.sampler import Batch
+from manyhands.updates.eden import bits_in_buckets, coded_bucket_bytes
 from manyhands.utils.system.machine_memory import freeing_at_once
+from manyhands.utils.system.tensors import trainable
 
 
 def data_parallel(
-    module: torch.nn.Module, group: dist.ProcessGroup | None, *, unused: bool, as_views: bool = False
+    module: torch.nn.Module,
+    group: dist.ProcessGroup | None,
+    hook: "GradientHook | None",
+    *,
+    unused: bool,
+    as_views: bool = False,
 ) -> DistributedDataParallel:
     """All ranks of the group must have the same module. Its weights stay as they are.
 
     ``unused``: whether a loss may not depend on all parameters. ``as_views``: gradients become views of buckets.
     """
+    coded_bucket = coded_bucket_bytes(sum(parameter.nbytes for parameter in trainable(module)))
     with warnings.catch_warnings():
         # The replacement in torch 2.13 is missing in 2.11, and overwrites the batch statistics of a resumed run.
         warnings.simplefilter("ignore", FutureWarning)
-        return _pytorchs_class()(
+        parallel = _pytorchs_class()(
             module,
             process_group=group,
             broadcast_buffers=False,
             find_unused_parameters=unused,
             gradient_as_bucket_view=as_views,
             init_sync=False,
+            bucket_cap_mb=coded_bucket / 2**20 if hook and hook.is_coded else None,
         )
+    if hook:
+        hook.attach(parallel, trainable(module))
+    return parallel
 
 
-class Buckets:
-    """Averages the buckets of a DistributedDataParallel over a ``group``, and books their time and bytes."""
+class GradientHook:
+    """Averages the buckets of a DistributedDataParallel for a node, exactly or with eden, and counts their bytes.
 
-    def __init__(self, node: Node, timer: Timer, group: dist.ProcessGroup | None) -> None:
-        self.node, self.timer, self.group = node, timer, group
+    With a ``timer``, it also books their time, and applies the node's `Node.mean_factor`. Without one, the DDP is a
+    script's own. ``may_accumulate``: whether a gradient may still hold the last mean, see `Accumulation`.
+    """
+
+    def __init__(self, node: Node, groups: HostGroups, timer: Timer | None, *, may_accumulate: bool = True) -> None:
+        self.node, self.groups, self.timer, self._may_accumulate = node, groups, timer, may_accumulate
+        self.is_attached = False
+        self.is_counting = True
+        """False in a pass that is no part of the training"""
+        self.replacement: Callable[[GradBucket], Future[Tensor]] | None = None
+        """a hook that the script has registered later. PyTorch takes only one"""
+        self.coded_bytes = 0
+        """of this host's messages in the latest pass with eden"""
+        self._parameters: Sequence[Tensor] = ()
+        self._parameters_seen = self._step = 0
+        self._futures: list[Future[Tensor]] = []
         self._starts: list[Timestamp] = []
         """when the backward pass finished each bucket"""
         self._ends: dict[int, Timestamp] = {}
         """when the mean of each bucket was there"""
 
-    def attach(self, parallel: DistributedDataParallel) -> None:
-        """Take over the averaging of its buckets."""
+    @property
+    def is_coded(self) -> bool:
+        """Whether the node's compression is eden. All ranks must change that between the same two passes."""
+        return bool(bits_in_buckets(self.node.compression))
+
+    def attach(self, parallel: DistributedDataParallel, parameters: Sequence[Tensor]) -> None:
+        """Take over the averaging of its buckets, which hold these parameters."""
+        self.is_attached, self._parameters = True, parameters
         # The wrapper holds a reference that the garbage collector cannot see, so it must be a weak one.
-        parallel.register_comm_hook(weakref.proxy(self), Buckets._reduce_bucket)
+        _pytorchs_class().register_comm_hook(parallel, weakref.proxy(self), GradientHook._average)
 
     def begin(self) -> None:
         """Before a backward pass."""
@@ -64,34 +101,88 @@ class Buckets:
 
     def book(self) -> None:
         """After it."""
-        starts, ends, end = self._starts, self._ends, self.timer.timestamp()
+        assert self.timer
+        timer, starts, ends, end = self.timer, self._starts, self._ends, self.timer.timestamp()
 
         def book(now: Timestamp) -> None:
             transfers = [
-                Transfer(f"bucket {number}", start.before(now), ends[number].before(now))
+                Transfer(f"bucket {number}", start.before(now), ends.get(number, start).before(now))
                 for number, start in enumerate(starts)
             ]
             # The computation ends with the last bucket. What comes after it is exposed communication.
-            self.timer.operate(transfers[-1].start, transfers, end.before(now), "gradient")
+            timer.operate(transfers[-1].start, transfers, end.before(now), "gradient")
 
-        self.timer.later(book)
+        timer.later(book)
 
-    def _reduce_bucket(self, bucket: GradBucket) -> torch.futures.Future[Tensor]:
-        number = len(self._starts)
-        self._starts.append(self.timer.timestamp())
-        exact = bucket.buffer()
+    def _average(self, bucket: GradBucket) -> Future[Tensor]:
+        if self.replacement:
+            return self.replacement(bucket)
+        gradient, on_arrival = bucket.buffer(), self._begin_transfer()
+        factor = self.node.mean_factor if self.timer else 1.0
         if scaler := self.node.scaler:  # before the mean, because workers may have different scales
-            exact.div_(scaler.scale)
-        buffer = self.node.rounded(exact).div_(len(self.node.workers) / self.node.mean_factor)
-        if self.timer.watch.paused_at is None:  # the pass in `_wrap` does not count
-            count(self.node, buffer, self.node.workers)
+            gradient.div_(scaler.scale)
+        if not self.is_coded:
+            return self._exact_mean(gradient, factor, on_arrival)
+        if not self._parameters_seen:
+            self._step, self.coded_bytes = self.node._next_coded_step() if self.is_counting else 0, 0
+        mean = self._coded_mean
+        if gradient.is_sparse:
+            future = self._exact_mean(gradient, factor, on_arrival)
+        else:
+            sent = mean.start(gradient, bucket.parameters(), self._step, factor, on_arrival)
+            self.coded_bytes += sent
+            if self.is_counting:
+                count_gathered(self.node, sent // self.groups.ranks_per_host)
+            self._futures.append(arrival := Future[Tensor]())
+            mean.then(partial(arrival.set_result, gradient))
+            future = arrival.then(lambda done: done.value())  # only so does an exception reach PyTorch as one
+        self._parameters_seen += len(bucket.parameters())  # is_last() is wrong in the first step of a static graph
+        if self._parameters_seen == len(self._parameters):
+            complete = partial(_complete, mean.end_pass(), self._futures)
+            self._parameters_seen, self._futures = 0, []
+            if mean.is_in_background:
+                in_thread(complete)  # PyTorch copies the first buckets into the gradients, while the last one travels
+            else:
+                complete()
+        return future
 
-        def conclude(done: torch.futures.Future[list[Tensor]]) -> Tensor:
-            self._ends[number] = self.timer.timestamp()
+    def _begin_transfer(self) -> Callable[[], None]:
+        """Note that a bucket is ready, and return a function that notes the arrival of its mean."""
+        if not (timer := self.timer):
+            return lambda: None
+        number, ends = len(self._starts), self._ends
+        self._starts.append(timer.timestamp())
+        return lambda: ends.update({number: timer.timestamp()})
+
+    @cached_property
+    def _coded_mean(self) -> CodedMean:
+        mean = CodedMean(self.node, self._parameters, self.groups)
+        if self._may_accumulate:
+            mean.accumulation.watch()
+        return mean
+
+    def _exact_mean(self, exact: Tensor, factor: float, on_arrival: Callable[[], None]) -> Future[Tensor]:
+        group, ranks = self.groups.everybody, self.groups.ranks_per_host
+        buffer = self.node.rounded(exact).div_(dist.get_world_size(group) / factor)
+        if self.is_counting and buffer.is_sparse:
+            count_gathered(self.node, sparse_bytes(buffer))
+        elif self.is_counting:
+            count_numbers(self.node, buffer.numel() // ranks, buffer.itemsize, self.node.workers, NATIVE)
+
+        def conclude(done: Future[list[Tensor]]) -> Tensor:
+            on_arrival()
             done.value()  # raises the error of the operation
             return exact if buffer is exact else exact.copy_(buffer)
 
-        return future_sum(buffer, self.group).then(conclude)
+        return future_sum(buffer, group).then(conclude)
+
+
+def _complete(complete: Callable[[], None], futures: list[Future[Tensor]]) -> None:
+    try:
+        complete()
+    except Exception as error:
+        for future in filterfalse(Future.done, futures):
+            future.set_exception(error)
 
 
 class DdpGradient:
@@ -102,7 +193,7 @@ class DdpGradient:
         self.module: DistributedDataParallel | None = None
         self.gradient: Tensor | None = None
         """kept from one step to the next"""
-        self._buckets = Buckets(node, timer, group)
+        self._hook = GradientHook(node, HostGroups(group), timer, may_accumulate=False)
 
     def mean_gradient(self, batch: Batch) -> Tensor:
         """The mean gradient, float32 [T]; the next call overwrites it."""
@@ -117,10 +208,10 @@ class DdpGradient:
                 self.module = self._wrap(batch)
                 trim_heap(node.layout)
         self.learner.clear(self.gradient)
-        self._buckets.begin()
+        self._hook.begin()
         with expecting(), waiting(group=self.group):  # it computes too, but cannot end before all have begun
             loss = self.learner.autograd(batch, node.rank, self.module)
-        self._buckets.book()
+        self._hook.book()
         node.note_loss(loss, len(batch), batch.number)
         return self.gradient
 
@@ -128,13 +219,13 @@ class DdpGradient:
         buffers, stepping = self.node.buffers.clone(), self.learner.stepping
         if unused := self._may_leave_unused(batch):  # torch warns at length if the first step uses all parameters
             stepping.nothing = torch.nn.Parameter(buffers.new_empty(0))
-        parallel = data_parallel(stepping, self.group, unused=unused)
-        self._buckets.attach(parallel)
+        parallel = data_parallel(stepping, self.group, self._hook, unused=unused)
         # The first backward pass rearranges the buckets, which changes the order of sums. We do it here and ignore its
         # result, so that resumed and uninterrupted runs give the same sums.
+        self._hook.is_counting = False
         with expecting():
             self.learner.autograd(self.learner.loader.micro_batches(batch)[0], self.node.rank, parallel)
-        self.node.buffers = buffers
+        self._hook.is_counting, self.node.buffers = True, buffers
         return parallel
 
     def _may_leave_unused(self, batch: Batch) -> bool:
@@ -155,7 +246,18 @@ def count_numbers(node: Node, numbers: int, itemsize: int, ranks: Ranks, collect
     node.account.ledger.note_collective(*_traffic(node.rank, numbers, itemsize, ranks, collective))
 
 
-@lru_cache
+def count_gathered(node: Node, size: int) -> None:
+    """Count a message of so many bytes that each worker sends to all others."""
+    count_numbers(node, len(node.workers) * size, 1, node.workers, ALL_GATHER)
+
+
+def sparse_bytes(gradient: Tensor) -> int:
+    """Return the size of the message that Gloo makes of a sparse gradient."""
+    gradient = gradient.coalesce()
+    return gradient.indices().nbytes + gradient.values().nbytes
+
+
+@lru_cache(maxsize=1024)
 def _traffic(
     rank: int, numbers: int, itemsize: int, ranks: Ranks, collective: Native | HalfRing
 ) -> tuple[dict[int, int], int, int]:

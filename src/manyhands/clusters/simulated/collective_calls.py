@@ -4,6 +4,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate, pairwise
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import torch
@@ -20,6 +21,7 @@ from manyhands.nodes.ledger import Ledger
 from manyhands.nodes.node import Node
 from manyhands.tasks.sampler import Batch
 from manyhands.updates.chunks import chunks
+from manyhands.updates.eden_coder import EdenCoder
 from manyhands.updates.exchange import Update
 from manyhands.utils.system.spill import release_pages
 
@@ -49,6 +51,8 @@ class Computation:
     """duration of the backward pass (ns); with several micro-batches, of the last one, which ends with the sums"""
     pending: Pending[tuple[Tensor, Tensor | None]]
     """the gradient and the loss"""
+    coder: EdenCoder | None = None
+    """None if the buckets travel exactly"""
 
 
 @dataclass(eq=False, slots=True)
@@ -66,6 +70,8 @@ class Arrival:
         gradient, loss = self.brings.pending.result()
         if loss is not None:
             self.node.note_loss(loss, len(self.brings.batch), self.brings.batch.number)
+        if self.brings.coder:
+            return self.brings.coder.encode(gradient, self.node._next_coded_step())
         return self.node.rounded(gradient) if len(self.node.workers) > 1 else gradient
 
 
@@ -229,12 +235,13 @@ class CollectiveCalls:
             sizes = [arrival.brought().numel() for arrival in arrivals]
             numbers = sum(sizes) * self._alike if brings.collective == ALL_GATHER else sizes[0]
             return brings.collective, brings.tensor.element_size(), _parts(arrivals, numbers, last)
-        parcels = [
-            Parcel(size // 4, max([self._ready(arrival, share) for arrival in arrivals]))
-            for size, share in self._buckets
-        ]
         node = arrivals[0].node
-        return Native(), (node.wire or node.initial_weights).itemsize, parcels
+        readies = [max([self._ready(arrival, share) for arrival in arrivals]) for _, share in self._buckets]
+        if brings.coder:
+            sizes = [len(self._workers) * size for size in message_sizes(self._buckets, brings.coder)]
+            return ALL_GATHER, 1, list(map(Parcel, sizes, readies))
+        sizes = [size // 4 for size, _ in self._buckets]
+        return Native(), (node.wire or node.initial_weights).itemsize, list(map(Parcel, sizes, readies))
 
     def _ready(self, arrival: Arrival, share: float) -> int:
         """When this share of a worker's backward pass is done (ns)."""
@@ -283,6 +290,8 @@ class CollectiveCalls:
             return _mean_of_updates([vector.update or Update(vector.tensor) for vector in vectors])
         if isinstance(brings, Vector):
             return brings.combine([arrival.brought() for arrival in arrivals] * self._alike)
+        if brings.coder:
+            return brings.coder.mean_of([arrival.brought() for arrival in arrivals])
         # Each gradient is freed when it has been added. Those of workers that stand for others have no values.
         gradient = total(arrival.brought() for arrival in arrivals).div_(len(arrivals))
         return gradient.to(arrivals[0].node.initial_weights.dtype)
@@ -303,6 +312,12 @@ def schedule(parcels: Sequence[Parcel], times: Sequence[int], last: int, slowdow
             end = max(start, last) + time - round(behind / slowdown)
         spans.append((start, end))
     return spans
+
+
+def message_sizes(buckets: Sequence[tuple[int, float]], coder: EdenCoder) -> list[int]:
+    """Divide the bytes of a worker's coded gradient among these buckets, in proportion to theirs."""
+    ends, payload = list(accumulate((size for size, _ in buckets), initial=0)), coder.payload_bytes
+    return [end - start for start, end in pairwise(payload * end // ends[-1] for end in ends)]
 
 
 def _parts(arrivals: list[Arrival], numbers: int, last: int) -> list[Parcel]:

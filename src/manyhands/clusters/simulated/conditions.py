@@ -9,11 +9,13 @@ from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.learner.precision import FP32
 from manyhands.learner.torch_optimizer import TorchOptimizer
 from manyhands.optim.optimizers import SGD, Optimizer
-from manyhands.strategies.auto import TrainingConditions
+from manyhands.strategies.auto import DdpConditions, TrainingConditions, pack_buckets
 from manyhands.tasks.cost import Cost, buckets
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.experiment import Experiment
 from manyhands.updates.compression import Use
+from manyhands.updates.eden import coded_bucket_bytes
+from manyhands.updates.eden_coder import bytes_by_bits
 
 
 def conditions_of(experiment: Experiment) -> TrainingConditions:
@@ -30,6 +32,9 @@ def conditions_of(experiment: Experiment) -> TrainingConditions:
         return (run.accumulate * profile.step_ns(flops, batch_size) + update_ns) / 1e9
 
     mean_ns, add_ns = (profile.compression_ns("e3m0", use) for use in (Use("mean", weights), Use("add", weights)))
+    backward = max(slowdowns) * profile.backward_share * profile.step_ns(flops, run.batch_size) / 1e9
+    leads = [backward * (1 - share) if profile.overlaps else 0.0 for _, share in cost.ready]
+    coded_buckets = pack_buckets([4 * size for size, _ in cost.ready], leads, coded_bucket_bytes(4 * weights))
     return TrainingConditions(
         workers=workers,
         step_seconds=max(slowdowns) * step_seconds(run.batch_size),
@@ -40,6 +45,8 @@ def conditions_of(experiment: Experiment) -> TrainingConditions:
         gradient_bytes=weights * (2 if run.wire == "bf16" else 4),
         overlap_seconds=max(slowdowns) * _overlap_share(profile, cost) * profile.step_ns(flops, run.batch_size) / 1e9,
         compression_seconds=max(slowdowns) * (mean_ns + (workers - 1) * add_ns) / 1e9,
+        eden_bytes=bytes_by_bits(experiment.layout.shapes),
+        backward=DdpConditions(buckets=coded_buckets),
         message_seconds=(workers - 1) * (profile.backend.send_seconds + profile.backend.receive_seconds),
         steps=experiment.plan.steps,
         optimizer_is_adaptive=not _is_sgd(experiment.optimizer),

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 from torch import Tensor, nn
 
-from manyhands.clusters.simulated.collective_calls import Vector, equal_parts
+from manyhands.clusters.simulated.collective_calls import Vector, equal_parts, message_sizes
 from manyhands.clusters.simulated.costs import exchange
 from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_loop
 from manyhands.clusters.simulated.node import SimulatedNode
@@ -117,8 +117,12 @@ class RecordingNode(SimulatedNode):
         whole, last = loop.nominal(len(batch))
         more = loop.overlap_ns(last)
         behind, width = (last + more) * loop.backward_share, (self.wire or self.weights).itemsize
-        buckets = [[size // 4 * width, floor(behind * (1 - done))] for size, done in loop.buckets]
-        self._note("mean", whole + more, buckets, "native")
+        sizes, how = [size // 4 * width for size, _ in loop.buckets], "native"
+        if coder := self._gradient_coder():
+            sizes, how = [len(self.workers) * size for size in message_sizes(loop.buckets, coder)], "half"
+            more, behind = more + self._coding_ns(), behind + self._coding_ns()
+        buckets = [[size, floor(behind * (1 - done))] for size, (_, done) in zip(sizes, loop.buckets, strict=True)]
+        self._note("mean", whole + more, buckets, how)
         return await super()._overlapped_mean_gradient(batch)
 
     async def _pass(

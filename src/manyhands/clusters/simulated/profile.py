@@ -360,6 +360,11 @@ class DeviceProfile:
         slope = max(0.0, end - start) / (high - low)
         return round((start + slope * max(0, use.size - low)) * 1e9)
 
+    def eden_ns(self, size: int, workers: int) -> int:
+        """Return the time (ns) to encode a gradient of so many numbers, and to decode those of all workers."""
+        own, other = (self.compression_ns("eden", use) for use in (Use("mean", size), Use("add", size)))
+        return own + (workers - 1) * other
+
 
 def _check_compression(times: Mapping[str, Any]) -> None:
     """Raise UserError if a compression lacks a time."""

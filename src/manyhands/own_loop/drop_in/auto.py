@@ -1,10 +1,8 @@
 """The run behind a `DistributedDataParallel` with ``"auto"``."""
 
-from torch import Tensor
 from torch.optim import Optimizer
 
 from manyhands.own_loop.drop_in.choosing import DropInChooser
-from manyhands.own_loop.drop_in.states import Phase
 from manyhands.own_loop.drop_in.streaming import StreamingTraining
 from manyhands.own_loop.watchers.optimizer_kind import OptimizerKind
 
@@ -39,11 +37,6 @@ class AutoTraining(StreamingTraining):
         super()._note_first_optimizer(optimizer)
         self.chooser.optimizer_kind = OptimizerKind(optimizer, self.worker.hooks)
 
-    def _note_gradient(self, parameter: Tensor) -> None:
-        super()._note_gradient(parameter)
-        if self.chooser.is_in_trial and self._phase is Phase.AVERAGING:
-            self.chooser.facts.gradients[parameter] = self._node.timer.timestamp()
-
     def _end_step(self) -> None:
         facts = self.chooser.facts
         facts.broadcast_bytes = self._broadcast_bytes
@@ -57,5 +50,4 @@ class AutoTraining(StreamingTraining):
         if not (self._optimizers or facts.why_not_streaming):
             facts.why_not_streaming = "no optimizer has the model's parameters"
         super()._end_step()
-        facts.gradients.clear()
         self.link = self.chooser.link

@@ -5,27 +5,17 @@ There is no way back from streaming SGD, because the optimizers of the hosts the
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from manyhands.clusters.processes.account import Timestamp
 from manyhands.clusters.processes.notices import notify
 from manyhands.own_loop.choosing import ALL_REDUCE, STREAMING_SGD, StrategyChooser
 from manyhands.own_loop.link import WorkersLink
-from manyhands.strategies.auto import (
-    COMPRESSED,
-    USUAL_BUCKET,
-    DdpConditions,
-    StrategyChoice,
-    TrainingConditions,
-    choose,
-    pack_buckets,
-)
-from manyhands.utils.system.cores import busy_seconds
+from manyhands.strategies.auto import COMPRESSED, StrategyChoice, TrainingConditions, choose
 
 TWO_BITS = f"{ALL_REDUCE}:compression=eden:2"
 STREAMING = f"{STREAMING_SGD}:period=1,overlap=1"
@@ -40,8 +30,6 @@ DRIFTING = (
     "optimizers of their own, give all the checkpoint of rank 0, or use the strategy streaming-sgd"
 )
 FEWEST_UPDATES = 3
-BUSY = 0.75
-"""the share of a step for which a processor works, at least, if it waits for no device"""
 SAMPLED, ROUNDING = 4, 0.05
 """numbers of each parameter that show such a drift, and the share of their progress by which devices may differ"""
 
@@ -54,13 +42,9 @@ class ScriptFacts:
     awaits_shares: bool = False
     """whether ``--balance`` is about to change the times of the steps"""
     has_resumed: bool = False
-    can_compress: bool = True
     why_not_streaming: str = ""
-    bucket_bytes: float = USUAL_BUCKET
     broadcast_bytes: int = 0
     """of the buffers that DDP has sent in the last step"""
-    gradients: dict[Tensor, Timestamp] = field(default_factory=dict)
-    """when each parameter has got its gradient in the last step of a trial"""
 
 
 class DropInChooser(StrategyChooser):
@@ -70,13 +54,16 @@ class DropInChooser(StrategyChooser):
     def facts(self) -> ScriptFacts:
         return ScriptFacts()
 
+    def _bytes_of(self, parameters: Sequence[Tensor]) -> int:
+        return sum(parameter.nbytes for parameter in parameters)
+
     def _strategy_of_trial(self, link: WorkersLink) -> str:
         is_slow = link.exchange_seconds > BEARABLE_EXCHANGE and link.bandwidth < BEARABLE_LINK
         return TWO_BITS if is_slow else ALL_REDUCE
 
     def never_compress(self) -> None:
         """Call this before the first step."""
-        self.facts.can_compress = False
+        self.allows_eden = False
         self._run(ALL_REDUCE)
 
     def keep_streaming(self) -> None:
@@ -88,7 +75,6 @@ class DropInChooser(StrategyChooser):
             return
         if not self._moments:
             self._first_sample = self._sample()
-            self._first_cpu_seconds = busy_seconds()
         super()._time_step()
 
     def _sample(self) -> Tensor:
@@ -96,37 +82,17 @@ class DropInChooser(StrategyChooser):
         return torch.cat(numbers).cpu()
 
     def _report(self) -> dict[str, Any]:
-        cpu_seconds = busy_seconds() - self._first_cpu_seconds
-        report = super()._report()
-        return report | {
-            "is_busy": self._weights.device.type == "cpu" and cpu_seconds > BUSY * sum(report["computing"]),
+        return super()._report() | {
             "why_not_streaming": self.facts.why_not_streaming,
             "share": self._node.mean_factor,
             "updates": self.facts.updates,
-            "buckets": self._buckets(),
             "progress": self._sample() - self._first_sample if self.facts.has_resumed else None,
         }
 
-    def _can_compress(self) -> bool:
-        return self.facts.can_compress
-
-    def _buckets(self) -> tuple[tuple[float, float], ...]:
-        """See `DdpConditions.buckets`. A parameter without a gradient counts as the last."""
-        now = self._node.timer.timestamp()
-        self._node.timer.catch_up()
-        moments = {parameter: timestamp.before(now) for parameter, timestamp in self.facts.gradients.items()}
-        last, parameters = max(moments.values(), default=0), self._weights.parameters
-        leads = [(last - moments.get(parameter, last)) / 1e9 for parameter in parameters]
-        return pack_buckets([parameter.nbytes for parameter in parameters], leads, self.facts.bucket_bytes)
-
     def _conditions(self, told: Sequence[Mapping[str, Any]]) -> TrainingConditions:
         self._shares = [rank["share"] for rank in told]
-        slowest = max(told, key=lambda rank: min(rank["computing"]))
-        ddp = DdpConditions(
-            buckets=slowest["buckets"], broadcast_bytes=self.facts.broadcast_bytes, is_processor_busy=slowest["is_busy"]
-        )
-        gradient_bytes = sum(parameter.nbytes for parameter in self._weights.parameters)
-        return replace(super()._conditions(told), ddp=ddp, gradient_bytes=gradient_bytes)
+        conditions = super()._conditions(told)
+        return replace(conditions, ddp=replace(conditions.backward, broadcast_bytes=self.facts.broadcast_bytes))
 
     def _allowed(self, told: Sequence[Mapping[str, Any]]) -> frozenset[str]:
         allowed = super()._allowed(told) & {ALL_REDUCE, COMPRESSED, STREAMING_SGD}

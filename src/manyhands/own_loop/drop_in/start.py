@@ -13,13 +13,15 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from manyhands.clusters.processes.code_exchange import HostGroups
+from manyhands.clusters.processes.ddp import GradientHook
+from manyhands.clusters.processes.heartbeat import FOREVER
 from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.learner.state import mark
 from manyhands.own_loop import checks
 from manyhands.own_loop.balance.balancer import Balancer
 from manyhands.own_loop.choosing import ALL_REDUCE
 from manyhands.own_loop.drop_in.auto import AutoTraining
-from manyhands.own_loop.drop_in.gradient_hook import GradientHook
 from manyhands.own_loop.drop_in.snapshots import SnapshotCheck
 from manyhands.own_loop.drop_in.streaming import StreamingTraining
 from manyhands.own_loop.drop_in.training import DropInTraining, say_unused
@@ -31,9 +33,9 @@ from manyhands.own_loop.startup import RunOptions, start_run
 from manyhands.own_loop.steps.hooks import Arguments, uncompiled
 from manyhands.own_loop.torch_private import compiles_ddp_itself, is_ignored_by_ddp
 from manyhands.strategies import Strategy
-from manyhands.strategies.auto import USUAL_BUCKET, AutoStrategy, bucket_bytes
+from manyhands.strategies.auto import AutoStrategy, bucket_bytes
 from manyhands.strategies.capabilities import capabilities_of
-from manyhands.updates.eden import Eden
+from manyhands.updates.eden import USUAL_BUCKET, Eden, coded_bucket_bytes
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.tensors import trainable
 
@@ -45,8 +47,6 @@ HINTS = replace(
     calls={"distribute()": "DistributedDataParallel()", "run.finish()": ""},
 )
 SPECIAL_ARGUMENTS = ("delay_all_reduce_named_params", "mixed_precision")
-BUCKETS, SMALLEST_BUCKET = 8, 2**17
-"""for a small model with eden. They do not depend on the link, so that such a run can be repeated"""
 
 
 class NoOptimizer(Optimizer):
@@ -155,11 +155,20 @@ def start_training(
     else:
         training = DropInTraining(worker, logger, snapshots, share_buffers)
         if isinstance(strategy.compression, Eden):
-            training.hook = GradientHook(model, grid, group)
-            training.bucket_bytes = min(max(gradient_bytes / BUCKETS, SMALLEST_BUCKET), USUAL_BUCKET)
+            training.hook = _hook_for(training, group)
+            training.bucket_bytes = coded_bucket_bytes(gradient_bytes)
     training.balancer = balancer
-    training.follow_strategy()
     return training
+
+
+def _hook_for(training: DropInTraining, group: dist.ProcessGroup) -> GradientHook:
+    """Make the hook with connections that outlast the run, as they must under ``join()``. All ranks must call this."""
+    node, groups = training.worker.node, HostGroups(group)
+    if node.grid.ranks_per_worker > 1:
+        backend = None if group is dist.group.WORLD else dist.get_backend(group)
+        hosts = [dist.new_group(list(row), FOREVER, backend) for row in node.grid.rows]
+        groups = HostGroups(group, hosts[node.place], dist.new_group(list(node.grid.columns[0]), FOREVER, backend))
+    return GradientHook(node, groups, timer=None)
 
 
 def _group_in(arguments: Mapping[str, Any]) -> dist.ProcessGroup:
@@ -190,13 +199,14 @@ def _prepare_choice(training: AutoTraining, arguments: Mapping[str, Any], gradie
         chooser.never_compress()
     else:
         grid = training.worker.node.grid
-        training.hook = GradientHook(model, grid, _group_in(arguments))
+        training.hook = _hook_for(training, _group_in(arguments))
+        chooser.bucket_bytes = USUAL_BUCKET
         if megabytes := arguments.get("bucket_cap_mb"):
-            chooser.facts.bucket_bytes = megabytes * 2**20
+            chooser.bucket_bytes = megabytes * 2**20
         elif not link.is_fast:
             weights = sum(map(Tensor.numel, trainable(model)))
             training.bucket_bytes = bucket_bytes(weights, gradient_bytes, grid.workers, link.bandwidth, link.latency)
-            chooser.facts.bucket_bytes = training.bucket_bytes
+            chooser.bucket_bytes = training.bucket_bytes
     if obstacle := _why_not_streaming(model):
         training.rule_out_streaming(obstacle)
 

@@ -32,7 +32,7 @@ from manyhands.own_loop.watchers.mistakes import WATCHED
 from manyhands.own_loop.watchers.second_copies import OptimizerCopyWatcher, why_replicas_must_be_equal
 from manyhands.own_loop.watchers.watcher import StepView
 from manyhands.own_loop.worker import Worker
-from manyhands.utils.config.units import format_seconds
+from manyhands.utils.config.units import format_seconds, format_size
 from manyhands.utils.errors import RunError, UserError
 
 
@@ -337,7 +337,7 @@ class StreamingTraining(DropInTraining):
         if self._phase is not Phase.STREAMING or not self.link:
             return super()._comparison_with_ddp()
         waiting = format_seconds(self._node.done * self.link.exchange_seconds)
-        return f"; DDP would have sent {self._sent_by_ddp()}, and waited up to {waiting} for that"
+        return f"; DDP would have sent {format_size(self._ddp_bytes)}, and waited up to {waiting} for that"
 
 
 def _reached_by_backward(outputs: object) -> list[Tensor]:

@@ -16,29 +16,25 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from manyhands.clusters.processes.account import Timestamp
-from manyhands.clusters.processes.ddp import count_numbers
+from manyhands.clusters.processes.ddp import GradientHook, count_gathered, count_numbers, sparse_bytes
 from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.nodes.collectives import NATIVE
 from manyhands.nodes.layout import NORMS
 from manyhands.own_loop.balance.balancer import Balancer
 from manyhands.own_loop.checks import parameters_of
 from manyhands.own_loop.drop_in.buffers import LARGE, EarlyStatistics
-from manyhands.own_loop.drop_in.gradient_hook import GradientHook
 from manyhands.own_loop.drop_in.snapshots import SnapshotCheck
 from manyhands.own_loop.drop_in.states import Phase
 from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.steps.hooks import LoopHooks, uncompiled
 from manyhands.own_loop.steps.states import StepEvent
 from manyhands.own_loop.torch_private import count_collectives
-from manyhands.own_loop.watchers.mistakes import MASKS_GET_NOISE
 from manyhands.own_loop.watchers.watcher import instances
 from manyhands.own_loop.worker import Worker
 from manyhands.updates.compression import Uncompressed
-from manyhands.updates.eden import Eden
 from manyhands.utils.config.units import format_seconds, format_size
 from manyhands.utils.system.tensors import acts_as
 
-UNCOMPRESSED = Uncompressed()
 LARGE_BUFFERS = (
     "the model's buffers differ between the ranks, so DDP sends them in each step. They are larger than the compressed "
     "gradient: if each rank may keep its own, give DDP broadcast_buffers=False"
@@ -62,7 +58,11 @@ class DropInTraining(LoopHooks):
         self._snapshots, self._share_buffers = snapshots, weakref.WeakMethod(share_buffers)
         self.group = dist.group.WORLD
         self._parameters = set(self._weights.parameters)
-        self._gradient_bytes = sum(parameter.nbytes for parameter in self._parameters)
+        self._dense_bytes = sum(parameter.nbytes for parameter in self._parameters)
+        self._sparse_bytes: dict[Tensor, int] = {}
+        """the size of each sparse gradient in the latest pass. Its parameter does not count as dense"""
+        self._ddp_bytes = 0.0
+        """that PyTorch's class would have sent from this host"""
         self._itemsize = max(self._weights.parameters, key=Tensor.numel).itemsize
         self._phase = Phase.WRAPPED
         self._is_in_forward = False
@@ -90,13 +90,7 @@ class DropInTraining(LoopHooks):
 
     @property
     def compresses(self) -> bool:
-        return bool(self.hook and self.hook.bits)
-
-    def follow_strategy(self) -> None:
-        """Let the hook do the strategy's compression, in the place of the node."""
-        compression, self._node.compression = self._node.strategy.compression, UNCOMPRESSED
-        if self.hook:
-            self.hook.bits = compression.bits if isinstance(compression, Eden) else 0
+        return bool(self.hook and self.hook.is_coded)
 
     def kinds_of_buffers(self) -> tuple[bool, bool]:
         """Whether the model has batch statistics, and whether it has other buffers."""
@@ -162,6 +156,9 @@ class DropInTraining(LoopHooks):
             self._collectives_before_gradients = count_collectives()
         if self.balancer and self._node.grid.workers == 1:
             self._last_gradient = self._node.timer.timestamp()
+        if parameter.grad is not None and parameter.grad.is_sparse:
+            self._dense_bytes -= 0 if parameter in self._sparse_bytes else parameter.nbytes
+            self._sparse_bytes[parameter] = sparse_bytes(parameter.grad)
         super()._note_gradient(parameter)
         if is_first and self._has_begun_pass and self._is_last and self.statistics and self.compresses:
             self.statistics.start()
@@ -210,35 +207,31 @@ class DropInTraining(LoopHooks):
             node.account.ledger.note_sent(size, rank)
 
     def _count_bytes(self) -> None:
-        """Each rank books its share of what its host has sent."""
+        """Book this rank's share of what its host has sent, unless the hook has."""
         node = self._node
-        if self.hook and self.hook.bits:
+        if self.hook and self.compresses:
             self._has_saved_bytes = True
-            if self.hook.may_miss_masks:
-                self.worker.warn(MASKS_GET_NOISE)
-            lengths = self.hook.message_lengths
-            if self._broadcast_bytes > max(LARGE, sum(lengths)):
+            if self._broadcast_bytes > max(LARGE, self.hook.coded_bytes):
                 self.worker.warn.for_all(LARGE_BUFFERS)
-            others = [rank for rank in node.workers if rank != node.rank]
-            share = sum(lengths) // node.grid.ranks_per_worker
-            node.account.ledger.note_collective(
-                dict.fromkeys(others, share), len(others) * share, len(others) * len(lengths)
-            )
-        elif len(node.workers) > 1:
-            count_numbers(node, node.layout.parameters, self._itemsize, node.workers, NATIVE)
+        elif len(node.workers) > 1 and not (self.hook and self.hook.is_attached):
+            sparse_numbers = sum(map(Tensor.numel, self._sparse_bytes)) // node.grid.ranks_per_worker
+            count_numbers(node, max(0, node.layout.parameters - sparse_numbers), self._itemsize, node.workers, NATIVE)
+            if self._sparse_bytes:
+                count_gathered(node, sum(self._sparse_bytes.values()))
 
     def _end_step(self) -> None:
+        grid = self._node.grid
+        sparse = grid.ranks_per_worker * sum(self._sparse_bytes.values())
+        self._ddp_bytes += (grid.workers - 1) * (2 * self._dense_bytes / grid.workers + sparse)
         self._step.handle(StepEvent.OPTIMIZER_STEP)
         self._step.handle(StepEvent.OPTIMIZER_END)
         self._broadcast_bytes = 0
-        self.follow_strategy()
 
     # ---- the end
 
     def step_aside(self, reason: str) -> None:
         """Leave the model to PyTorch."""
-        if self.hook:
-            self.hook.bits = 0
+        self._node.compression = Uncompressed()
         if self.worker.is_running and self._has_saved_bytes:
             inform_on_host(f"the compression ends here, because {reason}")
         elif self.worker.is_running:
@@ -287,9 +280,5 @@ class DropInTraining(LoopHooks):
 
     def _comparison_with_ddp(self) -> str:
         if self._has_saved_bytes:
-            return f"; DDP would have sent {self._sent_by_ddp()}"
+            return f"; DDP would have sent {format_size(self._ddp_bytes)}"
         return ", with the all-reduce of PyTorch's DDP"
-
-    def _sent_by_ddp(self) -> str:
-        hosts = self._node.grid.workers
-        return format_size(self._node.done * 2 * (hosts - 1) / hosts * self._gradient_bytes)

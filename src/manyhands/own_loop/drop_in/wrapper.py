@@ -17,8 +17,8 @@ from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:  # see `replacement`, for why the class imports what it needs so late
+    from manyhands.clusters.processes.ddp import GradientHook
     from manyhands.own_loop.balance.balancer import Balancer
-    from manyhands.own_loop.drop_in.gradient_hook import GradientHook
     from manyhands.own_loop.drop_in.training import DropInTraining
     from manyhands.strategies import Strategy
 
@@ -31,10 +31,12 @@ class DistributedDataParallel(TorchDataParallel):
 
     It has the same methods, and takes the same arguments, plus ``strategy="auto"`` and ``out=None``.
 
-    Outside of a training step, all ranks have the same weights and batch statistics, so any rank may evaluate or save
-    at any time. Rank 0 writes a run folder to ``out``. The ``strategy`` is one of these:
+    Outside of a training step, all ranks have the same weights, so any rank may save at any time. They also have the
+    same batch statistics, and any rank may evaluate alone. Rank 0 writes a run folder to ``out``. The ``strategy`` is
+    one of these:
 
-    - ``"all-reduce"``: PyTorch averages the gradients as usual.
+    - ``"all-reduce"``: PyTorch averages the gradients as usual. It also sends the buffers, so if your model has some,
+      all ranks must evaluate together, or through ``module``.
     - ``"all-reduce:compression=eden:2"``: a communication hook sends them between hosts with two bits per number.
     - ``"streaming-sgd"``: each host keeps its own gradients, and its progress travels while it computes.
     - ``"auto"`` prefers them in this order, chooses the bits or the period, and follows the link.
@@ -55,7 +57,8 @@ class DistributedDataParallel(TorchDataParallel):
     _training: DropInTraining | None = None
     _hook: GradientHook | None = None
     _balancer: Balancer | None = None
-    _is_hook_registered = False
+    _leaves_buffers = False
+    """whether PyTorch alone decides when they travel"""
 
     def __init__(
         self,
@@ -77,6 +80,7 @@ class DistributedDataParallel(TorchDataParallel):
         given = inspect.signature(TorchDataParallel).bind(module, *args, **kwargs).arguments
         balancer = self.get_balancer() if torch.distributed.is_initialized() else None
         if can_take_over(module, given, chosen):
+            self._leaves_buffers = str(chosen) == "all-reduce"
             self._init_with(start_training(given, chosen, out or launched_out, self._share_buffers, balancer), given)
         else:
             super().__init__(**given)
@@ -97,6 +101,8 @@ class DistributedDataParallel(TorchDataParallel):
             self.bucket_bytes_cap = max(self.bucket_bytes_cap, 2**20)
         self._training, self._hook = training, training.hook
         self._has_statistics, self._has_other_buffers = training.kinds_of_buffers()
+        if self._leaves_buffers:  # statistics are then buffers like any other
+            self._has_statistics, self._has_other_buffers = False, True
         if self._has_statistics and self.broadcast_buffers and not self._has_other_buffers:
             training.send_statistics_early(self.process_group)
         self.require_forward_param_sync = self._has_other_buffers
@@ -109,6 +115,7 @@ class DistributedDataParallel(TorchDataParallel):
         if not (training and training.follows_forward()):
             return super().forward(*inputs, **kwargs)  # type: ignore[no-untyped-call]
         is_local = training.enter_forward((inputs, kwargs), is_synced=self.require_backward_grad_sync)
+        is_local &= not self._leaves_buffers
         if not is_local:
             training.call_uncompiled(self._register_hook)
         outputs = None
@@ -160,13 +167,16 @@ class DistributedDataParallel(TorchDataParallel):
 
     @property
     def _compresses(self) -> bool:
-        return bool(self._hook and self._hook.bits)
+        return bool(self._hook and self._hook.is_coded)
+
+    @property
+    def _is_hook_registered(self) -> bool:
+        return bool(self._hook and self._hook.is_attached)
 
     def _register_hook(self) -> None:
         """As late as possible, because PyTorch can never remove a hook."""
-        if self._hook and self._compresses and not self._is_hook_registered:
-            self._is_hook_registered = True
-            super().register_comm_hook(self._hook, type(self._hook).average)
+        if self._training and self._hook and self._compresses and not self._is_hook_registered:
+            self._hook.attach(self, self._training.worker.weights.parameters)
 
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
         """Let the script's hook average the gradients, in the place of the strategy."""

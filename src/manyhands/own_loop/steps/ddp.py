@@ -7,12 +7,14 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 
-from manyhands.clusters.processes.ddp import Buckets, data_parallel
+from manyhands.clusters.processes.code_exchange import HostGroups
+from manyhands.clusters.processes.coded_mean import CodedMean
+from manyhands.clusters.processes.ddp import GradientHook, count_gathered, data_parallel
 from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.own_loop.steps.flat import VectorWindow
 from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.steps.weights import SharedWeights
-from manyhands.own_loop.torch_private import at_end_of_pass, current_pass, pass_reaches
+from manyhands.own_loop.torch_private import at_end_of_pass, current_pass, local, pass_reaches
 from manyhands.utils.errors import UserError
 
 
@@ -52,20 +54,20 @@ class AveragingBackward:
     overlaps with a pass only if earlier ones had none, and have not used the parameters that this one does not reach.
     Otherwise it averages after the pass. Both ways send the same buckets once, so each rank can choose for itself.
 
-    It averages over the ranks of a worker if that has several, which counts as computing. Otherwise, it averages over
-    the workers.
+    ``over_workers``: whether it averages over all ranks, or only over those of a worker, which counts as computing.
     """
 
-    def __init__(self, node: ScriptNode) -> None:
-        weights, is_within_worker = node.shared, node.grid.ranks_per_worker > 1
-        self._group = node.links.group_for(node.grid.row if is_within_worker else node.workers, node.zeros)
-        self._buckets = None if is_within_worker else Buckets(node, node.timer, self._group)
+    def __init__(self, node: ScriptNode, *, over_workers: bool) -> None:
+        weights, grid, self.is_over_workers = node.shared, node.grid, over_workers
+        everybody, own_host, column = (
+            node.links.group_for(ranks, node.zeros) for ranks in (range(grid.world), grid.row, grid.column)
+        )
+        self._group = everybody if over_workers else own_host
+        self._hook = GradientHook(node, HostGroups(everybody, own_host, column), node.timer) if over_workers else None
         frozen_for_now = [one.requires_grad_() for one in weights.parameters if not one.requires_grad]
         with torch.enable_grad():
             self._stand_in = StandIn(weights)
-            self._parallel = data_parallel(self._stand_in, self._group, unused=True, as_views=True)
-        if self._buckets:
-            self._buckets.attach(self._parallel)
+            self._parallel = data_parallel(self._stand_in, self._group, self._hook, unused=True, as_views=True)
         for parameter in frozen_for_now:
             parameter.requires_grad_(False)
         self._waiting = ExitStack()
@@ -111,12 +113,12 @@ class AveragingBackward:
             self._wait_for_buckets()
             output.backward()  # type: ignore[no-untyped-call]
         self.reset()
-        if self._buckets:
-            self._buckets.book()
+        if self._hook:
+            self._hook.book()
 
     def _begin(self, unreached: Set[int] | None) -> Tensor:
-        if self._buckets:
-            self._buckets.begin()
+        if self._hook:
+            self._hook.begin()
         with torch.enable_grad():
             output: Tensor = self._parallel(unreached)
         return output
@@ -131,16 +133,28 @@ class GradientMean:
     def __init__(self, node: ScriptNode) -> None:
         self._weights, self._node = node.shared, node
         self._ddp: AveragingBackward | None = None
+        self._of_shards: CodedMean | None = None
         self.is_averaging = False
         """whether the running pass needs `note_gradient` and `finish`"""
-        self._is_over_workers = False
+        self._averages_parts = False
+        """whether each rank must average its part over the workers after the pass"""
+
+    def before_backward(self) -> None:
+        """Look at the gradients of a sharded model, because FSDP adds to them without autograd's hooks."""
+        if self._of_shards:
+            for number in range(len(self._weights.parameters)):
+                self._of_shards.accumulation.note_gradient(number)
 
     def begin(self, *, is_last: bool, over_workers: bool) -> None:
         """Begin a backward pass. Only the last one of a step is averaged, but DDP must know what the others use."""
         weights, over_workers = self._weights, over_workers and len(self._node.workers) > 1
-        if not self._ddp and (weights.is_divided or (over_workers and weights.is_whole)):
-            self._ddp = AveragingBackward(self._node)
-        self.is_averaging, self._is_over_workers = is_last and (over_workers or weights.is_divided), over_workers
+        can_reach_workers = weights.is_whole or (weights.is_divided and bool(self._node._gradient_coder()))
+        in_ddp = over_workers and can_reach_workers
+        if (weights.is_divided or in_ddp) and not (self._ddp and self._ddp.is_over_workers == in_ddp):
+            self._ddp = None  # first, so that its hooks are gone
+            self._ddp = AveragingBackward(self._node, over_workers=in_ddp)
+        self.is_averaging = is_last and (over_workers or weights.is_divided)
+        self._averages_parts = over_workers and not in_ddp
 
     def note_gradient(self) -> None:
         """Note that a parameter has got its gradient."""
@@ -148,16 +162,30 @@ class GradientMean:
             self._ddp.note_gradient()
 
     def finish(self) -> None:
-        """Wait for the mean, after the pass. If a worker has several ranks, each averages its part over the workers."""
+        """Wait for the mean, after the pass."""
         try:
             if self._ddp:
                 self._ddp.finish()
         finally:
             self.reset()
-        if self._is_over_workers and not self._weights.is_whole:
+        if self._averages_parts:
             self._node.timer.lap("compute", "gradient")
             with self._weights.changing_gradient() as gradient:
-                self._node.average_now(VectorWindow(gradient, self._weights.own_parameters))
+                part = VectorWindow(gradient, self._weights.own_parameters)
+                if self._node._gradient_coder():
+                    part[:] = self._coded_mean_of_shards(part[:])
+                else:
+                    self._node.average_now(part)
+
+    def _coded_mean_of_shards(self, gradient: Tensor) -> Tensor:
+        node, parameters = self._node, self._weights.parameters
+        group = node.links.group_for(node.workers, gradient)
+        with waiting(group=group):
+            mean = self._of_shards = self._of_shards or CodedMean(node, parameters, HostGroups(group), local)
+            count_gathered(node, mean.start(gradient, parameters, node._next_coded_step(), node.mean_factor))
+            mean.end_pass()()
+        node.timer.lap("exposed", "gradient")
+        return gradient
 
     def reset(self) -> None:
         """Forget the current pass."""
@@ -168,4 +196,4 @@ class GradientMean:
     def close(self) -> None:
         """Free DDP's buckets."""
         self.reset()
-        self._ddp = None
+        self._ddp = self._of_shards = None

@@ -132,6 +132,8 @@ class LoopHooks:
         elif self._followed == "undecided" and self._may_exchange_late and parameter.grad is not None:
             self._marks[parameter] = _mark(parameter.grad)
         self._step.note_gradient()
+        if (chooser := self.worker.chooser) and chooser.is_in_trial:
+            chooser.note_gradient(parameter)
 
     def _end_plain_pass(self) -> None:
         self._end_of_pass = None

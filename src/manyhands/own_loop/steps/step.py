@@ -156,6 +156,8 @@ class LoopStep:
 
     def handle(self, event: Event) -> None:
         """Follow the `transitions`. If an action raises an error, the state stays as it was."""
+        if event is Event.BEFORE_BACKWARD:
+            self._mean.before_backward()
         try:
             transition = _TABLE.get((self.state, event))
             while transition and transition.action and (finding := transition.action(self)):
@@ -461,12 +463,12 @@ class LoopStep:
 
     def change_strategy(self, strategy: Strategy, capabilities: Capabilities, *, offloads: bool) -> None:
         """Let another strategy take the next step. It measures from the first weights, if they are still there."""
-        has_first_weights = self.node.first_weights is not None
+        has_first_weights, was_coded = self.node.first_weights is not None, self.node._gradient_coder()
         self.node.change_strategy(strategy, capabilities, offloads=offloads)
         if not has_first_weights:
             self.rebase([slice(0, len(self._weights.part))])
         self._loads.follow_strategy()
-        if not self._weights.is_divided:
+        if was_coded or not self._weights.is_divided:
             self._mean.close()
 
     def close(self) -> None:

@@ -8,6 +8,7 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from manyhands.clusters.processes.accumulation import SURVIVORS
 from manyhands.own_loop.hints import LIBRARIES
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.steps.ddp import StandIn
@@ -16,14 +17,18 @@ from manyhands.own_loop.steps.overflows import Overflows
 from manyhands.own_loop.steps.weights import values_of
 from manyhands.own_loop.torch_private import count_collectives, has_gradient_hooks
 from manyhands.own_loop.watchers.watcher import RunWarnings, StepView, StepWatcher, instances
-from manyhands.updates.eden import Eden
+from manyhands.updates.eden import bits_in_buckets
 from manyhands.utils.errors import UserError
 
 WATCHED = 20
 """the most steps in which the ranks compare their gradients, or count the script's own collective operations"""
 MASKS_GET_NOISE = (
-    "a parameter has a gradient hook. If it masks single weights, eden adds noise to their zeros: apply the mask after "
-    "backward(), or use all-reduce without compression"
+    "a parameter has a gradient hook. If it masks single weights, eden adds noise to their zeros: use all-reduce, and "
+    "register the hook before the first step or apply the mask after backward()"
+)
+ACCUMULATES = (
+    "the script accumulates gradients, and each backward pass sends them: to save that traffic, run all but the last "
+    "pass of a step under no_sync()"
 )
 
 
@@ -123,7 +128,7 @@ class DdpWatcher(StepWatcher):
 
 
 class ScriptWatcher(StepWatcher):
-    """Looks for a scaler that the run lacks, masks that eden spoils, and the script's own collective operations."""
+    """Looks for a scaler that the run lacks, what does not suit eden, and the script's own collective operations."""
 
     def __init__(self, job: ScriptJob, node: ScriptNode, overflows: Overflows, warn: RunWarnings) -> None:
         self._job, self._node, self._overflows, self._warn = job, node, overflows, warn
@@ -131,6 +136,8 @@ class ScriptWatcher(StepWatcher):
         """that have ended in this process"""
         self._collectives = self._counted_from = 0
         """those on the script's process group until the end of that step"""
+        self._unmasked: list[Tensor] | None = None
+        """the parameters to which eden has given no mask in its first step"""
 
     def after_step(self, step: StepView) -> None:
         self._steps += 1
@@ -138,13 +145,23 @@ class ScriptWatcher(StepWatcher):
             self.is_done = len(self._node.workers) == 1
             with self._job.off_the_clock():
                 self._overflows.warn_of_untold_scaler()
-        if isinstance(self._node.compression, Eden) and any(map(has_gradient_hooks, self._node.shared.parameters)):
-            self._warn(MASKS_GET_NOISE)
+        if bits_in_buckets(self._node.compression):
+            self._watch_coded_gradients()
         if self._steps == 1 or self._node.strategy.joint_steps:  # they matter only if auto leaves such a strategy
             self._collectives, self._counted_from = count_collectives(), self._steps
         elif self._steps == self._counted_from + WATCHED:
             self.is_done = True
             self._adapt_to_collectives(count_collectives() - self._collectives)
+
+    def _watch_coded_gradients(self) -> None:
+        if self._unmasked is None:
+            has_masks, parameters = self._node.capabilities.steps_with_mean_gradient, self._node.shared.parameters
+            self._unmasked = [one for one in parameters if not (has_masks and has_gradient_hooks(one))]
+        if any(map(has_gradient_hooks, self._unmasked)):
+            self._warn(MASKS_GET_NOISE)
+        survivors = self._node.state.get(SURVIVORS)
+        if survivors is not None and survivors.float().mean() > 0.5:  # a few may just lack an optimizer
+            self._warn.for_all(ACCUMULATES)
 
     def _adapt_to_collectives(self, count: int) -> None:
         """On a slow link, they would queue behind our messages. So these wait for the backward pass, which has few."""

@@ -1,0 +1,243 @@
+"""Drawn models and sequences of passes: eden keeps every row and column, and all ways to train have the same one."""
+
+import random
+from contextlib import nullcontext
+from math import prod
+
+import pytest
+import torch
+import torch.distributed as dist
+from safetensors.torch import load_file
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.testing import assert_close
+
+import manyhands
+from ddp_scripts import IMPORTED, assert_same_bits, listening, wrap
+from hosts import on_hosts, own_rank
+from manyhands.updates.eden import VARIANCES
+
+pytestmark = [pytest.mark.slow, pytest.mark.unix]
+SEEDS = range(12)
+TWO_BITS = "all-reduce:compression=eden:2"
+CHANGES = ("nothing",) * 5 + ("drop", "zero", "shrink", "drop at one rank", "shrink at one rank")
+
+
+class Prescribed(nn.Module):
+    """Parameters of drawn shapes and layouts. Their gradients have drawn scales, or zeros, in rows and columns."""
+
+    def __init__(self, seed, tensors=5):
+        super().__init__()
+        draw, generator = random.Random(seed), torch.Generator().manual_seed(seed)
+        self.weights, self.scales = nn.ParameterList(), []
+        for _ in range(tensors):
+            rows, columns = draw.choice([3, 40, 128, 201]), draw.choice([5, 64, 150, 256])
+            shape = draw.choice([(rows,), (rows, columns), (rows, columns), (rows, columns // 4, 3, 3)])
+            weight = torch.zeros(shape)
+            if draw.random() < 0.4:
+                weight = weight.to(memory_format=torch.channels_last) if len(shape) > 2 else weight.t().contiguous().t()
+            of_rows, of_columns = (
+                10 ** (draw.choice([0, 3, 6]) * torch.rand(size, generator=generator) - 3)
+                * (torch.rand(size, generator=generator) > 0.1)
+                for size in (rows, prod(shape[1:]))
+            )
+            self.weights.append(weight)
+            self.scales.append(of_rows.outer(of_columns).view(shape))
+
+    def forward(self, numbers):
+        """The gradient is the scales times normal numbers, for which the first sample is the seed."""
+        generator = torch.Generator().manual_seed(int(numbers.flatten()[0]))
+        gradients = [scale * torch.randn(scale.shape, generator=generator) for scale in self.scales]
+        return sum((weight * gradient).sum() for weight, gradient in zip(self.weights, gradients, strict=True))
+
+
+def change_gradients(model, change):
+    if "one rank" in change and own_rank() != 1:
+        return
+    if "drop" in change or change == "zero":
+        model.zero_grad(set_to_none=change != "zero")
+    for weight in model.parameters() if "shrink" in change else ():
+        if weight.grad is not None:
+            weight.grad *= 0.01
+
+
+def gradients_in_drawn_passes(seed, way):
+    """After each pass outside of no_sync: the gradients, and the passes that they hold with the weight of each."""
+    draw, model, seen = random.Random(seed), Prescribed(seed), []
+    strategy = f"all-reduce:compression=eden:{[1, 2, 4][seed % 3]}"
+    options = {"gradient_as_bucket_view": draw.random() < 0.5, "bucket_cap_mb": draw.choice([None, 1e-4, 100])}
+    if way == "distribute":
+        ranks = dist.get_world_size() // 2
+        run = manyhands.distribute(model, torch.optim.SGD(model.parameters(), 1), strategy, ranks_per_worker=ranks)
+        net = run.model
+    else:
+        net = wrap(model, strategy if way == "unchanged" else None, **options)
+    for number in range(30):
+        is_synced = draw.random() < 0.8
+        with nullcontext() if is_synced else net.no_sync():
+            net(torch.tensor(100 * number + own_rank())).backward()
+        if is_synced:
+            seen.append([weight.grad.clone() for weight in model.parameters()])
+        change_gradients(model, draw.choice(CHANGES) if seed % 2 else "nothing")
+    if way == "distribute":
+        model.zero_grad()
+        run.finish()
+    return seen
+
+
+def drawn_passes(seeds):
+    dist.init_process_group("gloo")
+    said = listening()
+    ways = ("PyTorch", "unchanged", "distribute")
+    return {(seed, way): gradients_in_drawn_passes(seed, way) for seed in seeds for way in ways}, said()
+
+
+@pytest.fixture(scope="module")
+def ranks(tmp_path_factory):
+    return [rank.result for rank in on_hosts(tmp_path_factory.mktemp("hosts"), drawn_passes, SEEDS, imported=IMPORTED)]
+
+
+def assert_rounded_once(seed, ranks):
+    """Each row and column has about the noise of one rounding of all passes so far, however many there are."""
+    exact, variance = ranks[0][0][seed, "PyTorch"], VARIANCES[[1, 2, 4][seed % 3]]
+    assert_same_bits(*(results[seed, way] for results, _ in ranks for way in ("unchanged", "distribute")))
+    for passes, (ours, theirs) in enumerate(zip(ranks[0][0][seed, "unchanged"], exact, strict=True), 1):
+        for number, scale in enumerate(Prescribed(seed).scales):
+            assert not ours[number][scale == 0].any()
+            errors = ((ours[number] - theirs[number]) / scale).nan_to_num().reshape(len(scale), -1).square()
+            sizes = torch.stack([(earlier[number] / scale).nan_to_num().square().mean() for earlier in exact[:passes]])
+            assert errors.mean() <= 4 * variance * sizes.max()
+            for dimension, length in enumerate(errors.shape):
+                assert errors.mean(dimension).max() <= (12 if length >= 32 else 60) * variance * sizes.max()
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_every_row_and_column_is_rounded_once_and_both_scripts_have_the_same_bits(seed, ranks):
+    assert_rounded_once(seed, ranks)
+
+
+def test_no_sync_is_named_once_for_each_run(ranks):
+    assert [said.count("no_sync()") for _, said in ranks] == [len(SEEDS), 0]  # those of distribute take no step
+
+
+def test_hosts_of_two_ranks_round_once_too(tmp_path):
+    ranks = [rank.result for rank in on_hosts(tmp_path, drawn_passes, [0, 1], per_host=2, imported=IMPORTED)]
+    for seed in (0, 1):
+        assert_rounded_once(seed, ranks)
+
+
+def accumulates(is_sharded, passes, set_to_none):
+    """The error of the last of three gradients, and whether the ranks keep means."""
+    if not dist.is_initialized():
+        dist.init_process_group("gloo")
+    torch.manual_seed(0)
+    model, exact, inputs = nn.Linear(64, 64), nn.Linear(64, 64), torch.randn(2, passes, 4, 64)
+    if is_sharded:
+        fully_shard(model, mesh=init_device_mesh("cpu", (2, 1), mesh_dim_names=("hosts", "ranks"))["ranks"])
+    optimizer = torch.optim.SGD(model.parameters(), 0)
+    run = manyhands.distribute(model, optimizer, "all-reduce:compression=eden:1")
+    for _ in range(3):
+        optimizer.zero_grad(set_to_none)
+        for batch in inputs[own_rank()]:
+            run.model(batch).sum().backward()
+        optimizer.step()
+    (exact(inputs).sum() / 2).backward()
+    gradient = model.weight.grad.to_local() if is_sharded else model.weight.grad
+    keeps_means = "update/survivors" in run._worker.node.state
+    run.finish()
+    return float(gradient.dist(exact.weight.grad) / exact.weight.grad.norm()), keeps_means
+
+
+def accumulates_in_all_ways():
+    return {
+        case: accumulates(*case) for case in [(False, 1, True), (False, 1, False), (False, 24, True), (True, 24, False)]
+    }
+
+
+def test_only_scripts_that_accumulate_keep_a_copy_also_with_fsdp(tmp_path):
+    for (_, passes, _), (error, keeps_means) in on_hosts(tmp_path, accumulates_in_all_ways)[0].result.items():
+        assert 0.1 < error < 0.9  # one rounding gives 0.76
+        assert keeps_means == (passes > 1)
+
+
+def masked_model():
+    model = Prescribed(3, tensors=12)
+    max(model.parameters(), key=torch.numel).register_hook(lambda gradient: gradient.clamp(min=0))
+    return model
+
+
+def one_step_of_scripts():
+    weights = []
+    for way in ("unchanged", "distribute"):
+        optimizer = torch.optim.SGD((model := masked_model()).parameters(), 1)
+        run = manyhands.distribute(model, optimizer, TWO_BITS) if way == "distribute" else None
+        net = run.model if run else wrap(model, TWO_BITS)
+        net(torch.ones(1)).backward()
+        optimizer.step()
+        if run:
+            run.finish()
+        weights.append(dict(model.state_dict()))
+    return weights
+
+
+def masked_task():
+    samples = torch.ones(2, 1), torch.zeros(2)
+    return manyhands.Task(
+        model=masked_model,
+        train=samples,
+        test=samples,
+        step=lambda model, batch: model(batch[0]),
+        optimizer=lambda model: torch.optim.SGD(model.parameters(), 1),
+    )
+
+
+def test_the_simulation_processes_and_both_scripts_take_the_same_step(tmp_path):
+    first, *others = on_hosts(tmp_path, one_step_of_scripts, imported=IMPORTED)[0].result
+    sent = []
+    for cluster in ("simulated", "processes"):
+        run = manyhands.Specification(
+            task=f"{__file__}:masked_task", strategy=TWO_BITS, workers=2, batch_size=1, epochs=1, cluster=cluster
+        )
+        folder = manyhands.train(run, out=tmp_path / cluster, quiet=True)
+        others.append(load_file(folder / "model.safetensors"))
+        sent.append(manyhands.RunView.read(folder).history[-1]["bytes"])
+    for other in others:
+        assert_close(other, first, atol=0, rtol=1e-6, check_stride=False)
+    assert sent[0] == sent[1] < 2 * 4 * sum(map(torch.numel, first.values())) / 8
+    assert 0.45 < (max(first.values(), key=torch.numel) == 0).float().mean() < 0.7  # the mask
+
+
+def drawn_uses_of_buffers(seed, strategy):
+    draw, seen = random.Random(seed), []
+    torch.manual_seed(own_rank())
+    model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
+    if seed % 2:
+        model.register_buffer("count", torch.zeros(3))
+    net, optimizer = wrap(model, strategy), torch.optim.SGD(model.parameters(), 0.1)
+    for _ in range(25):
+        action, rank = draw.choice(["step", "step", "no_sync", "no_grad", "evaluate", "change"]), draw.randrange(2)
+        net.train(action != "evaluate")
+        if action == "change":
+            for buffer in model.buffers():
+                buffer += own_rank() == rank
+            continue
+        with {"no_sync": net.no_sync, "step": nullcontext}.get(action, torch.no_grad)():
+            outputs = net(torch.randn(8, 4))
+            if outputs.requires_grad:
+                outputs.pow(3).mean().backward()
+        if action == "step":
+            optimizer.step()
+            optimizer.zero_grad()
+        seen += [outputs.detach(), *map(torch.clone, model.state_dict().values())]
+    return seen
+
+
+def buffers_with_both_classes():
+    return [[drawn_uses_of_buffers(seed, strategy) for strategy in ("all-reduce", None)] for seed in range(8)]
+
+
+def test_with_exact_gradients_the_buffers_have_the_bits_of_pytorchs_class(tmp_path):
+    for rank in on_hosts(tmp_path, buffers_with_both_classes, imported=IMPORTED):
+        for ours, theirs in rank.result:
+            assert_same_bits(ours, theirs)
