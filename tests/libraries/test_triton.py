@@ -13,12 +13,19 @@ from manyhands.updates import eden_codes, signs
 pytestmark = [pytest.mark.slow, pytest.mark.needs("triton")]
 
 IN_THE_INTERPRETER = """
-from manyhands.plugins.kernels.gpu import exchange
+from manyhands.plugins.kernels.gpu import eden, exchange
+from manyhands.updates.eden_codes import CodedTensor, decode_in_pytorch, encode_in_pytorch, layout_at
 
 assert exchange.sign_kernels(exchange.CPU)
-for exchange.TRIAL_SHAPES in (exchange.TRIAL_SHAPES, ((20, 128),), ((2001, 1), (), (0, 3), (2, 3, 5), (129,), (1, 1))):
-    for bits in (1, 2, 4):
-        assert exchange.eden_kernels.__wrapped__(exchange.CPU, bits)
+for bits in (1, 2, 4):
+    assert exchange.eden_kernels(exchange.CPU, bits)
+
+vectors = [((300,), 1800, 2**33 + 5), ((), 3, 0)]
+matrices = [((2, 3, 5), 690, 77), ((0, 3), 0, 0), ((9, 1), 1095, 2**28), ((1, 1), 5, 1), ((4, 128), 1150, 900)]
+for tensors in (vectors, matrices + vectors):
+    layout = layout_at(tuple(CodedTensor(*tensor) for tensor in tensors), 2)
+    expected = exchange._try_eden(layout, exchange.CPU, encode_in_pytorch, decode_in_pytorch)
+    assert exchange._try_eden(layout, exchange.CPU, eden.encode, eden.decode).equal(expected)
 """
 
 
@@ -51,7 +58,7 @@ def test_each_launch_compiles(gpu, monkeypatch, tmp_path):
     exchange._try_signs(exchange.CPU, sign_kernels.exchange_progress)
     for bits in (1, 2, 4):
         exchange._try_eden(eden_codes.layout_of(exchange.TRIAL_SHAPES, bits), exchange.CPU, eden.encode, eden.decode)
-    assert len(binaries) == 8
+    assert len(binaries) == 10
 
 
 @pytest.mark.fails_a_trial

@@ -152,7 +152,7 @@ def _block_bytes(bits: int) -> int:
 
 def encode(vector: Tensor, layout: CodeLayout, seed: int, message: Tensor) -> None:
     """Write the message for a vector of any floating type. The lowest 31 bits of the seed choose the rotations."""
-    vector = vector.detach()[: layout.size].contiguous()
+    vector = vector.detach().narrow(0, 0, layout.size).contiguous()
     numbers = vector.to(torch.float32, copy=bool(layout.permuted))
     for tensor in layout.permuted:
         tensor._replace(strides=None).view_in(numbers).copy_(tensor.view_in(vector))
@@ -168,7 +168,7 @@ def decode_mean(messages: Tensor, layout: CodeLayout, out: Tensor) -> None:
         raise RuntimeError(
             f"eden expected {layout.message_bytes} bytes, not {messages.dtype} {list(messages[0].shape)}"
         )
-    out = out[: layout.size]
+    out = out.narrow(0, 0, layout.size)
     mean = out if out.dtype == torch.float32 else torch.empty_like(out, dtype=torch.float32)
     kernels = code_kernels(mean)
     if not (kernels and kernels.decode_eden(messages, layout, mean)):

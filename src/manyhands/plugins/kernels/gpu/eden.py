@@ -1,7 +1,6 @@
-"""The messages of `manyhands.updates.eden_codes`, with one kernel for all tensors of a vector."""
+"""The messages of `manyhands.updates.eden_codes`, with one launch of each kernel for all tensors of a vector."""
 
 from functools import lru_cache
-from typing import Any
 
 import torch
 import triton
@@ -17,144 +16,212 @@ from manyhands.plugins.kernels.gpu.common import (
     store_scale,
     sum_by_halves,
 )
-from manyhands.updates import eden_codes
-from manyhands.updates.eden_codes import LEVELS, CodeLayout, TensorPlace
+from manyhands.updates import eden_codes, eden_scales
+from manyhands.updates.eden_codes import LEVELS, CodeLayout
 from manyhands.utils.system.tensors import to_device
 
-BLOCK, PLANE_BYTES, SEED_BYTES = map(tl.constexpr, (eden_codes.BLOCK, eden_codes.PLANE_BYTES, eden_codes.SEED_BYTES))
+BLOCK, WORDS, SEED_BYTES = map(tl.constexpr, (eden_codes.BLOCK, eden_codes.WORDS, eden_codes.SEED_BYTES))
 NEGATIVE_ZERO, NAN, SMALLEST = map(tl.constexpr, (eden_codes.NEGATIVE_ZERO, eden_codes.NAN, eden_codes.SMALLEST))
 FIRST_MULTIPLIER, SECOND_MULTIPLIER = map(tl.constexpr, eden_codes.MULTIPLIERS)
-START, SIZE, FIRST_BLOCK, WIDTH, FIRST_MARK, FIELDS = map(tl.constexpr, range(len(TensorPlace._fields) + 1))
+LEVEL_SHIFT, HIGHEST_LEVEL = map(tl.constexpr, (eden_scales.LEVEL_SHIFT, eden_scales.HIGHEST_LEVEL))
+LOWEST_BASE, MOST_EXCESS = map(tl.constexpr, (eden_scales.LOWEST_BASE, eden_scales.MOST_EXCESS))
+START, SIZE, PLACE, FIRST_BLOCK, ROWS, COLUMNS, FIRST_MEASURE, FIRST_ROW, FIELDS = map(tl.constexpr, range(9))
+"""the columns of `_table`: a `TensorPlace`, and the rows of the tensors before it"""
 
 
 def encode(numbers: Tensor, layout: CodeLayout, seed: int, message: Tensor) -> None:
-    marks_start = eden_codes.SEED_BYTES + layout.blocks_in(message).numel()
-    is_used = message.new_zeros(len(message) - marks_start, 8)  # a byte for each row: GPUs cannot store single bits
-    arguments = numbers, message, is_used, marks_start, seed, LEVELS[layout.bits].intervals
-    encode_kernel[(layout.blocks,)](*arguments, **_arguments_for(layout, numbers.device), **OPTIONS)
-    if len(is_used):
-        message[marks_start:] = eden_codes.packed(is_used.T)
+    table = _table(layout, numbers.device)
+    if rows := sum(tensor.rows for tensor in layout.tensors):
+        measures, highest = table.new_zeros(2, layout.blocks_start, dtype=torch.int32)
+        measure_kernel[(rows,)](numbers, measures, highest, table, len(table), **OPTIONS)
+        shorten_kernel[(len(table),)](message, measures, highest, table, **OPTIONS)
+    arguments = numbers, message, seed, layout.blocks_start, table, len(table), layout.bits, *LEVELS[layout.bits]
+    encode_kernel[(layout.blocks,)](*arguments, **OPTIONS)
 
 
 def decode(messages: Tensor, layout: CodeLayout, mean: Tensor) -> None:
-    arguments = mean, messages, len(messages), layout.message_bytes, 1 / len(messages)
-    decode_kernel[(layout.blocks,)](*arguments, **_arguments_for(layout, mean.device), **OPTIONS)
+    table, (_, lowest, spacing) = _table(layout, mean.device), LEVELS[layout.bits]
+    arguments = mean, messages, len(messages), messages.stride(0), 1 / len(messages), layout.blocks_start
+    decode_kernel[(layout.blocks,)](*arguments, table, len(table), layout.bits, lowest, spacing, **OPTIONS)
 
 
 @lru_cache(maxsize=1024)
-def _arguments_for(layout: CodeLayout, device: torch.device) -> dict[str, Any]:
-    table = to_device(torch.tensor(layout.tensors, dtype=torch.int64, device="cpu"), device)
-    _, lowest, spacing = LEVELS[layout.bits]
-    return {"table": table, "tensors": len(table), "BITS": layout.bits, "LOWEST": lowest, "SPACING": spacing}
+def _table(layout: CodeLayout, device: torch.device) -> Tensor:
+    places = torch.tensor(layout.tensors, dtype=torch.int64, device="cpu")
+    rows = places[:, ROWS.value]
+    return to_device(torch.column_stack([places, rows.cumsum(0) - rows]), device)
 
 
-@triton.jit(do_not_specialize=["vector", "message", "marks_start", "seed", "tensors"])
+@triton.jit(do_not_specialize=["vector", "highest", "tensors"])
+def measure_kernel(
+    vector: tl.tensor, measures: tl.tensor, highest: tl.tensor, table: tl.tensor, tensors: tl.tensor
+) -> None:
+    """Measure a row, and raise the measures of its columns and the highest level of its matrix."""
+    tensor = _find(table, tensors, FIRST_ROW, own_block())
+    first, rows, columns = _matrix(tensor)
+    row = own_block() - tl.load(tensor + FIRST_ROW)
+    numbers = vector + tl.load(tensor + START) + row * columns
+    tops, sums, counts = tl.zeros([BLOCK], tl.int32), tl.zeros([BLOCK], tl.int64), tl.zeros([BLOCK], tl.int64)
+    start = 0 * columns
+    while start < columns:
+        levels = _levels(numbers, start + tl.arange(0, BLOCK), columns)
+        tops, sums, counts = tl.maximum(tops, levels), sums + levels, counts + tl.minimum(levels, 1)
+        start += BLOCK
+    top = tl.max(tops)
+    typical = tl.maximum((tl.sum(sums) // tl.maximum(tl.sum(counts), 1)).to(tl.int32), top - MOST_EXCESS)
+    tl.store(measures + first + row, top)
+    tl.store(measures + first + rows + columns + row, top - typical + 128)
+    tl.atomic_max(highest + first, top, sem="relaxed")
+    while (start > 0) & (top > 0):
+        start -= BLOCK
+        at = start + tl.arange(0, BLOCK)
+        levels, column_tops = _levels(numbers, at, columns), measures + first + rows + at
+        tl.atomic_max(column_tops, levels, at < columns, sem="relaxed")
+        tl.atomic_max(column_tops + rows + columns, levels - typical + 128, at < columns, sem="relaxed")
+
+
+@triton.jit(do_not_specialize=["message", "highest"])
+def shorten_kernel(message: tl.tensor, measures: tl.tensor, highest: tl.tensor, table: tl.tensor) -> None:
+    """Write the measures of a matrix as bytes."""
+    first, rows, columns = _matrix(table + own_block() * FIELDS)
+    end = 2 * (rows + columns)
+    base = tl.maximum((tl.load(highest + first, end > 0, 0) | 3) - 255, LOWEST_BASE)
+    while end > 0:
+        end -= 8 * BLOCK
+        at = end + tl.arange(0, 8 * BLOCK)
+        levels = tl.load(measures + first + at, at >= 0) - tl.where(at < rows + columns, base, 0)
+        tl.store(message + first + at, tl.maximum(levels, 0).to(tl.uint8), at >= 0)
+
+
+@triton.jit(do_not_specialize=["vector", "message", "seed", "blocks_start", "tensors"])
 def encode_kernel(
     vector: tl.tensor,
     message: tl.tensor,
-    is_used: tl.tensor,
-    marks_start: tl.tensor,
     seed: tl.tensor,
-    intervals: tl.tensor,
+    blocks_start: tl.tensor,
     table: tl.tensor,
     tensors: tl.tensor,
     BITS: tl.constexpr,
+    INTERVALS: tl.constexpr,
     LOWEST: tl.constexpr,
     SPACING: tl.constexpr,
 ) -> None:
-    is_inside, places, has_marks, marks = _locate(table, tensors)
-    numbers = flipped(tl.load(vector + places, is_inside, other=0.0), (~is_inside).to(tl.int32))
-    tl.store(is_used + (marks - 8 * marks_start.to(tl.int64)), 1, has_marks & (numbers != 0))
+    tensor, place, offsets, is_inside = _locate_block(table, tensors)
+    numbers = flipped(tl.load(vector + tl.load(tensor + START) + offsets, is_inside, 0.0), (~is_inside).to(tl.int32))
+    divisors, _ = _scales(message, tensor, offsets, is_inside)
+    numbers *= tl.div_rn(tl.full([BLOCK], 1, tl.float32), divisors)
     if own_block() == 0:
         seed_bytes = tl.arange(0, SEED_BYTES)
         tl.store(message + seed_bytes, (seed >> 8 * seed_bytes & 255).to(tl.uint8))
 
-    signs = _random_signs(seed)
-    rotated = _hadamard(flipped(_hadamard(flipped(numbers, signs)), signs >> 8))
+    signs = _random_signs(seed, place)
+    rotated = _hadamard(flipped(_hadamard(flipped(numbers, signs >> 4)), signs))
     total = sum_by_halves(tl.abs(rotated))
-    signed_codes = tl.zeros([BLOCK], tl.int32)
+    fields = tl.zeros([BLOCK], tl.int32)
     scale = tl.full([], NAN, tl.int32)
     if total < SMALLEST:
         scale = NEGATIVE_ZERO * tl.min(_sign_bits(numbers))
     elif total < float("inf"):
-        factor = tl.div_rn(intervals, total)
+        factor = tl.div_rn(tl.full([], INTERVALS, tl.float32), total)
         magnitudes = tl.abs(rotated) * factor
         codes = tl.minimum(magnitudes.to(tl.int32), (1 << BITS - 1) - 1)
-        products = sum_by_halves(magnitudes * (LOWEST + SPACING * codes).to(tl.float32))
+        products = LOWEST * INTERVALS + SPACING * sum_by_halves(magnitudes * codes.to(tl.float32))
         exact_scale = tl.div_rn(sum_by_halves(magnitudes * magnitudes), products * factor) * (1 / (BLOCK * BLOCK))
         scale = exact_scale.to(tl.int32, bitcast=True) + 0x8000 >> 16
-        signed_codes = codes << 1 | _sign_bits(rotated)
+        fields = codes ^ _sign_bits(rotated) * ((1 << BITS) - 1)
 
-    code = message + SEED_BYTES + own_block() * (BITS * PLANE_BYTES + 2)
-    for bit in tl.static_range(BITS):
-        shifted = (signed_codes >> bit & 1) << tl.arange(0, BLOCK) // PLANE_BYTES
-        plane = tl.sum(tl.reshape(shifted, [8, PLANE_BYTES]), 0)
-        tl.store(code + bit * PLANE_BYTES + tl.arange(0, PLANE_BYTES), plane.to(tl.uint8))
-    store_scale(code + BITS * PLANE_BYTES, scale)
+    code = message + blocks_start + own_block() * (BITS * WORDS + 2)
+    words = tl.sum(tl.reshape(fields << tl.arange(0, BLOCK) // WORDS * BITS, [8, WORDS]), 0)
+    for byte in tl.static_range(BITS):
+        tl.store(code + tl.arange(0, WORDS) * BITS + byte, (words >> 8 * byte & 255).to(tl.uint8))
+    store_scale(code + BITS * WORDS, scale)
 
 
-@triton.jit(do_not_specialize=["mean", "message", "workers", "message_bytes", "tensors"])
+@triton.jit(do_not_specialize=["mean", "message", "workers", "stride", "blocks_start", "tensors"])
 def decode_kernel(
     mean: tl.tensor,
     message: tl.tensor,
     workers: tl.tensor,
-    message_bytes: tl.tensor,
+    stride: tl.tensor,
     share: tl.tensor,
+    blocks_start: tl.tensor,
     table: tl.tensor,
     tensors: tl.tensor,
     BITS: tl.constexpr,
     LOWEST: tl.constexpr,
     SPACING: tl.constexpr,
 ) -> None:
-    is_inside, places, has_marks, marks = _locate(table, tensors)
-    columns = tl.arange(0, BLOCK)
+    tensor, place, offsets, is_inside = _locate_block(table, tensors)
+    first_bits = (tl.arange(0, BLOCK) % WORDS * 8 + tl.arange(0, BLOCK) // WORDS) * BITS
     seed_bytes = tl.arange(0, SEED_BYTES)
     total = flipped(tl.zeros([BLOCK], tl.float32), tl.full([BLOCK], 1, tl.int32))
     while workers > 0:
-        code = message + SEED_BYTES + own_block() * (BITS * PLANE_BYTES + 2)
-        signed_codes = tl.zeros([BLOCK], tl.int32)
-        for bit in tl.static_range(BITS):
-            plane = load_byte(code + bit * PLANE_BYTES + columns % PLANE_BYTES)
-            signed_codes |= (plane >> columns // PLANE_BYTES & 1) << bit
-        rotated = flipped((LOWEST + SPACING * (signed_codes >> 1)).to(tl.float32), signed_codes)
-        signs = _random_signs(tl.sum(load_byte(message + seed_bytes) << 8 * seed_bytes))
-        numbers = flipped(_hadamard(flipped(_hadamard(rotated), signs >> 8)), signs)
-        scale = (load_scale(code + BITS * PLANE_BYTES) << 16).to(tl.float32, bitcast=True)
-        is_used = tl.load(message + marks // 8, has_marks, other=255).to(tl.int32) >> marks % 8 & 1
-        total += tl.where(scale == 0, scale, numbers * scale) * is_used.to(tl.float32)
-        message += message_bytes
+        code = message + blocks_start + own_block() * (BITS * WORDS + 2)
+        fields = load_byte(code + first_bits // 8) >> first_bits % 8 & (1 << BITS) - 1
+        magnitudes = LOWEST + SPACING * tl.minimum(fields, (1 << BITS) - 1 - fields)
+        rotated = flipped(magnitudes.to(tl.float32), fields >> BITS - 1)
+        signs = _random_signs(tl.sum(load_byte(message + seed_bytes) << 8 * seed_bytes), place)
+        numbers = flipped(_hadamard(flipped(_hadamard(rotated), signs)), signs >> 4).to(tl.int32)  # without -0.0
+        scale = (load_scale(code + BITS * WORDS) << 16).to(tl.float32, bitcast=True)
+        _, scales = _scales(message, tensor, offsets, is_inside)
+        total += tl.where(scale == 0, scale, numbers.to(tl.float32) * (scale * share)) * scales
+        message += stride
         workers -= 1
-    tl.store(mean + places, total * share, is_inside)
+    tl.store(mean + tl.load(tensor + START) + offsets, total, is_inside)
 
 
 @triton.jit
-def _locate(table: tl.tensor, tensors: tl.tensor) -> tuple[tl.tensor, ...]:
-    """Find the block's tensor by bisection.
-
-    Returns for each number: whether it is inside the tensor, its place in the vector, whether its row has a mark, and
-    which bit of the message that is.
-    """
-    tensor = table
+def _find(table: tl.tensor, tensors: tl.tensor, FIELD: tl.constexpr, most: tl.tensor) -> tl.tensor:
+    """Find the last tensor whose field is not greater, by bisection."""
     while tensors > 1:
-        middle = tensor + tensors // 2 * FIELDS
-        if tl.load(middle + FIRST_BLOCK) <= own_block():
-            tensor = middle
+        middle = table + tensors // 2 * FIELDS
+        if tl.load(middle + FIELD) <= most:
+            table = middle
         tensors -= tensors // 2
-    offsets = (own_block() - tl.load(tensor + FIRST_BLOCK)) * BLOCK + tl.arange(0, BLOCK)
-    is_inside = offsets < tl.load(tensor + SIZE)
-    width = tl.load(tensor + WIDTH) + tl.zeros_like(offsets)
-    marks = 8 * tl.load(tensor + FIRST_MARK) + offsets // tl.maximum(width, 1)
-    return is_inside, tl.load(tensor + START) + offsets, is_inside & (width > 0), marks
+    return table
 
 
 @triton.jit
-def _random_signs(seed: tl.tensor) -> tl.tensor:
-    """Bit 0 is for the first round, and bit 8 for the second."""
-    columns = tl.arange(0, BLOCK)
-    hashes = ((own_block() * PLANE_BYTES + columns % PLANE_BYTES) ^ seed).to(tl.uint32)
+def _matrix(tensor: tl.tensor) -> tuple[tl.tensor, ...]:
+    return tl.load(tensor + FIRST_MEASURE), tl.load(tensor + ROWS), tl.load(tensor + COLUMNS)
+
+
+@triton.jit
+def _locate_block(table: tl.tensor, tensors: tl.tensor) -> tuple[tl.tensor, ...]:
+    """Return the block's tensor, its place, the offsets of its numbers, and whether these are inside the tensor."""
+    tensor = _find(table, tensors, FIRST_BLOCK, own_block())
+    block = own_block() - tl.load(tensor + FIRST_BLOCK)
+    offsets = block * BLOCK + tl.arange(0, BLOCK)
+    return tensor, tl.load(tensor + PLACE) + block, offsets, offsets < tl.load(tensor + SIZE)
+
+
+@triton.jit
+def _levels(row: tl.tensor, at: tl.tensor, columns: tl.tensor) -> tl.tensor:
+    return tl.load(row + at, at < columns, 0.0).to(tl.int32, bitcast=True) >> LEVEL_SHIFT & HIGHEST_LEVEL
+
+
+@triton.jit
+def _scales(message: tl.tensor, tensor: tl.tensor, offsets: tl.tensor, is_inside: tl.tensor) -> tuple[tl.tensor, ...]:
+    """Return a block's scales twice: with the least scale in the place of 0, and as they are. A vector has ones."""
+    first, rows, columns = _matrix(tensor)
+    levels = tl.full([BLOCK], 252, tl.int32)
+    if rows > 0:
+        inside = tl.where(is_inside, offsets, 0)
+        row, column = message + first + inside // columns, message + first + rows + inside % columns
+        depth = tl.maximum(load_byte(row + rows + columns) - load_byte(column + rows + columns), 0)
+        levels = tl.minimum(tl.maximum(load_byte(row) - depth, 0), load_byte(column))
+    divisors = (levels + 256 << LEVEL_SHIFT).to(tl.float32, bitcast=True)
+    return divisors, tl.where(levels > 0, divisors, 0.0)
+
+
+@triton.jit
+def _random_signs(seed: tl.tensor, place: tl.tensor) -> tl.tensor:
+    """Bit 4 is for the first round, and bit 0 for the second; see `SIGN_BITS`."""
+    fields = tl.arange(0, BLOCK) // WORDS
+    hashes = ((place * WORDS + tl.arange(0, BLOCK) % WORDS) ^ seed).to(tl.uint32)
     hashes = (hashes ^ hashes >> 15) * FIRST_MULTIPLIER
     hashes = (hashes ^ hashes >> 15) * SECOND_MULTIPLIER
-    return (hashes >> 16).to(tl.int32) >> columns // PLANE_BYTES
+    return hashes.to(tl.int32) >> 11 - fields % 4 + fields // 4 * 16
 
 
 @triton.jit

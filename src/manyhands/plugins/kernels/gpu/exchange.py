@@ -16,7 +16,7 @@ from manyhands.updates.eden_codes import CodeLayout
 from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
 
 CPU = torch.device("cpu")
-TRIAL_SHAPES = ((1000,), (300, 5), (4, 256), (3,), (7, 200))
+TRIAL_SHAPES = ((1000,), (30, 50), (2, 600), (3,), (20, 5))
 
 
 def encode_eden(numbers: Tensor, layout: CodeLayout, seed: int, message: Tensor) -> bool:
