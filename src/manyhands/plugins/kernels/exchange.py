@@ -24,6 +24,8 @@ FORMATS: dict[type[Bucketed], int] = {Int8: 0, E3M0: 1}
 """``Format`` in `quantisation.cpp`"""
 BLOCK = 32
 """the most numbers that any processor codes together"""
+NEARBY = 1024
+"""as in `eden_scales.h`"""
 
 
 def nesterov_step(weights: Tensor, gradient: Tensor, velocity: Tensor, lr: float, momentum: float) -> bool:
@@ -69,7 +71,7 @@ def encode_eden(numbers: Tensor, layout: CodeLayout, seed: int, message: Tensor)
         return False
     destination = vector_address(message, layout.message_bytes, torch.uint8)
     most_lines = max((tensor.rows + tensor.columns for tensor in layout.tensors), default=0)
-    levels = numbers.new_empty(3 * (most_lines + BLOCK), dtype=torch.int16)
+    levels = numbers.new_empty(3 * most_lines + 2 * NEARBY, dtype=torch.int16)
     source = vector_address(numbers, layout.size)
     functions.manyhands_encode_eden(_as_structure(layout), source, seed, levels.data_ptr(), destination)
     return True
