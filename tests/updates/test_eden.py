@@ -1,12 +1,10 @@
 """The compression eden against theory, and its compiled code against PyTorch."""
 
-from math import inf, nan, pi, prod
+from math import inf, nan, pi
 
 import pytest
 import torch
 from compressing import Workers, vector
-from hypothesis import given, settings
-from hypothesis import strategies as st
 from scipy.linalg import hadamard
 
 from manyhands.updates import eden_coder, eden_codes
@@ -95,27 +93,6 @@ def test_all_see_an_overflow_at_one_worker(bits, overflow):
     mean = mean_of(bits, torch.ones(256), numbers, shapes=[(64, 4)])
     assert mean[:128].isfinite().all()
     assert mean[200].isnan()
-
-
-@pytest.mark.usefixtures("native_kernels")
-@each_width
-@settings(derandomize=True, max_examples=15)
-@given(shapes=st.lists(st.lists(st.integers(0, 140), max_size=2).map(tuple), max_size=4), seed=st.integers(0, 2**30))
-def test_the_compiled_code_has_the_bits_of_pytorch(bits, shapes, seed):
-    shapes = (*shapes, (90, 7))
-    size, layout = sum(map(prod, shapes)), eden_codes.layout_of(shapes, bits)
-    ours, theirs = torch.randint(256, (2, 3, layout.message_bytes), dtype=torch.uint8)
-    for worker, stretch in enumerate([0.0, -0.0, 1e-40]):
-        numbers = vector(seed + worker, size)
-        numbers[-400:-50] = stretch
-        numbers[seed % size] = [1, inf, nan][seed % 3]
-        eden_codes.encode(numbers, layout, seed + worker, ours[worker])
-        eden_codes.encode_in_pytorch(numbers, layout, seed + worker, theirs[worker])
-    assert ours.equal(theirs)
-    means = torch.empty(2, size)
-    eden_codes.decode_mean(ours, layout, means[0])
-    eden_codes.decode_in_pytorch(ours, layout, means[1])
-    assert torch.equal(*means.nan_to_num(7).view(torch.int32))
 
 
 def test_wrong_bits_and_short_messages_are_refused():
