@@ -1,14 +1,20 @@
 """The time of coding a gradient on one core: encoding it, and decoding the mean of two workers' messages.
 
-    python benchmarks/coding.py [--repeats 15]
+    python benchmarks/coding.py [--repeats 15] [--beside OTHER_CHECKOUT/src]
 
 The gradient has the tensors of four layers of GPT-2, with 28 million numbers. All ways take turns, and nothing is sent.
+With --beside, the eden of another version takes turns too, in a process of its own. Compile its kernels first.
 """
 
 import argparse
+import sys
 import time
 from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
+from functools import cache, partial
 from math import prod
+from multiprocessing import get_context
+from pathlib import Path
 from statistics import median
 from types import SimpleNamespace
 
@@ -18,6 +24,7 @@ from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 
 from manyhands.updates import eden_codes
+from manyhands.updates.compiled import compiled
 from manyhands.updates.compression import Coder
 from manyhands.updates.quantisation import E3M0
 
@@ -27,7 +34,12 @@ Coding = Callable[[], object]
 """overwrites the gradient, as a hook of DDP does"""
 
 
+def copy(gradient: Tensor) -> Coding:
+    return partial(gradient.copy_, original_gradient())
+
+
 def eden(gradient: Tensor, bits: int) -> Coding:
+    assert compiled().has_kernels(), f"the kernels of {eden_codes.__file__} are not compiled"
     layout = eden_codes.layout_of(SHAPES, bits)
     messages = gradient.new_empty(2, layout.message_bytes, dtype=torch.uint8)
     eden_codes.encode(gradient, layout, 1, messages[1])
@@ -62,28 +74,58 @@ def powersgd(gradient: Tensor) -> Coding:
     return lambda: powerSGD_hook(state, bucket).wait()
 
 
+WAYS = {"a copy": copy, "`e3m0`": e3m0, "PyTorch's PowerSGD hook, rank 4": powersgd}
+EDEN_WAYS = {f"`eden:{bits}`": partial(eden, bits=bits) for bits in (1, 2, 4)}
+
+
+@cache
+def original_gradient() -> Tensor:
+    torch.set_num_threads(1)
+    return torch.randn(SIZE)
+
+
+@cache
+def prepared(way: str) -> tuple[Tensor, Coding]:
+    gradient = original_gradient().clone()
+    return gradient, (WAYS | EDEN_WAYS)[way](gradient)
+
+
+def milliseconds_of(way: str) -> float:
+    gradient, code = prepared(way)
+    gradient.copy_(original_gradient())
+    start = time.perf_counter()
+    code()
+    return 1e3 * (time.perf_counter() - start)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--repeats", type=int, default=15)
-    repeats = parser.parse_args().repeats
-    torch.set_num_threads(1)
-    original = torch.randn(SIZE)
-    gradient = original.clone()
-    ways = {"a copy": lambda: gradient.copy_(original)}
-    ways |= {f"`eden:{bits}`": eden(gradient, bits) for bits in (1, 2, 4)}
-    ways |= {"`e3m0`": e3m0(gradient), "PyTorch's PowerSGD hook, rank 4": powersgd(gradient)}
-    milliseconds: dict[str, list[float]] = {name: [] for name in ways}
-    for _ in range(1 + repeats):
-        for name, code in ways.items():
-            gradient.copy_(original)
-            start = time.perf_counter()
-            code()
-            milliseconds[name].append(1e3 * (time.perf_counter() - start))
+    parser.add_argument("--beside", help="the folder that holds another version's package")
+    options = parser.parse_args()
+    ours: dict[str, list[float]] = {way: [] for way in WAYS | EDEN_WAYS}
+    theirs: dict[str, list[float]] = {}
+    if options.beside:
+        if not Path(options.beside, "manyhands").is_dir():
+            parser.error(f"{options.beside} has no folder manyhands")
+        sys.path.insert(0, options.beside)  # a new process inherits this
+        theirs = {way: [] for way in EDEN_WAYS}
+    with ProcessPoolExecutor(1, get_context("spawn")) as other_version:
+        for _ in range(1 + options.repeats):
+            for way, times in ours.items():
+                times.append(milliseconds_of(way))
+                if way in theirs:
+                    theirs[way].append(other_version.submit(milliseconds_of, way).result())
 
-    print(f"| {torch.backends.cpu.get_cpu_capability()} | median (range) | copies |\n|---|---|---|")
-    for name, (_, *times) in milliseconds.items():
-        copies = median(times) / median(milliseconds["a copy"][1:])
-        print(f"| {name} | {median(times):.0f} ms ({min(times):.0f} to {max(times):.0f}) | {copies:.1f} |")
+    print(f"| {torch.backends.cpu.get_cpu_capability()} | median (range) | copies | ÷ the other version |")
+    print("|---|---|---|---|")
+    for way, (_, *times) in ours.items():
+        middle, beside = median(times), ""
+        if way in theirs:
+            other = median(theirs[way][1:])
+            beside = f"{middle / other:.2f} (of {other:.0f} ms)"
+        copies = middle / median(ours["a copy"][1:])
+        print(f"| {way} | {middle:.0f} ms ({min(times):.0f} to {max(times):.0f}) | {copies:.1f} | {beside} |")
 
 
 if __name__ == "__main__":
