@@ -48,7 +48,7 @@ def test_compressed_gradients_are_advised_with_launch_alone(tmp_path: Path) -> N
     text = advice_text(advice.content)
     assert "-bit compression on 2 hosts" in text
     assert "manyhands launch --hosts 2 --strategy auto SCRIPT.py" in text
-    assert "distribute(" not in text  # its gradients would not travel during the backward pass
+    assert "distribute(" not in text  # it would gain nothing more
 
 
 @pytest.mark.parametrize(("per_host", "argument"), [(1, "offload=True"), (4, "shard=True")])

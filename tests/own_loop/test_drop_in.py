@@ -689,8 +689,8 @@ def on_larger_hosts():
 
 def test_hosts_of_two_ranks_keep_the_contract_and_all_reduce_has_the_bits_of_ddp(tmp_path):
     results = [rank.result for rank in on_hosts(tmp_path, on_larger_hosts, per_host=2, imported=IMPORTED)]
-    _, (_, with_ddp) = first = results[0]
-    for streamed, (with_all_reduce, _) in results:
+    first = results[0]
+    for streamed, (with_all_reduce, with_ddp) in results:
         assert_same_bits(with_ddp, with_all_reduce)
         for (seen, loss, _), (seen_at_first, _, _) in zip(streamed, first[0], strict=True):
             assert_same_bits(seen_at_first, seen)

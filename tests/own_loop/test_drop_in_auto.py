@@ -107,6 +107,7 @@ def train(links, habit="", strategy="auto"):
     def conditions(*arguments):
         ddp = DdpConditions(buckets=tuple((1 / 8, lead / 12) for lead in reversed(range(8))))
         stated = {"step_seconds": 1, "alone_seconds": None, "overlap_seconds": 0, "eden_seconds": 0, "ddp": ddp}
+        stated["eden_bytes"] = None  # as for a large model, whose exact tensors hardly count
         return replace(measured(*arguments), **stated, free_memory=10 * 321 if habit == "full memory" else None)
 
     with (

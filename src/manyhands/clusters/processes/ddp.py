@@ -5,6 +5,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from functools import cached_property, lru_cache, partial
 from itertools import filterfalse
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -177,7 +178,7 @@ class GradientHook:
         return future_sum(buffer, group).then(conclude)
 
 
-def _complete(complete: Callable[[], None], futures: list[Future[Tensor]]) -> None:
+def _complete(complete: Callable[[], None], futures: list[Future[Any]]) -> None:
     try:
         complete()
     except Exception as error:

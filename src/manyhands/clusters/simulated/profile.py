@@ -362,6 +362,8 @@ class DeviceProfile:
 
     def eden_ns(self, size: int, workers: int) -> int:
         """Return the time (ns) to encode a gradient of so many numbers, and to decode those of all workers."""
+        if self.gpu and "eden" not in self.compression:  # an assumption: with Triton, each takes two copies' time
+            return self.compression_ns("eden", Use("mean", 0)) + self.vector_ns((1 + workers) * 2 * 8 * size)
         own, other = (self.compression_ns("eden", use) for use in (Use("mean", size), Use("add", size)))
         return own + (workers - 1) * other
 
