@@ -53,7 +53,7 @@ ALSO_TESTED_IN = {
     "optim/": "ordinary/test_optimizers",
     "own_loop/": "integrations/ stored/test_scripts",
     "plugins/keras/": "ordinary/test_keras own_loop/test_keras",
-    "plugins/kernels/": "ordinary/ conformance/test_native_kernels test_build",
+    "plugins/kernels/": "ordinary/ conformance/test_native_kernels test_build updates/test_eden_codes",
     "plugins/rl/": "conformance/test_acting",
     "report/": "cli/test_report cli/test_compare test_names_stay_text test_run_summary",
     "runs/": "stored/",

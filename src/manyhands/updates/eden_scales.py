@@ -3,7 +3,8 @@
 The numbers of a block share their noise, so large ones would hide small ones, and Adam would learn little from these.
 Therefore each number is first divided by the least of three bounds: the largest number of its row, that of its column,
 and a product of a factor for its row and one for its column. The first two bound the error of every row and column, and
-keep the unused ones zero. The third also protects the numbers where a small row meets a small column.
+keep the unused ones zero. The third also protects the numbers where a small row meets a small column. Many lone
+spikes add noise where the row of one crosses the column of another.
 
 All of this is computed with levels, so that no device and no order of a sum changes it. A level is a float's exponent
 with the next two bits: a logarithm in quarters of an octave.
