@@ -36,6 +36,8 @@ from own_loop_by_hand import ByHand, average
 STEPS, SAVED_AT, CLIP = 6, 3, 0.3
 STRATEGIES = ("local-sgd:period=2", "diloco:period=2", "gossip")
 RESUMED = "diloco:period=2"
+CODED = "all-reduce:compression=eden:2"
+"""These models are so small that its hook sends all tensors exactly."""
 
 
 def flat(model):
@@ -467,12 +469,13 @@ def four(folder):
     worker, _ = dist.new_subgroups(2)
     results, weight = {}, 1 if dist.get_rank() < 2 else 3
     for name, library in LIBRARIES.items():
-        for strategy in ("all-reduce", RESUMED):
+        for strategy in ("all-reduce", CODED, RESUMED):
             options = {"ours": {"ranks_per_worker": 2, "weight": weight}}
             if name == "trainer":
                 options["kind"] = OwnLoader
-            ours = library.fit(strategy, folder / f"{name}-of-four" / strategy.partition(":")[0], **options)
-            results[name, strategy] = ours, by_hand(library, strategy, library.batches, worker=worker, share=weight / 8)
+            ours = library.fit(strategy, folder / f"{name}-of-four" / strategy.replace(":", "-"), **options)
+            plain = "all-reduce" if strategy == CODED else strategy
+            results[name, strategy] = ours, by_hand(library, plain, library.batches, worker=worker, share=weight / 8)
     return results
 
 

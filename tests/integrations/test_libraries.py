@@ -89,7 +89,7 @@ def test_the_job_was_killed(library, second):
 
 
 @pytest.mark.linux
-@pytest.mark.parametrize("strategy", ["all-reduce", "diloco:period=2"])
+@pytest.mark.parametrize("strategy", ["all-reduce", "all-reduce:compression=eden:2", "diloco:period=2"])
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_unequal_workers_of_two_ranks_equal_a_loop_by_hand(library, strategy, second, folder):
     for rank in range(4):

@@ -4,6 +4,7 @@ import os
 import re
 import runpy
 import threading
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -121,7 +122,8 @@ def train_unchanged(has_gpu):
     gpu = has_gpu and take_gpu()
     device, results = gpu.device if gpu else "cpu", []
     dist.init_process_group("nccl" if gpu else "gloo")
-    for strategy in ("all-reduce:compression=eden:2", "streaming-sgd"):
+    coded = "all-reduce:compression=eden:2"
+    for strategy, uses_no_sync in ((coded, True), (coded, False), ("streaming-sgd", True)):
         torch.manual_seed(own_rank())
         model, samples = torch.nn.Linear(8, 40).to(device), (torch.randn(4, 8) * torch.logspace(-3, 0, 8)).to(device)
         net, optimizer = DistributedDataParallel(model, strategy=strategy), torch.optim.SGD(model.parameters(), 0.1)
@@ -129,7 +131,7 @@ def train_unchanged(has_gpu):
             if gpu and number == 7:
                 gpu.waits.clear()
             optimizer.zero_grad()
-            with net.no_sync():
+            with net.no_sync() if uses_no_sync else nullcontext():
                 net(samples).square().mean().backward()
             net(samples).square().mean().backward()
             optimizer.step()
@@ -143,5 +145,5 @@ def test_an_unchanged_script_waits_never_with_eden_and_once_in_a_step_with_strea
     on_cpu, on_gpu = (
         on_hosts(tmp_path_factory.mktemp("hosts"), train_unchanged, has_gpu)[0].result for has_gpu in (False, True)
     )
-    assert [waits for _, waits in on_gpu] == [0, 4]
+    assert [waits for _, waits in on_gpu] == [0, 0, 4]
     assert_close([weights for weights, _ in on_gpu], [weights for weights, _ in on_cpu])

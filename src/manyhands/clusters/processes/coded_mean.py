@@ -41,8 +41,8 @@ class CodedMean:
         device = parameters[0].device
         self.is_in_background = device.type == "cpu" and not groups.own_host
         """whether threads do the work, so that any thread may `complete` it"""
-        has_hooks = torch.tensor([bool(hooks_on(one)[0]) for one in parameters], dtype=torch.float32, device=device)
-        dist.all_reduce(has_hooks, group=groups.everybody)  # a script may watch the gradients of one rank only
+        has_hooks = torch.tensor([bool(hooks_on(one)[0]) for one in parameters], dtype=torch.float32, device="cpu")
+        dist.all_reduce(has_hooks := has_hooks.to(device), group=groups.everybody)  # they may be at one rank only
         self._masked = frozenset(compress(count(), has_hooks.tolist()))
         self._room = max(LEAST_ROOM, sum(local(parameter).numel() for parameter in parameters))
         """the bytes of all messages that may be under way"""

@@ -24,6 +24,8 @@ from manyhands.utils.errors import UserError
 
 SIZES = (1_000, 10_000, 100_000, 1_000_000, 10_000_000)
 """lengths of the vectors with which compressions are measured"""
+GPU_EDEN_NS = 0.04
+"""the time to encode or decode a weight with Triton; an assumption, which is two copies of it at 400 GB/s"""
 
 
 @cache
@@ -362,8 +364,8 @@ class DeviceProfile:
 
     def eden_ns(self, size: int, workers: int) -> int:
         """Return the time (ns) to encode a gradient of so many numbers, and to decode those of all workers."""
-        if self.gpu and "eden" not in self.compression:  # an assumption: with Triton, each takes two copies' time
-            return self.compression_ns("eden", Use("mean", 0)) + self.vector_ns((1 + workers) * 2 * 8 * size)
+        if self.gpu and "eden" not in self.compression:
+            return self.compression_ns("eden", Use("mean", 0)) + round(GPU_EDEN_NS * (1 + workers) * size)
         own, other = (self.compression_ns("eden", use) for use in (Use("mean", size), Use("add", size)))
         return own + (workers - 1) * other
 
