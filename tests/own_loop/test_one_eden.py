@@ -241,3 +241,49 @@ def test_with_exact_gradients_the_buffers_have_the_bits_of_pytorchs_class(tmp_pa
     for rank in on_hosts(tmp_path, buffers_with_both_classes, imported=IMPORTED):
         for ours, theirs in rank.result:
             assert_same_bits(ours, theirs)
+
+
+def accumulates_and_resumes(stop, folder):
+    """The weights of a script with a sparse embedding, which accumulates without no_sync."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Embedding(1000, 32, sparse=True), nn.Linear(32, 32))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with manyhands.distribute(model, optimizer, TWO_BITS) as run:
+        for step in range(run.load(folder), stop):
+            optimizer.zero_grad()
+            for words in torch.arange(12).view(3, 4) + 20 * step + 500 * own_rank():
+                run.model(words).square().mean().backward()
+            optimizer.step()
+        run.save(folder)
+    return dict(model.state_dict())
+
+
+def whole_and_resumed():
+    dist.init_process_group("gloo")
+    accumulates_and_resumes(2, "stopped")
+    return accumulates_and_resumes(4, "stopped"), accumulates_and_resumes(4, "whole")
+
+
+def test_a_script_that_accumulates_resumes_bit_for_bit(tmp_path):
+    first, second = on_hosts(tmp_path, whole_and_resumed)
+    assert_same_bits(*first.result, *second.result)
+
+
+def accumulates_with_uneven_inputs(strategy):
+    net = wrap(model := Prescribed(2), strategy)
+    with net.join():
+        for number in range(12 + 4 * own_rank()):
+            if number % 4 == 0:
+                model.zero_grad()
+            net(torch.tensor(100 * number + own_rank())).backward()
+    return [(weight.grad / scale).nan_to_num() for weight, scale in zip(model.parameters(), model.scales, strict=True)]
+
+
+def joins_with_both_classes():
+    return [accumulates_with_uneven_inputs(strategy) for strategy in (TWO_BITS, None)]
+
+
+def test_a_rank_that_has_joined_adds_zeros_to_accumulated_gradients(tmp_path):
+    _, last = on_hosts(tmp_path, joins_with_both_classes, imported=IMPORTED)
+    for ours, theirs in zip(*last.result, strict=True):
+        assert ours.dist(theirs) <= 0.7 * theirs.norm()

@@ -9,6 +9,7 @@ from manyhands.updates import eden_codes
 from manyhands.updates.chunks import chunks
 from manyhands.utils.system.device import synchronize
 
+WIDTH = 512
 REPETITIONS = 3
 """The first one may compile a kernel."""
 PER_STEP = 1e-3
@@ -19,8 +20,8 @@ PER_STEP = 1e-3
 def eden_seconds(weights: int, workers: int, device: torch.device) -> float:
     """The time to encode a gradient and to decode those of all workers, from that of one chunk."""
     like = torch.empty(0, dtype=torch.float32, device=device)
-    size: int = chunks(weights, like)[0].stop
-    numbers, layout = like.new_ones(size), eden_codes.layout_of(((size,),), bits=2)
+    rows = -(-chunks(weights, like)[0].stop // WIDTH)  # a vector would have no scales
+    numbers, layout = like.new_ones(rows * WIDTH), eden_codes.layout_of(((rows, WIDTH),), bits=2)
     message = like.new_empty(layout.message_bytes, dtype=torch.uint8)
 
     def seconds() -> float:
@@ -31,4 +32,4 @@ def eden_seconds(weights: int, workers: int, device: torch.device) -> float:
         synchronize(device)
         return time.perf_counter() - began
 
-    return PER_STEP + min(seconds() for _ in range(REPETITIONS)) * (1 + workers) / 2 * weights / size
+    return PER_STEP + min(seconds() for _ in range(REPETITIONS)) * (1 + workers) / 2 * weights / len(numbers)
