@@ -160,7 +160,7 @@ def _lines(content: Json, *, trusted: bool) -> list[Command]:
     start = "Start your DDP script like this"
     if chosen.get("name") != "all-reduce":
         start += ", or change it as below, which may gain more"
-    elif "unchanged" in shown and chosen["strategy"] != "all-reduce":  # only there does compression hide the link
+    elif "unchanged" in shown and chosen["strategy"] != "all-reduce":  # distribute would gain nothing more
         shown = {key: line for key, line in shown.items() if key not in ("distribute", "trainer")}
     found = [
         (f"{start}:", shown.get("unchanged")),
