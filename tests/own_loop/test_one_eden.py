@@ -1,8 +1,11 @@
 """Drawn models and sequences of passes: eden keeps every row and column, and all ways to train have the same one."""
 
 import random
+import re
 from contextlib import nullcontext
+from datetime import timedelta
 from math import prod
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -11,12 +14,20 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.nn.functional import all_reduce
 from torch.testing import assert_close
 
 import manyhands
 from ddp_scripts import IMPORTED, assert_same_bits, listening, wrap
 from hosts import on_hosts, own_rank
+from manyhands.clusters.processes import coded_mean
+from manyhands.nodes.node import CODED_STEPS
+from manyhands.own_loop import choosing
+from manyhands.strategies import parse_strategy
+from manyhands.strategies.auto import CHOICES, COMPRESSED
+from manyhands.strategies.capabilities import capabilities_of
 from manyhands.updates.eden import VARIANCES
+from manyhands.utils.errors import RunError, UserError
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
 SEEDS = range(12)
@@ -45,11 +56,12 @@ class Prescribed(nn.Module):
             self.weights.append(weight)
             self.scales.append(of_rows.outer(of_columns).view(shape))
 
-    def forward(self, numbers):
+    def forward(self, numbers, unused=()):
         """The gradient is the scales times normal numbers, for which the first sample is the seed."""
         generator = torch.Generator().manual_seed(int(numbers.flatten()[0]))
         gradients = [scale * torch.randn(scale.shape, generator=generator) for scale in self.scales]
-        return sum((weight * gradient).sum() for weight, gradient in zip(self.weights, gradients, strict=True))
+        pairs = enumerate(zip(self.weights, gradients, strict=True))
+        return sum((weight * gradient).sum() for number, (weight, gradient) in pairs if number not in unused)
 
 
 def change_gradients(model, change):
@@ -67,6 +79,7 @@ def gradients_in_drawn_passes(seed, way):
     draw, model, seen = random.Random(seed), Prescribed(seed), []
     strategy = f"all-reduce:compression=eden:{[1, 2, 4][seed % 3]}"
     options = {"gradient_as_bucket_view": draw.random() < 0.5, "bucket_cap_mb": draw.choice([None, 1e-4, 100])}
+    options["find_unused_parameters"] = leaves_unused = seed % 4 == 3
     if way == "distribute":
         ranks = dist.get_world_size() // 2
         run = manyhands.distribute(model, torch.optim.SGD(model.parameters(), 1), strategy, ranks_per_worker=ranks)
@@ -75,11 +88,15 @@ def gradients_in_drawn_passes(seed, way):
         net = wrap(model, strategy if way == "unchanged" else None, **options)
     for number in range(30):
         is_synced = draw.random() < 0.8
+        unused = draw.sample(range(5), 2) if leaves_unused else ()
         with nullcontext() if is_synced else net.no_sync():
-            net(torch.tensor(100 * number + own_rank())).backward()
+            net(torch.tensor(100 * number + own_rank()), unused if own_rank() == 1 else ()).backward()
         if is_synced:
             seen.append([weight.grad.clone() for weight in model.parameters()])
-        change_gradients(model, draw.choice(CHANGES) if seed % 2 else "nothing")
+        change = draw.choice(CHANGES) if seed % 2 else "nothing"
+        if leaves_unused and not is_synced and "drop" in change:  # DDP fails if the parameter then stays unused
+            change = "zero"
+        change_gradients(model, change)
     if way == "distribute":
         model.zero_grad()
         run.finish()
@@ -287,3 +304,122 @@ def test_a_rank_that_has_joined_adds_zeros_to_accumulated_gradients(tmp_path):
     _, last = on_hosts(tmp_path, joins_with_both_classes, imported=IMPORTED)
     for ours, theirs in zip(*last.result, strict=True):
         assert ours.dist(theirs) <= 0.7 * theirs.norm()
+
+
+def drops_an_unsynced_pass(strategy):
+    net = wrap(model := Prescribed(2), strategy, find_unused_parameters=True)
+    for number in range(4):
+        (1000 * net(torch.tensor(100 * number + own_rank()))).backward()
+    with net.no_sync():
+        net(torch.tensor(500 + own_rank())).backward()
+    model.zero_grad(set_to_none=False)
+    net(torch.tensor(600 + own_rank()), range(4 * own_rank())).backward()
+    return [(weight.grad / scale).nan_to_num() for weight, scale in zip(model.parameters(), model.scales, strict=True)]
+
+
+def drops_with_both_classes():
+    return [drops_an_unsynced_pass(strategy) for strategy in (TWO_BITS, None)]
+
+
+def test_a_cleared_gradient_leaves_no_trace_at_a_rank_that_then_skips_its_parameter(tmp_path):
+    for ours, theirs in zip(*on_hosts(tmp_path, drops_with_both_classes, imported=IMPORTED)[0].result, strict=True):
+        assert ours.dist(theirs) <= 0.7 * theirs.norm()
+
+
+def skips_a_head_beside_a_collective():
+    """The layers' messages do not all have room, and the pass ends with a collective operation too."""
+    coded_mean.LEAST_ROOM = 0
+    dist.init_process_group("gloo", timeout=timedelta(seconds=60))
+    torch.manual_seed(0)
+    first, body, head = nn.Linear(8, 512), nn.Sequential(*(nn.Linear(512, 512) for _ in range(8))), nn.Linear(512, 1)
+    model = nn.ModuleList([first, body, head])
+    optimizer, strategy = torch.optim.SGD(model.parameters(), 0.01), "all-reduce:compression=eden:4"
+    with manyhands.distribute(model, optimizer, strategy, ranks_per_worker="host") as run:
+        for step in range(4):
+            optimizer.zero_grad()
+            hidden = body(all_reduce(first(all_reduce(torch.randn(2, 8, requires_grad=True) + own_rank()))))
+            run.backward((hidden if (step, own_rank()) == (2, 1) else head(hidden)).square().mean())
+            optimizer.step()
+        return dict(model.state_dict())
+
+
+@pytest.mark.parametrize(("disks", "per_host"), [("abc", 1), ("ab", 2)])
+def test_a_rank_may_skip_a_head_although_the_backward_pass_has_collectives(disks, per_host, tmp_path):
+    ranks = on_hosts(tmp_path, skips_a_head_beside_a_collective, disks=disks, per_host=per_host)
+    assert_same_bits(*(rank.result for rank in ranks))
+
+
+def trains_a_table(case, strategy=TWO_BITS):
+    """The weights, or the error."""
+    torch.manual_seed(0)
+    table, words = nn.Embedding(100, 32, sparse=case != "functional"), torch.arange(4) + own_rank()
+    model = nn.ModuleList([table, layer := nn.Linear(32, 32)])
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    try:
+        with manyhands.distribute(model, optimizer, strategy) as run:
+            for step in range(5):
+                optimizer.zero_grad()
+                rows = nn.functional.embedding(words, table.weight, sparse=True)
+                if case == "unused" and step >= 2 + own_rank():
+                    rows = torch.ones(4, 32)
+                run.backward(layer(rows).square().mean() * (torch.nan if (case, step) == ("nan", 2) else 1))
+                optimizer.step()
+    except (RunError, UserError) as error:
+        return f"{type(error).__name__}: {error}"
+    return dict(model.state_dict())
+
+
+def test_a_sparse_table_may_be_unused(tmp_path):
+    assert_same_bits(*(weights := [rank.result for rank in on_hosts(tmp_path, trains_a_table, "unused")]))
+    assert weights[0]["0.weight"].isfinite().all()
+
+
+@pytest.mark.parametrize(
+    ("case", "line"), [("functional", "UserError: .*use sparse=False"), ("nan", "RunError: .*not finite in step 3")]
+)
+def test_gradients_that_cannot_travel_get_one_clear_line(case, line, tmp_path):
+    for rank in on_hosts(tmp_path, trains_a_table, case):
+        assert re.match(line, rank.result)
+
+
+def allowed_with_a_sparse_table():
+    with patch.object(choosing, "choose", wraps=choosing.choose) as choose:
+        with patch.object(choosing, "MOST_TRIAL_STEPS", choosing.TRIAL_STEPS):
+            trains_a_table("used", "auto")
+        return choose.call_args.args[0].allowed
+
+
+def test_under_distribute_auto_keeps_eden_from_sparse_gradients(tmp_path):
+    assert on_hosts(tmp_path, allowed_with_a_sparse_table)[0].result == CHOICES - {COMPRESSED}
+
+
+def counts_while_the_bits_change():
+    optimizer = torch.optim.SGD((model := Prescribed(2)).parameters(), 1)
+    with manyhands.distribute(model, optimizer, TWO_BITS) as run:
+        for bits in (1, 4, 2):
+            run.model(torch.ones(1)).backward()
+            optimizer.step()
+            strategy = parse_strategy(f"all-reduce:compression=eden:{bits}")
+            run._worker.step.change_strategy(strategy, capabilities_of(strategy), offloads=False)
+        return int(run._worker.node.state[CODED_STEPS])
+
+
+def test_other_bits_do_not_repeat_the_rotations(tmp_path):
+    assert on_hosts(tmp_path, counts_while_the_bits_change)[0].result == 3
+
+
+def warnings_of_evaluations():
+    said, counts = listening(), []
+    for strategy, layer in [(TWO_BITS, nn.BatchNorm1d), ("all-reduce", nn.LayerNorm), ("all-reduce", nn.BatchNorm1d)]:
+        net = wrap(layer(4), strategy)
+        for _ in range(2):
+            net(torch.randn(8, 4)).sum().backward()
+            with torch.no_grad():
+                net(torch.randn(8, 4))
+        counts.append(said().count(".module"))
+    return counts
+
+
+def test_an_evaluation_that_sends_buffers_names_the_module_once(tmp_path):
+    ranks = on_hosts(tmp_path, warnings_of_evaluations, imported=IMPORTED)
+    assert [rank.result for rank in ranks] == [[0, 0, 1], [0, 0, 0]]

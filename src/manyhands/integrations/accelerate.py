@@ -203,7 +203,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             super().backward(loss, **options)
 
     def _is_last_pass(self) -> bool:
-        """With ``sync_each_batch``, Accelerate skips `no_sync`, but a compressed gradient can travel only once."""
+        """With ``sync_each_batch``, Accelerate skips `no_sync`, but each compressed pass would add traffic."""
         if self._accumulates or not self.run.model.require_backward_grad_sync:
             return False
         return self.sync_gradients or self._begun.worker.step.can_sync_every_pass

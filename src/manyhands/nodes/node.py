@@ -72,6 +72,8 @@ from manyhands.utils.system.spill import NO_SPILL, Spill, release_pages
 Role = Literal["worker", "server"]
 StateRole = Literal["anchor", "residual", "other"]
 EVERYTHING = slice(None)
+CODED_STEPS = "update/draws"
+"""the entry of a node's state that counts the gradients that have travelled coded"""
 SHARED_WEIGHTS = "shared weights"
 """the name under which a strategy keeps `Node.shared_weights`"""
 READ_TOGETHER = 50
@@ -1039,7 +1041,7 @@ class Node:
 
     def _next_coded_step(self) -> int:
         """Count a gradient that travels coded. Checkpoints have this count."""
-        return next_count(self.state, "update/draws")
+        return next_count(self.state, CODED_STEPS)
 
     # ---- a mean that travels while the node computes
 

@@ -92,6 +92,9 @@ class StrategyChooser:
     ``shares``: of each rank in the samples, in any unit.
     """
 
+    _follows_ddp = False
+    """whether the gradients travel in a DistributedDataParallel of the script"""
+
     def __init__(
         self,
         job: ScriptJob,
@@ -276,6 +279,7 @@ class StrategyChooser:
         buffers = zip(self._buffers(), self._first_buffers, strict=True)
         first, last = self._moments[0], self._moments[-1]
         is_busy = last.processor_seconds - first.processor_seconds > BUSY * (last.computing - first.computing)
+        allows_eden = self.allows_eden and (self._follows_ddp or not self._sparse_bytes)
         return {
             "computing": [end.computing - start.computing for start, end in steps],
             "elapsed": [end.elapsed - start.elapsed for start, end in steps],
@@ -284,8 +288,8 @@ class StrategyChooser:
             "free_memory": self._free_memory(),
             "free_host_memory": self._free_host_memory(),
             "buffer_bytes": sum(4 * buffer.numel() for buffer, first in buffers if checksum(buffer) != first),
-            "allows_eden": self.allows_eden,
-            "eden_seconds": self._time_eden() if self.allows_eden else 0.0,
+            "allows_eden": allows_eden,
+            "eden_seconds": self._time_eden() if allows_eden else 0.0,
             "sparse_bytes": sum(self._sparse_bytes.values()),
             "buckets": self._buckets(),
             "is_busy": is_busy and self._weights.device.type == "cpu",
@@ -301,6 +305,8 @@ class StrategyChooser:
         moments = {parameter: timestamp.before(now) for parameter, timestamp in self._gradients.items()}
         last, parameters = max(moments.values(), default=0), self._weights.parameters
         leads = [(last - moments.get(parameter, last)) / 1e9 for parameter in parameters]
+        if self._weights.is_divided and not self._follows_ddp:  # a worker of several ranks sends after the pass
+            leads = [0.0] * len(leads)
         sizes = [self._sparse_bytes.get(parameter, parameter.nbytes) for parameter in parameters]
         return pack_buckets(sizes, leads, self.bucket_bytes)
 

@@ -79,7 +79,8 @@ class EdenCoder:
     masked: frozenset[int] = frozenset()
     """the numbers of the tensors whose single zeros stay zeros. That costs a bit for each weight"""
     is_gradient: bool = True
-    """False for other updates. They have no notes, and their long vectors may be flattened parts of matrices"""
+    """False for other updates. They have no notes. Their vectors get neither masks nor a scale for each number,
+    because long ones may be flattened parts of matrices"""
 
     def seed_of(self, step: int) -> int:
         """Return the seed of all of this worker's messages in a step."""

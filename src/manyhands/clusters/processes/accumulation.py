@@ -71,7 +71,8 @@ class Accumulation:
             return
         for place, (number, gradient) in enumerate(zip(numbers, gradients(), strict=True)):
             if (mean := self._means.get(number)) is not None:
-                share = self._shares.pop(number) if number in self._shares else _share(mean, gradient)
+                noted = self._shares.pop(number, None)  # the script may have cleared the gradient since then
+                share = _share(mean, gradient) if noted is None else noted * gradient.any()
                 notes[place] = share
                 gradient.addcmul_(mean, share, value=-1)
             elif SURVIVORS in self._state and self._state[SURVIVORS][number]:

@@ -24,7 +24,8 @@ LEAST_ROOM = 2**22
 class CodedMean:
     """Averages the gradients of these parameters, bucket by bucket. All ranks must make it together.
 
-    ``local`` returns this rank's numbers of a parameter or a gradient.
+    ``local`` returns this rank's numbers of a parameter or a gradient. ``may_wait``: whether `start` may wait for other
+    ranks. If not, it leaves such work to `end_pass`.
     """
 
     def __init__(
@@ -33,8 +34,10 @@ class CodedMean:
         parameters: Sequence[Tensor],
         groups: HostGroups,
         local: Callable[[Tensor], Tensor] = lambda tensor: tensor,
+        *,
+        may_wait: bool = True,
     ) -> None:
-        self._node, self._groups, self._local = node, groups, local
+        self._node, self._groups, self._local, self._may_wait = node, groups, local, may_wait
         self._numbers = dict(zip(parameters, count()))
         self._shapes = tuple(tuple(local(parameter).shape) for parameter in parameters)
         self.accumulation = Accumulation(parameters, node.state, local)
@@ -48,6 +51,7 @@ class CodedMean:
         """the bytes of all messages that may be under way"""
         self._under_way: deque[tuple[int, Callable[[], None]]] = deque()
         """the bytes that each exchange holds, and what completes it"""
+        self._postponed: deque[Callable[[], object]] = deque()
 
     def start(
         self,
@@ -79,7 +83,8 @@ class CodedMean:
             notes *= factor
         if own_host := self._groups.own_host:  # its ranks average exactly
             for tensor in filter(len, (vector, notes)):
-                dist.all_reduce(tensor.div_(own_host.size()), group=own_host)
+                summing = dist.all_reduce(tensor.div_(own_host.size()), group=own_host, async_op=True)
+                self._run_in_order(summing.wait, waits=True)
 
         def decode(part: CodedPart, messages: Tensor) -> None:
             part.decode_mean(messages, vector, notes)
@@ -87,22 +92,37 @@ class CodedMean:
 
         code_kernels(vector)  # so that no two threads load them
         parts, swap = coder.parts(numbers, strides), swap_in_background if self.is_in_background else swap_collectively
-        for part in parts:
-            held = len(self._node.workers) * part.message_bytes
-            while self._under_way and held + sum(size for size, _ in self._under_way) > self._room:
+
+        def send(part: CodedPart, held: int) -> None:
+            while self._lacks_room(held):
                 self._under_way.popleft()[1]()
             messages = vector.new_empty(len(self._node.workers), part.message_bytes, dtype=torch.uint8)
             encode = partial(part.encode, vector, notes, coder.seed_of(step))
             self._under_way.append((held, swap(self._groups, messages, encode, partial(decode, part))))
+
+        for part in parts:
+            held = len(self._node.workers) * part.message_bytes
+            self._run_in_order(partial(send, part, held), waits=self._lacks_room(held))
         self.then(partial(self.accumulation.add_back, numbers, gradients, notes))
         return sum(part.message_bytes - SEED_BYTES for part in parts)
 
+    def _lacks_room(self, needed: int) -> bool:
+        return bool(self._under_way) and needed + sum(size for size, _ in self._under_way) > self._room
+
+    def _run_in_order(self, work: Callable[[], object], *, waits: bool) -> None:
+        if self._postponed or (waits and not self._may_wait):
+            self._postponed.append(work)
+        else:
+            work()
+
     def then(self, call: Callable[[], None]) -> None:
         """Call this when all that has begun is complete."""
-        self._under_way.append((0, call))
+        self._run_in_order(partial(self._under_way.append, (0, call)), waits=False)
 
     def end_pass(self) -> Callable[[], None]:
-        """Return a function that completes all that has begun."""
+        """Do the postponed work, and return a function that completes all that has begun."""
+        while self._postponed:
+            self._postponed.popleft()()
         under_way, self._under_way = self._under_way, deque()
         self.accumulation.has_new_means = True
 

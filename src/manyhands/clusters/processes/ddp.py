@@ -75,6 +75,8 @@ class GradientHook:
         """False in a pass that is no part of the training"""
         self.replacement: Callable[[GradBucket], Future[Tensor]] | None = None
         """a hook that the script has registered later. PyTorch takes only one"""
+        self.at_end_of_pass: Callable[[Callable[[], None]], None] | None = None
+        """if set, the hook leaves all waiting to a callback that it registers with this"""
         self.coded_bytes = 0
         """of this host's messages in the latest pass with eden"""
         self._parameters: Sequence[Tensor] = ()
@@ -139,13 +141,20 @@ class GradientHook:
             future = arrival.then(lambda done: done.value())  # only so does an exception reach PyTorch as one
         self._parameters_seen += len(bucket.parameters())  # is_last() is wrong in the first step of a static graph
         if self._parameters_seen == len(self._parameters):
-            complete = partial(_complete, mean.end_pass(), self._futures)
-            self._parameters_seen, self._futures = 0, []
-            if mean.is_in_background:
-                in_thread(complete)  # PyTorch copies the first buckets into the gradients, while the last one travels
+            self._parameters_seen = 0
+            if self.at_end_of_pass:
+                self.at_end_of_pass(self._end_pass)  # before the callback in which DDP waits
             else:
-                complete()
+                self._end_pass()
         return future
+
+    def _end_pass(self) -> None:
+        futures, self._futures = self._futures, []
+        complete = partial(_complete, self._coded_mean.end_pass(), futures)
+        if self._coded_mean.is_in_background:
+            in_thread(complete)  # PyTorch copies the first buckets into the gradients, while the last one travels
+        else:
+            complete()
 
     def _begin_transfer(self) -> Callable[[], None]:
         """Note that a bucket is ready, and return a function that notes the arrival of its mean."""
@@ -157,7 +166,7 @@ class GradientHook:
 
     @cached_property
     def _coded_mean(self) -> CodedMean:
-        mean = CodedMean(self.node, self._parameters, self.groups)
+        mean = CodedMean(self.node, self._parameters, self.groups, may_wait=not self.at_end_of_pass)
         if self._may_accumulate:
             mean.accumulation.watch()
         return mean

@@ -50,6 +50,8 @@ class ScriptFacts:
 class DropInChooser(StrategyChooser):
     """Chooses exact DDP, compressed gradients or streaming SGD, and prefers them in this order."""
 
+    _follows_ddp = True
+
     @cached_property
     def facts(self) -> ScriptFacts:
         return ScriptFacts()

@@ -39,6 +39,10 @@ LARGE_BUFFERS = (
     "the model's buffers differ between the ranks, so DDP sends them in each step. They are larger than the compressed "
     "gradient: if each rank may keep its own, give DDP broadcast_buffers=False"
 )
+EVALUATION_SENDS = (
+    "with all-reduce, this pass without gradients sends the model's buffers, as in PyTorch's DDP, so all ranks must "
+    "make it: to evaluate at one rank only, call the wrapper's .module"
+)
 
 
 def say_unused(reason: str) -> None:
@@ -141,6 +145,12 @@ class DropInTraining(LoopHooks):
         if self.worker.is_paused:
             self.worker.unpause(is_forward=True)
         return False
+
+    @uncompiled
+    def warn_of_sent_buffers(self) -> None:
+        """Say that a pass without gradients waits for the other ranks."""
+        if self._node.grid.world > 1:
+            self.worker.warn.for_all(EVALUATION_SENDS)
 
     @uncompiled
     def leave_forward(self, outputs: object) -> None:

@@ -31,9 +31,9 @@ class DistributedDataParallel(TorchDataParallel):
 
     It has the same methods, and takes the same arguments, plus ``strategy="auto"`` and ``out=None``.
 
-    Outside of a training step, all ranks have the same weights, so any rank may save at any time. They also have the
-    same batch statistics, and any rank may evaluate alone. Rank 0 writes a run folder to ``out``. The ``strategy`` is
-    one of these:
+    Outside of a training step, all ranks have the same weights, so any rank may save at any time. Unless you name
+    ``"all-reduce"``, they also have the same batch statistics, and any rank may evaluate alone. Rank 0 writes a run
+    folder to ``out``. The ``strategy`` is one of these:
 
     - ``"all-reduce"``: PyTorch averages the gradients as usual. It also sends the buffers, so if your model has some,
       all ranks must evaluate together, or through ``module``.
@@ -115,7 +115,10 @@ class DistributedDataParallel(TorchDataParallel):
         if not (training and training.follows_forward()):
             return super().forward(*inputs, **kwargs)  # type: ignore[no-untyped-call]
         is_local = training.enter_forward((inputs, kwargs), is_synced=self.require_backward_grad_sync)
-        is_local &= not self._leaves_buffers
+        if is_local and self._leaves_buffers:
+            is_local = False
+            if self.will_sync_module_buffers():  # type: ignore[no-untyped-call]
+                training.warn_of_sent_buffers()
         if not is_local:
             training.call_uncompiled(self._register_hook)
         outputs = None

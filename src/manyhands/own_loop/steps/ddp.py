@@ -14,6 +14,7 @@ from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.own_loop.steps.flat import VectorWindow
 from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.steps.weights import SharedWeights
+from manyhands.own_loop.suitability import LOCAL_SGD
 from manyhands.own_loop.torch_private import at_end_of_pass, current_pass, local, pass_reaches
 from manyhands.utils.errors import UserError
 
@@ -53,6 +54,7 @@ class AveragingBackward:
     Reentrant activation checkpoints and cached losses run passes within a pass, which nobody can see in advance. So DDP
     overlaps with a pass only if earlier ones had none, and have not used the parameters that this one does not reach.
     Otherwise it averages after the pass. Both ways send the same buckets once, so each rank can choose for itself.
+    For that, the hook must not wait within a pass: another rank may be in a collective operation of the model.
 
     ``over_workers``: whether it averages over all ranks, or only over those of a worker, which counts as computing.
     """
@@ -64,6 +66,12 @@ class AveragingBackward:
         )
         self._group = everybody if over_workers else own_host
         self._hook = GradientHook(node, HostGroups(everybody, own_host, column), node.timer) if over_workers else None
+        if self._hook:
+            self._hook.at_end_of_pass = at_end_of_pass
+        self._parameters = weights.parameters
+        tables = (layer for layer in weights.model.modules() if isinstance(layer, nn.Embedding | nn.EmbeddingBag))
+        self._sparse = {table.weight for table in tables if table.sparse}.intersection(self._parameters)
+        """the parameters of which DDP expects sparse gradients"""
         frozen_for_now = [one.requires_grad_() for one in weights.parameters if not one.requires_grad]
         with torch.enable_grad():
             self._stand_in = StandIn(weights)
@@ -119,9 +127,23 @@ class AveragingBackward:
     def _begin(self, unreached: Set[int] | None) -> Tensor:
         if self._hook:
             self._hook.begin()
+            if self._hook.is_coded:
+                self._prepare_sparse_gradients()
         with torch.enable_grad():
             output: Tensor = self._parallel(unreached)
         return output
+
+    def _prepare_sparse_gradients(self) -> None:
+        """Give unused tables an empty gradient, which DDP needs. Raise UserError if it expects another layout."""
+        for table in self._sparse:
+            if table.grad is None:
+                rows = table.new_empty(1, 0, dtype=torch.int64)
+                table.grad = torch.sparse_coo_tensor(rows, table.detach()[:0], table.shape, check_invariants=False)
+        if any(one.grad is not None and one.grad.is_sparse != (one in self._sparse) for one in self._parameters):
+            raise UserError(
+                "eden can exchange sparse gradients only for an nn.Embedding or nn.EmbeddingBag whose weight has no "
+                f"other use: use sparse=False, or {LOCAL_SGD}"
+            )
 
     def _wait_for_buckets(self) -> None:
         self._waiting.enter_context(waiting(group=self._group))

@@ -17,7 +17,7 @@ from manyhands.clusters.processes.connected_node import ConnectedNode
 from manyhands.learner.parallel.empty_weights import absent
 from manyhands.nodes.collectives import NATIVE, Collective
 from manyhands.nodes.message import Tensors
-from manyhands.nodes.node import SHARED_WEIGHTS, StateRole
+from manyhands.nodes.node import CODED_STEPS, SHARED_WEIGHTS, StateRole
 from manyhands.own_loop.checks import ENDLESS
 from manyhands.own_loop.grid import RankGrid
 from manyhands.own_loop.hints import Hints
@@ -231,17 +231,19 @@ class ScriptNode(ConnectedNode):
         self._launch()
 
     def change_strategy(self, strategy: Strategy, capabilities: Capabilities, *, offloads: bool) -> None:
-        """Let another strategy go on from the present step. It inherits only the `first_weights`.
+        """Let another strategy go on from the present step. It inherits the `first_weights`, and eden's count.
 
         If the present one has shared weights, all workers go on from these.
         """
         if self.capabilities.has_shared_weights and self.done:
             self.finish_sharing()
-        first_weights = self.first_weights
+        first_weights, coded_steps = self.first_weights, self.state.get(CODED_STEPS)
         self.cancel()
         self.free()
         self.strategy, self.capabilities, self.compression = strategy, capabilities, strategy.compression
         self.offloads = offloads
+        if coded_steps is not None and self._gradient_coder():  # so that no rotation comes again
+            self.state[CODED_STEPS] = coded_steps
         if first_weights is not None and capabilities.initial_weights != "unused":
             self.first_weights = first_weights.to(self.state_device)
         self.reserve_first_weights()

@@ -54,14 +54,19 @@ class Overflows:
         is_finite = bool(torch.stack(totals).isfinite().all()) or all(one.isfinite().all() for one in gradients)
         return not self._weights.ranks.any(not is_finite) if is_sharded else is_finite
 
-    def scaler_will_skip(self) -> bool:
-        """Whether a scaler will skip this worker's gradient. Without one, the script decides if it is not finite."""
+    def scaler_will_skip(self, *, must_be_finite: bool = False) -> bool:
+        """Whether a scaler will skip this worker's gradient.
+
+        Without one, the script decides what to do if it is not finite; with ``must_be_finite``, this raises RunError.
+        """
         if self.scaler:
             return not self.is_finite()
-        if not self._weights.can_read_without_sync:
+        if not (self._weights.can_read_without_sync or must_be_finite):
             return self._finds_untold_scaler() and not self.is_finite()
         if self.is_finite():
             return False
+        if must_be_finite and not self._finds_untold_scaler():
+            raise RunError(self._describe())
         if self._has_untold_scaler is None:
             self._warn(self._describe())
         return self._finds_untold_scaler()

@@ -235,12 +235,12 @@ class LoopStep:
         """Wait for DDP, and find out what must happen to the complete gradient."""
         if not self._is_last_pass:
             return Event.NOT_LAST_PASS
-        if self._mean.is_averaging:
+        if was_averaged := self._mean.is_averaging:
             self._mean.finish()
         self._has_unsynced_gradient = False
         if self.node.request.reads:
             return Event.OVERFLOW_EVERYWHERE if self.overflows.at_any_worker() else Event.EXCHANGE_DUE
-        if self.overflows.scaler_will_skip():
+        if self.overflows.scaler_will_skip(must_be_finite=was_averaged and bool(self.node._gradient_coder())):
             return Event.OVERFLOW_HERE if self._may_skip_alone else Event.OVERFLOW_EVERYWHERE
         return None
 
