@@ -1039,10 +1039,6 @@ class Node:
         masked = frozenset(number for number, parameter in enumerate(parameters) if hooks_on(parameter)[0])
         return EdenCoder(shapes=self.layout.shapes, bits=bits, seed=self.seed, worker=self.place, masked=masked)
 
-    def _next_coded_step(self) -> int:
-        """Count a gradient that travels coded. Checkpoints have this count."""
-        return next_count(self.state, CODED_STEPS)
-
     # ---- a mean that travels while the node computes
 
     async def start_mean(self, vector: Tensor, steps: int, part: slice = EVERYTHING) -> None:
@@ -1434,7 +1430,7 @@ class Node:
         if not (coder := self._gradient_coder()):
             return await self._mean_on_wire(gradient)
         with self.compressing("mean", len(gradient)):
-            message = coder.encode(gradient * self.mean_factor, self._next_coded_step())
+            message = coder.encode(gradient * self.mean_factor, next_count(self.state, CODED_STEPS))
             return await self.all_combine(message, coder.mean_of)
 
     async def _even_mean(self, tensor: Tensor, collective: Collective) -> Tensor:

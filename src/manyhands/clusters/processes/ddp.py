@@ -23,9 +23,10 @@ from manyhands.clusters.processes.wire import expecting, future_sum, in_thread
 from manyhands.learner.learner import Learner
 from manyhands.learner.mesh import Ranks
 from manyhands.nodes.collectives import ALL_GATHER, NATIVE, HalfRing, Native
-from manyhands.nodes.node import Node
+from manyhands.nodes.node import CODED_STEPS, Node
 from manyhands.tasks.profile import Feature
 from manyhands.tasks.sampler import Batch
+from manyhands.updates.compression import next_count
 from manyhands.updates.eden import bits_in_buckets, coded_bucket_bytes
 from manyhands.utils.system.machine_memory import freeing_at_once
 from manyhands.utils.system.tensors import trainable
@@ -127,7 +128,7 @@ class GradientHook:
         if not self.is_coded:
             return self._exact_mean(gradient, factor, on_arrival)
         if not self._parameters_seen:
-            self._step, self.coded_bytes = self.node._next_coded_step() if self.is_counting else 0, 0
+            self._step, self.coded_bytes = next_count(self.node.state, CODED_STEPS) if self.is_counting else 0, 0
         mean = self._coded_mean
         if gradient.is_sparse:
             future = self._exact_mean(gradient, factor, on_arrival)

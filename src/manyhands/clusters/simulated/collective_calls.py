@@ -18,9 +18,10 @@ from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.learner.mesh import Ranks
 from manyhands.nodes.collectives import ALL_GATHER, Collective, Native, sum_of_parts
 from manyhands.nodes.ledger import Ledger
-from manyhands.nodes.node import Node
+from manyhands.nodes.node import CODED_STEPS, Node
 from manyhands.tasks.sampler import Batch
 from manyhands.updates.chunks import chunks
+from manyhands.updates.compression import next_count
 from manyhands.updates.eden_coder import EdenCoder
 from manyhands.updates.exchange import Update
 from manyhands.utils.system.spill import release_pages
@@ -71,7 +72,7 @@ class Arrival:
         if loss is not None:
             self.node.note_loss(loss, len(self.brings.batch), self.brings.batch.number)
         if self.brings.coder:
-            return self.brings.coder.encode(gradient, self.node._next_coded_step())
+            return self.brings.coder.encode(gradient, next_count(self.node.state, CODED_STEPS))
         return self.node.rounded(gradient) if len(self.node.workers) > 1 else gradient
 
 

@@ -11,11 +11,13 @@ from manyhands.clusters.processes.code_exchange import HostGroups
 from manyhands.clusters.processes.coded_mean import CodedMean
 from manyhands.clusters.processes.ddp import GradientHook, count_gathered, data_parallel
 from manyhands.clusters.processes.heartbeat import waiting
+from manyhands.nodes.node import CODED_STEPS
 from manyhands.own_loop.steps.flat import VectorWindow
 from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.steps.weights import SharedWeights
 from manyhands.own_loop.suitability import LOCAL_SGD
 from manyhands.own_loop.torch_private import at_end_of_pass, current_pass, local, pass_reaches
+from manyhands.updates.compression import next_count
 from manyhands.utils.errors import UserError
 
 
@@ -204,7 +206,8 @@ class GradientMean:
         group = node.links.group_for(node.workers, gradient)
         with waiting(group=group):
             mean = self._of_shards = self._of_shards or CodedMean(node, parameters, HostGroups(group), local)
-            count_gathered(node, mean.start(gradient, parameters, node._next_coded_step(), node.mean_factor))
+            step = next_count(node.state, CODED_STEPS)
+            count_gathered(node, mean.start(gradient, parameters, step, node.mean_factor))
             mean.end_pass()()
         node.timer.lap("exposed", "gradient")
         return gradient
