@@ -349,6 +349,31 @@ def test_a_rank_may_skip_a_head_although_the_backward_pass_has_collectives(disks
     assert_same_bits(*(rank.result for rank in ranks))
 
 
+def trains_a_tied_table(is_sparse, strategy):
+    torch.manual_seed(0)
+    model = nn.Sequential(table := nn.Embedding(100, 32, sparse=is_sparse), nn.Linear(32, 32))
+    optimizer = torch.optim.Adam(model.parameters())
+    with manyhands.distribute(model, optimizer, strategy) as run:
+        for step in range(3):
+            optimizer.zero_grad()
+            words = torch.arange(4) + 4 * step + 50 * own_rank()
+            run.backward(nn.functional.cross_entropy(model(words) @ table.weight.T, words + 1))
+            optimizer.step()
+    assert table.sparse == is_sparse
+    return dict(model.state_dict())
+
+
+def tied_tables():
+    dist.init_process_group("gloo")
+    return [[trains_a_tied_table(is_sparse, way) for is_sparse in (True, False)] for way in (TWO_BITS, "all-reduce")]
+
+
+def test_a_sparse_table_that_is_also_the_output_layer_trains_as_a_dense_one(tmp_path):
+    for rank in on_hosts(tmp_path, tied_tables):
+        for sparse, dense in rank.result:
+            assert_close(sparse, dense)
+
+
 def trains_a_table(case, strategy=TWO_BITS):
     """The weights, or the error."""
     torch.manual_seed(0)

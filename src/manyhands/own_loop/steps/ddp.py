@@ -1,9 +1,11 @@
 """A script's backward pass under DistributedDataParallel."""
 
-from collections.abc import Set
+from collections.abc import Sequence, Set
 from contextlib import ExitStack
+from itertools import compress
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 
@@ -70,21 +72,43 @@ class AveragingBackward:
         self._hook = GradientHook(node, HostGroups(everybody, own_host, column), node.timer) if over_workers else None
         if self._hook:
             self._hook.at_end_of_pass = at_end_of_pass
-        self._parameters = weights.parameters
+        self._weights = weights
         tables = (layer for layer in weights.model.modules() if isinstance(layer, nn.Embedding | nn.EmbeddingBag))
-        self._sparse = {table.weight for table in tables if table.sparse}.intersection(self._parameters)
-        """the parameters of which DDP expects sparse gradients"""
-        frozen_for_now = [one.requires_grad_() for one in weights.parameters if not one.requires_grad]
-        with torch.enable_grad():
-            self._stand_in = StandIn(weights)
-            self._parallel = data_parallel(self._stand_in, self._group, self._hook, unused=True, as_views=True)
-        for parameter in frozen_for_now:
-            parameter.requires_grad_(False)
+        self._sparse_tables = [table for table in tables if table.sparse]
+        self._are_tables_tried = not self._sparse_tables
+        self._wrap(dense_tables=[])
         self._waiting = ExitStack()
         self._unused: set[int] = set()
         """the numbers of the parameters that an earlier pass has not reached"""
         self._has_seen_a_pass = self._has_inner_passes = False
         self.reset()
+
+    def _wrap(self, dense_tables: Sequence[nn.Embedding | nn.EmbeddingBag]) -> None:
+        """DDP reads the flags of tables and parameters only once."""
+        parameters = self._weights.parameters
+        self._sparse = {table.weight for table in self._sparse_tables}.intersection(parameters)
+        """the parameters of which DDP expects sparse gradients"""
+        with ExitStack() as restoring, torch.enable_grad():
+            for table in dense_tables:
+                restoring.callback(setattr, table, "sparse", True)
+                table.sparse = False
+                self._sparse.discard(table.weight)
+            for frozen in [parameter for parameter in parameters if not parameter.requires_grad]:
+                restoring.callback(frozen.requires_grad_().requires_grad_, False)
+            self._stand_in = StandIn(self._weights)
+            self._parallel = data_parallel(self._stand_in, self._group, self._hook, unused=True, as_views=True)
+
+    def _try_tables(self) -> None:
+        """A sparse table has a dense gradient if its weight has another use too, as in a tied output layer."""
+        self._are_tables_tried = True
+        gradients = [table.weight.grad for table in self._sparse_tables]
+        are_dense = [gradient is not None and not gradient.is_sparse for gradient in gradients]
+        at_any_rank = torch.tensor(are_dense, dtype=torch.int32, device=self._weights.device)
+        with waiting(group=self._group):
+            dist.all_reduce(at_any_rank, group=self._group)
+        if dense_tables := list(compress(self._sparse_tables, at_any_rank.tolist())):
+            del self._parallel  # first, so that its hooks are gone
+            self._wrap(dense_tables)
 
     def reset(self) -> None:
         """Forget the current pass."""
@@ -119,6 +143,8 @@ class AveragingBackward:
     def finish(self) -> None:
         """Complete the mean after the pass. If that has reached no parameter, this rank adds zeros."""
         if not self._overlaps:
+            if not self._are_tables_tried:
+                self._try_tables()
             output = self._begin(None)
             self._wait_for_buckets()
             output.backward()  # type: ignore[no-untyped-call]
@@ -141,10 +167,10 @@ class AveragingBackward:
             if table.grad is None:
                 rows = table.new_empty(1, 0, dtype=torch.int64)
                 table.grad = torch.sparse_coo_tensor(rows, table.detach()[:0], table.shape, check_invariants=False)
-        if any(one.grad is not None and one.grad.is_sparse != (one in self._sparse) for one in self._parameters):
+        if any(one.grad is not None and one.grad.is_sparse != (one in self._sparse) for one in self._weights.parameters):
             raise UserError(
-                "eden can exchange sparse gradients only for an nn.Embedding or nn.EmbeddingBag whose weight has no "
-                f"other use: use sparse=False, or {LOCAL_SGD}"
+                "eden can exchange sparse gradients only for an nn.Embedding or nn.EmbeddingBag that has them in every "
+                f"step: use sparse=False, or {LOCAL_SGD}"
             )
 
     def _wait_for_buckets(self) -> None:
