@@ -167,7 +167,8 @@ class AveragingBackward:
             if table.grad is None:
                 rows = table.new_empty(1, 0, dtype=torch.int64)
                 table.grad = torch.sparse_coo_tensor(rows, table.detach()[:0], table.shape, check_invariants=False)
-        if any(one.grad is not None and one.grad.is_sparse != (one in self._sparse) for one in self._weights.parameters):
+        parameters = self._weights.parameters
+        if any(one.grad is not None and one.grad.is_sparse != (one in self._sparse) for one in parameters):
             raise UserError(
                 "eden can exchange sparse gradients only for an nn.Embedding or nn.EmbeddingBag that has them in every "
                 f"step: use sparse=False, or {LOCAL_SGD}"
