@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from manyhands.utils.config.own_code import is_of_package, is_yours
+from manyhands.utils.config.reachable import enclosed_by
 from manyhands.utils.config.variables import OF_THE_PROCESS
 
 if TYPE_CHECKING:
@@ -126,10 +127,7 @@ def _is_optimizer(given: Any) -> bool:
 
 def _closure(function: FunctionType) -> dict[str, Any]:
     """The defaults of a function and the variables of its closure."""
-    values = {"defaults": function.__defaults__, **(function.__kwdefaults__ or {})}
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        with suppress(ValueError):  # it has no value yet
-            values[name] = cell.cell_contents
+    values = {"defaults": function.__defaults__, **(function.__kwdefaults__ or {}), **enclosed_by(function)}
     numbers = {name: one for name, one in values.items() if isinstance(one, Number)}
     return values | _first_numbers.setdefault(function, numbers)
 

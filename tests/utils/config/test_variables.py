@@ -72,3 +72,7 @@ def test_counters_get_their_values_back():
         step()
         assert (inner, calls) == (1, before[0] + 1)
     assert (inner, calls, STATE["steps"], BOX[0]) == (0, *before)
+
+
+def test_whole_numbers_keep_all_their_digits():
+    assert settings_read_by(Loss(20240101, {}), Loss(20240102, {}))["Loss.g"] == ["20240101", "20240102"]

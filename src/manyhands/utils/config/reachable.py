@@ -52,6 +52,21 @@ def with_inner(code: CodeType) -> Iterator[CodeType]:
             yield from with_inner(constant)
 
 
+def enclosed_by(function: FunctionType) -> dict[str, Any]:
+    """Return the variables that a function has from the functions around it."""
+    values = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # it has no value yet
+            values[name] = cell.cell_contents
+    return values
+
+
+def globals_of(function: FunctionType) -> dict[str, Any]:
+    """Return the global variables that a function uses."""
+    used = sorted(global_names(function.__code__) & function.__globals__.keys())
+    return {name: function.__globals__[name] for name in used}
+
+
 def _is_own(function: FunctionType) -> bool:
     """Ask the globals, because a decorator gives its function the ``__module__`` of the one that it wraps."""
     return is_yours(str(function.__globals__.get("__name__")))
@@ -98,13 +113,11 @@ def _used_by(function: FunctionType) -> Iterator[object]:
     if not _is_own(function):
         return
     yield from (function.__defaults__, function.__kwdefaults__)
-    for cell in function.__closure__ or ():
-        with suppress(ValueError):  # it has no value yet
-            yield cell.cell_contents
+    yield from enclosed_by(function).values()
     codes = list(with_inner(function.__code__))
     attributes = sorted({name for code in codes for name in code.co_names})
-    for name in sorted(global_names(function.__code__) & function.__globals__.keys()):
-        yield from _with_members(function.__globals__[name], attributes, set())
+    for value in globals_of(function).values():
+        yield from _with_members(value, attributes, set())
 
 
 def _with_members(value: object, names: list[str], seen: set[int]) -> Iterator[object]:

@@ -12,12 +12,13 @@ from contextlib import contextmanager, suppress
 from enum import Enum
 from functools import lru_cache
 from itertools import pairwise
-from numbers import Real
-from types import CodeType, FunctionType
+from math import inf
+from numbers import Integral, Real
+from types import CodeType
 from typing import Any, NamedTuple
 
 from manyhands.utils.config.own_code import is_yours
-from manyhands.utils.config.reachable import global_names, own_functions, reachable, with_inner
+from manyhands.utils.config.reachable import enclosed_by, globals_of, own_functions, reachable, with_inner
 
 OF_THE_PROCESS = ("device", "rank", "local_rank", "training")
 _MOST_ENTRIES = 100
@@ -48,7 +49,7 @@ def settings_read_by(*roots: object) -> dict[str, list[str]]:
             follow((*path, member), member, inner)
 
     for function in functions:
-        for name, value in _variables_of(function).items():
+        for name, value in (globals_of(function) | enclosed_by(function)).items():
             follow((name,), name, value)
     for value in reachable(*roots):
         if is_yours(str(type(value).__module__)):
@@ -62,8 +63,10 @@ def keeping_counters(*roots: object) -> Iterator[None]:
     spaces: list[Any] = []
     cells = []
     for function in own_functions(*roots):
-        spaces += [function.__globals__, *_variables_of(function).values()]
-        cells += [(cell, value) for cell, value in _cells_of(function).values() if type(value) is int]
+        enclosed = enclosed_by(function)
+        spaces += [function.__globals__, *globals_of(function).values(), *enclosed.values()]
+        named_cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+        cells += [(cell, enclosed[name]) for name, cell in named_cells if type(enclosed.get(name)) is int]
     entries = [(space, key, value) for space in spaces for key, value in _entries(space) if type(value) is int]
     try:
         yield
@@ -79,20 +82,6 @@ def _entries(space: object) -> Iterable[tuple[Any, object]]:
     if type(space) is dict:
         return list(space.items())
     return enumerate(space) if type(space) is list and len(space) == 1 else ()
-
-
-def _variables_of(function: FunctionType) -> dict[str, object]:
-    used = sorted(global_names(function.__code__) & function.__globals__.keys())
-    variables = {name: function.__globals__[name] for name in used}
-    return variables | {name: value for name, (_, value) in _cells_of(function).items()}
-
-
-def _cells_of(function: FunctionType) -> dict[str, tuple[Any, object]]:
-    cells = {}
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        with suppress(ValueError):  # it has no value yet
-            cells[name] = cell, cell.cell_contents
-    return cells
 
 
 def _member(owner: Any, name: str) -> object:
@@ -115,8 +104,12 @@ def _text(value: Any) -> str:
         return repr(value) if "/" not in value and "\\" not in value else ""
     if isinstance(value, Enum):
         return str(value)
+    if isinstance(value, Real) and _EARLIEST_TIME < float(value) < inf:
+        return ""
+    if isinstance(value, Integral):
+        return str(int(value))
     if isinstance(value, Real):
-        return "" if _EARLIEST_TIME < float(value) < float("inf") else f"{float(value):.7g}"
+        return f"{float(value):.7g}"  # a computed one may end differently on another machine
     if isinstance(value, tuple | list | dict) and len(value) <= _MOST_ENTRIES:
         entries = value.items() if isinstance(value, dict) else enumerate(value)
         texts = [f"{key!r}: {text}" for key, entry in entries if key not in OF_THE_PROCESS and (text := _plain(entry))]
