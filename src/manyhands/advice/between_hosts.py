@@ -22,11 +22,11 @@ from manyhands.strategies.auto import (
 )
 from manyhands.strategies.capabilities import capabilities_of
 from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.networks import NetworkKind
+from manyhands.trainer.networks import NetworkKind, rate_of_each
 from manyhands.updates.chunks import GPU_CHUNK
 from manyhands.updates.eden import bits_in_buckets
 from manyhands.updates.eden_coder import bytes_by_bits
-from manyhands.utils.config.units import bytes_per_second, format_size, nanoseconds
+from manyhands.utils.config.units import format_size, nanoseconds
 from manyhands.utils.errors import UserError
 
 TOO_SHORT = "The training is too short for local steps."
@@ -133,8 +133,8 @@ class HostWorkers:
 
     @property
     def _bandwidth(self) -> float:
-        """The bytes/s that a host's connections reach."""
-        return bytes_per_second(self.network.reached(self.ranks, stalls=self.on_gpus).bandwidth)
+        """The bytes/s that a host's connections reach while all hosts send."""
+        return rate_of_each(self.network.reached(self.ranks, stalls=self.on_gpus).bandwidth, self.hosts)
 
     @property
     def _mean_seconds(self) -> float:

@@ -14,7 +14,7 @@ from manyhands.report import numbers
 from manyhands.strategies.diloco import OuterNesterov
 from manyhands.trainer.networks import NetworkKind, window_warning
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.config.units import bytes_per_second, format_rate
+from manyhands.utils.config.units import format_rate
 
 LEAST_SAVING = 5.0
 """the seconds that distributing must save. A script starts about so much later under torchrun."""
@@ -177,12 +177,12 @@ class Comparison:
         """In ascending order; empty if there are no times for other networks."""
         if not (self.at and self._uses_network) or len(self.alternatives) == 1:
             return {}
-        own = bytes_per_second(self.network.bandwidth)
+        own = self.network.rate
         return {rate: self.alternatives if rate == own else self.at(rate) for rate in sorted({own, *BANDWIDTHS})}
 
     def _edge(self, *, upwards: bool) -> tuple[float, Alternative | None]:
         """The last bandwidth at which the choice stays, and the choice beyond; None if it never changes."""
-        last = bytes_per_second(self.network.bandwidth)
+        last = self.network.rate
         rates = list(self._by_bandwidth)[:: 1 if upwards else -1]
         for rate in rates[rates.index(last) + 1 :]:
             choice = self._choose(self._by_bandwidth[rate])
@@ -194,7 +194,7 @@ class Comparison:
     def _elsewhere(self) -> Iterator[str]:
         for side, other, upwards in (("Below", "slower", False), ("Above", "faster", True)):
             rate, choice = self._edge(upwards=upwards)
-            if choice and rate == bytes_per_second(self.network.bandwidth):
+            if choice and rate == self.network.rate:
                 yield f"On a {other} link, use {choice.phrase}."
             elif choice:
                 yield f"{side} about {format_rate(rate)}, use {choice.phrase}."

@@ -20,7 +20,6 @@ from manyhands.own_loop.suitability import obstacle
 from manyhands.report import numbers
 from manyhands.report.results.target import aim, goal
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.config.units import bytes_per_second
 
 WITH_BUDGET = "This is a quick estimate. For an answer that is tuned and trained, add --budget 10min."
 
@@ -72,10 +71,10 @@ def _step_by_bandwidth(option: RankedCandidate, predictor: Predictor) -> Callabl
     configuration, seconds = option.prediction.configuration, option.prediction.step_seconds.value
 
     def at(bandwidth: float) -> Configuration:
-        return replace(configuration, network=replace(configuration.network, bandwidth=f"{bandwidth}B/s"))
+        return replace(configuration, network=configuration.network.at_rate(bandwidth))
 
     def byte_seconds(link: Configuration) -> float:
-        return 1 / bytes_per_second(link.network.reached(link.per_host, stalls=bool(predictor.profile.gpu)).bandwidth)
+        return 1 / link.network.reached(link.per_host, stalls=bool(predictor.profile.gpu)).rate
 
     @cache
     def known() -> list[tuple[float, float]]:

@@ -81,7 +81,7 @@ def advise_script(script: Script, options: AdviceOptions, resources: Resources, 
         return alternatives
 
     def at(bandwidth: float) -> list[Alternative]:
-        return on(replace(resources.network, bandwidth=f"{bandwidth}B/s"))
+        return on(resources.network.at_rate(bandwidth))
 
     comparison = Comparison(
         alternatives=on(resources.network),

@@ -10,7 +10,6 @@ from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_run
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.specification import Specification
-from manyhands.utils.config.units import bytes_per_second
 from manyhands.utils.errors import RunError, UserError
 
 FEWEST_STEPS = 4
@@ -29,7 +28,7 @@ class ThroughputModel:
         self._outlines: dict[tuple[int, int], Outline] = {}
         self._known: dict[tuple[Setting, float], float] = {}
         self._model = ModelInfo.of(self._outline(question.specification(question.single, device)))
-        self.bandwidth = bytes_per_second(question.network.bandwidth)
+        self.bandwidth = question.network.rate
         self.here: dict[Setting, float] = {}
         """of the possible settings, on the user's network"""
         self.refused: dict[Setting, str] = {}
@@ -62,7 +61,7 @@ class ThroughputModel:
     def pace(self, setting: Setting, factor: float = 1.0) -> float:
         """The seconds per sample with so many times the user's bandwidth."""
         if (setting, factor) not in self._known:
-            network = replace(self._question.network, bandwidth=f"{factor * self.bandwidth}B/s")
+            network = self._question.network.at_rate(factor * self.bandwidth)
             outline = self._outline(self._question.specification(setting, self._device, network))
             self._known[setting, factor] = self._epoch_seconds(outline) / self._question.samples
         return self._known[setting, factor]

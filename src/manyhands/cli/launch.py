@@ -20,7 +20,6 @@ from manyhands.clusters.launch import addresses
 from manyhands.clusters.launch.fingerprint import ScriptFingerprint
 from manyhands.clusters.launch.place import StartsOwnProcesses
 from manyhands.utils.bounds import Bounds, Few, Port
-from manyhands.utils.config.units import bytes_per_second, nanoseconds
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import firewall, network, output, shell, signals, terminal
 
@@ -86,7 +85,8 @@ class Launch:
     store_only: bool = False
     """host only the store, on a machine that stays"""
     emulate: str = ""
-    """run all hosts on this machine, with a link such as 100Mbit/s (Linux, root); they work in hosts/0, hosts/1 …"""
+    """run all hosts on this machine, with a link such as 100Mbit/s, 100Mbit/s,30ms or 100Mbit/s,shared (Linux, root);
+    they work in hosts/0, hosts/1 …"""
     shared_folder: bool = False
     """let all emulated hosts work in the current folder"""
     print: bool = False
@@ -418,8 +418,7 @@ def _emulate(options: Launch, command: ScriptCommand) -> int:
     script = replace(command, strategy=with_absolute_file(command.strategy)).words()
     try:
         link = network_options(options.emulate, simulated=False)
-        delay = nanoseconds(link["delay"]) / 1e9 if "delay" in link else 0.0
-        with Hosts(count, bytes_per_second(link["network"]), delay=delay) as hosts:
+        with Hosts.on_network(count, link["network"], link.get("delay", "")) as hosts:
             folders = [Path() if options.shared_folder else _make_folder(number) for number in range(count)]
             for number, folder in enumerate(folders):
                 options.say(f"host {number} is {hosts.address(number)}, and works in {folder.absolute()}")
@@ -435,7 +434,7 @@ def _emulate(options: Launch, command: ScriptCommand) -> int:
             error.problem, "start each host in its own terminal instead, with --address 127.0.0.1"
         ) from None
     except UserError as error:
-        own_names = {"--cluster.hosts": "--hosts", "--cluster.network": "--emulate", "--cluster.delay": "a latency"}
+        own_names = {"--cluster.hosts": "--hosts", "--cluster.network": "--emulate"}
         raise UserError(error.describe(lambda option: own_names.get(option, option))) from None
     return 2 if any(statuses) else 0
 

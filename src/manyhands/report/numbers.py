@@ -8,8 +8,9 @@ from typing import Any, NamedTuple
 
 from manyhands.report.cells import Cell
 from manyhands.runs.statistics import Estimate, Interval, TwoSeeds
+from manyhands.trainer.networks import is_shared, link_rate
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.config.units import bytes_per_second, format_rate, format_seconds, nanoseconds
+from manyhands.utils.config.units import format_rate, format_seconds, nanoseconds
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import Measure
 
@@ -124,7 +125,9 @@ def network(bandwidth: str, latency: str = "") -> str:
 
     Raises UserError if the texts are not a bandwidth and a time.
     """
-    said = format_rate(bytes_per_second(bandwidth)).replace(" ", _SPACE)
+    said = format_rate(link_rate(bandwidth)).replace(" ", _SPACE)
+    if is_shared(bandwidth):
+        said += f"{_SPACE}(shared)"
     seconds = nanoseconds(latency) / 1e9 if latency else 0.0
     return f"{said} with {format_seconds(seconds).replace(' ', _SPACE)} latency" if seconds >= 1e-3 else said
 

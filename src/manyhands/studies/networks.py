@@ -8,10 +8,10 @@ from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.networks import NETWORKS as NETWORKS
 from manyhands.trainer.networks import NetworkKind as NetworkKind
-from manyhands.trainer.networks import check_window
+from manyhands.trainer.networks import check_window, is_shared, link_rate
 from manyhands.trainer.networks import parse_network as parse_network
 from manyhands.trainer.specification import Specification
-from manyhands.utils.config.units import bytes_per_second, nanoseconds
+from manyhands.utils.config.units import nanoseconds
 
 INSIDE = "1us"
 """the latency within a host"""
@@ -37,8 +37,8 @@ def on_named_network(runs: Sequence[Specification], networks: Sequence[str]) -> 
     )
 
 
-def _speed(network: NetworkKind | Simulated) -> tuple[float, int]:
-    return bytes_per_second(network.bandwidth), nanoseconds(network.latency)
+def _speed(network: NetworkKind | Simulated) -> tuple[float, bool, int]:
+    return link_rate(network.bandwidth), is_shared(network.bandwidth), nanoseconds(network.latency)
 
 
 def link_inside(profile: DeviceProfile, given: str) -> str:

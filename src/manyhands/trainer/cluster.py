@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Self, TypeV
 
 from manyhands._compat.names.values import EXECUTORS, current_executor
 from manyhands.trainer.heterogeneity import Even, Heterogeneity
-from manyhands.trainer.networks import network_options
+from manyhands.trainer.networks import is_shared, link_rate, network_options
 from manyhands.utils.bounds import Bounds, Count, NotNegative, Port, Threads, Whole, WithinOne
 from manyhands.utils.config.keywords import OrText, translating
-from manyhands.utils.config.units import bytes_of, bytes_per_second, format_rate, nanoseconds
+from manyhands.utils.config.units import bytes_of, format_rate, nanoseconds
 from manyhands.utils.config.values import Component, Family, accept, accept_fields
 from manyhands.utils.errors import OptionName, UserError
 from manyhands.utils.system.network import LOOPBACK, interface_names
@@ -90,7 +90,7 @@ class Simulated(Cluster):
     """
 
     bandwidth: str = "1Gbit/s"
-    """bandwidth of each host, in each direction"""
+    """bandwidth of each host, in each direction; 100Mbit/s,shared is one channel for all hosts, as on Wi-Fi"""
     latency: str = "50us"
     """latency from host to host"""
     racks: Count = 1
@@ -134,13 +134,17 @@ class Simulated(Cluster):
             object.__setattr__(self, "executor", current_executor(self.executor))
         super().__post_init__()
         object.__setattr__(self, "slow", slow_nodes(self.slow))
-        bytes_per_second(self.bandwidth)
+        link_rate(self.bandwidth)
         nanoseconds(self.latency)
         self.slow_factors()
         if self.memory:
             bytes_of(self.memory)
+        if self.racks > 1 and is_shared(self.bandwidth):
+            raise UserError(
+                f"all hosts are on the one channel {self.bandwidth}: remove --cluster.racks", option="--cluster.racks"
+            )
         if self.uplink:
-            bytes_per_second(self.uplink)
+            link_rate(self.uplink)
             if self.racks == 1:
                 raise UserError(
                     "--cluster.uplink connects racks: add --cluster.racks 2 or more, or omit it",
@@ -189,9 +193,9 @@ class Processes(Cluster):
     hosts: Whole = 0
     """number N of hosts to emulate on this machine (needs Linux and root); node r is on host r % N"""
     network: str = "1Gbit/s"
-    """bandwidth of each emulated host, in each direction"""
+    """bandwidth of each emulated host, in each direction; 100Mbit/s,shared is one channel for all hosts"""
     delay: str = ""
-    """additional latency between emulated hosts, e.g. 5ms; needs a kernel with netem"""
+    """additional latency between emulated hosts, e.g. 5ms"""
     cpus: NotNegative = 0.0
     """cores that each emulated host may use; 0 divides the machine's cores among the hosts, with at most one core per
     host"""
@@ -222,7 +226,7 @@ class Processes(Cluster):
         self.slow_factors()
         if self.hosts:
             check_count(self.hosts)
-            check_rate(bytes_per_second(self.network))
+            check_rate(link_rate(self.network))
             if self.delay:
                 nanoseconds(self.delay)
             if self.interface:

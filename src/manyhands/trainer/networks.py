@@ -5,6 +5,7 @@ two directions differ, it is the slower one, because collectives and servers sen
 round numbers, one way, from host to host. Measure your own network with ``manyhands calibrate`` if they matter.
 """
 
+import re
 from dataclasses import dataclass, replace
 from math import ceil, inf
 from pathlib import Path
@@ -27,6 +28,25 @@ STALL_RATE = 1e6
 value is the mean for the runs of https://github.com/Neumann-Labs/ft-diloco at 50 and 100 Mbit/s."""
 MOST_STALLS = 1 / 3
 """the most that they add: a sender that halves its rate after each drop still uses three quarters of the link"""
+SHARED = ",shared"
+"""follows a bandwidth that all hosts have together, as on Wi-Fi: only one message crosses the channel at a time"""
+
+
+def is_shared(bandwidth: str) -> bool:
+    """Return whether a bandwidth is that of one channel for all hosts; see `SHARED`."""
+    return bandwidth.endswith(SHARED)
+
+
+def link_rate(bandwidth: str) -> float:
+    """Return the bytes/s that a host has while no other host sends. Raises UserError if the text is no bandwidth."""
+    return bytes_per_second(bandwidth.removesuffix(SHARED))
+
+
+def rate_of_each(bandwidth: str, hosts: int) -> float:
+    """Return the bytes/s that a host has while all hosts send."""
+    if is_shared(bandwidth):
+        return link_rate(bandwidth) / hosts
+    return link_rate(bandwidth)
 
 
 @dataclass(frozen=True)
@@ -42,6 +62,15 @@ class NetworkKind:
 
     def __str__(self) -> str:
         return self.name
+
+    @property
+    def rate(self) -> float:
+        """The bytes/s of the `bandwidth`."""
+        return link_rate(self.bandwidth)
+
+    def at_rate(self, rate: float) -> "NetworkKind":
+        """Return a copy with so many bytes/s. A shared channel stays one."""
+        return replace(self, bandwidth=f"{rate}B/s{SHARED if is_shared(self.bandwidth) else ''}")
 
     @property
     def round_trip(self) -> float:
@@ -60,15 +89,15 @@ class NetworkKind:
 
     def reached(self, connections: int, *, stalls: bool) -> "NetworkKind":
         """A copy with the rate that so many TCP connections reach together. ``stalls``: see `STALL_RATE`."""
-        nominal = bytes_per_second(self.bandwidth)
+        nominal = self.rate
         slowdown = 1 + min(STALL_RATE / nominal, MOST_STALLS) if stalls else 1.0
         rate = min(nominal / slowdown, connections * self.connection_rate)
-        return self if rate == nominal else replace(self, bandwidth=f"{rate}B/s")
+        return self if rate == nominal else self.at_rate(rate)
 
 
 def window_warning(network: NetworkKind, connections: int = 1) -> str:
     """What to do if TCP's window keeps so many connections from filling a link; empty if it does not."""
-    rate, limit = bytes_per_second(network.bandwidth), connections * network.connection_rate
+    rate, limit = network.rate, connections * network.connection_rate
     if limit >= rate:
         return ""
     megabytes = ceil(rate * network.round_trip / 1e6)
@@ -135,7 +164,7 @@ def _rounded_rate(rate: float) -> str:
 def parse_network(text: str) -> NetworkKind:
     """Read a name (``10G``), a bandwidth (``1Gbit/s``), a bandwidth and a latency (``300Mbit/s,1ms``), or a file
     from ``manyhands calibrate`` (``network.json``). The latency may be followed by TCP's window, as in
-    ``1Gbit/s,50ms,window=16MB``.
+    ``1Gbit/s,50ms,window=16MB``. With ``100Mbit/s,shared``, all hosts share one channel.
 
     Raises UserError for anything else.
     """
@@ -143,7 +172,11 @@ def parse_network(text: str) -> NetworkKind:
         return NETWORKS[text]
     if text.lower().endswith(".json"):
         return _measured(Path(text))
-    link, has_window, window = text.partition(",window=")
+    plain_text = _without_shared(text)
+    shared = SHARED if plain_text != text else ""
+    if named := NETWORKS.get(plain_text):
+        return replace(named, name=text, bandwidth=named.bandwidth + shared)
+    link, has_window, window = plain_text.partition(",window=")
     bandwidth, comma, latency = link.partition(",")
     latency = latency if comma else DEFAULT_LATENCY
     try:
@@ -154,9 +187,13 @@ def parse_network(text: str) -> NetworkKind:
     except UserError as error:
         raise UserError(
             f"unknown network '{text}': {error}. Use one of {', '.join(NETWORKS)}, or BANDWIDTH,LATENCY, e.g. "
-            "300Mbit/s,1ms"
+            f"300Mbit/s,1ms. Add {SHARED} if all hosts share one channel"
         ) from None
-    return NetworkKind(text, bandwidth.strip(), latency.strip(), window=window.strip())
+    return NetworkKind(text, bandwidth.strip() + shared, latency.strip(), window=window.strip())
+
+
+def _without_shared(text: str) -> str:
+    return re.sub(f"{SHARED}(?=,|$)", "", text, count=1)
 
 
 def _measured(file: Path) -> NetworkKind:
@@ -178,7 +215,7 @@ def _measured(file: Path) -> NetworkKind:
 
 def check_window(network: NetworkKind) -> None:
     """Raise UserError if a stated window limits the network, because the times of a training would ignore that."""
-    if network.window and network.connection_rate < bytes_per_second(network.bandwidth):
+    if network.window and network.connection_rate < network.rate:
         limit = _rounded_rate(network.connection_rate)
         raise UserError(f"only predictions know TCP's window: use the network '{limit},{network.latency}'")
 
@@ -187,8 +224,9 @@ def network_options(text: str, *, simulated: bool) -> dict[str, str]:
     """The options of a simulated cluster, or of emulated hosts, that give it this network."""
     network = parse_network(text)
     check_window(network)
-    latency_given = "," in network.name or text in NETWORKS
+    plain_text = _without_shared(text)
+    latency_given = "," in _without_shared(network.name) or plain_text in NETWORKS
     if simulated:
         return {"bandwidth": network.bandwidth} | ({"latency": network.latency} if latency_given else {})
-    delayed = "," in text or nanoseconds(network.latency) >= SHORTEST_DELAY_NS
+    delayed = "," in plain_text or nanoseconds(network.latency) >= SHORTEST_DELAY_NS
     return {"network": network.bandwidth} | ({"delay": network.latency} if delayed else {})

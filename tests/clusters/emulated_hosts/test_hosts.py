@@ -3,10 +3,14 @@
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +21,10 @@ from hypothesis import strategies as st
 from proc import TWO_WORKERS, alive, descendants
 
 from manyhands import lab
+from manyhands.clusters.emulated_hosts import medium
 from manyhands.clusters.emulated_hosts.cgroups import PREFIX
 from manyhands.clusters.emulated_hosts.hosts import Hosts, bucket, check_machine
+from manyhands.clusters.emulated_hosts.namespaces import within
 from manyhands.clusters.processes.backend import ProcessBackend, TorchrunBackend
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import ProcessRank
@@ -245,17 +251,45 @@ class TestHosts:
         assert groups_of(os.getpid()) <= before
 
     @pytest.mark.slow
-    def test_a_delay_is_kept_or_refused(self) -> None:
-        """Kernels without netem cannot delay."""
-        before = groups_of(os.getpid())
-        refusal = ""
-        try:
-            with Hosts(2, 1e8, delay=0.02) as hosts:
-                assert hosts.measure(0.05)[1] >= 0.02
-        except UserError as error:
-            refusal = str(error)
-        assert not refusal or refusal.startswith("--cluster.delay needs netem, which this kernel lacks")
-        assert groups_of(os.getpid()) <= before
+    @pytest.mark.parametrize("network", ["40Mbit/s", "40Mbit/s,shared"])
+    def test_a_delay_holds_back_each_packet_and_leaves_nothing(self, network: str) -> None:
+        groups, processes = groups_of(os.getpid()), set(descendants(os.getpid()))
+        with Hosts.on_network(2, network, "20ms") as hosts:
+            hosts.power_off(1)
+            hosts.power_on(1)
+            rate, latency = hosts.measure(0.05)
+        assert latency >= 0.02
+        assert rate > 0
+        assert groups_of(os.getpid()) <= groups
+        assert set(descendants(os.getpid())) <= processes
+
+    @pytest.mark.slow
+    @pytest.mark.parametrize("delay", ["", "2ms"])
+    def test_a_shared_channel_limits_the_sum_of_all_messages(self, delay: str) -> None:
+        """Two pairs of hosts have no link in common, so a switch would take half as long."""
+        size = 500_000
+        with Hosts.on_network(4, "80Mbit/s,shared", delay) as hosts, ThreadPoolExecutor() as threads:
+            hosts.shape(20 * MBIT)
+            began = time.perf_counter()
+            received = list(threads.map(partial(transfer, hosts, size), (0, 2), (1, 3)))
+            seconds = time.perf_counter() - began
+        assert received == [size, size]
+        assert seconds >= 2 * size / (20 * MBIT)
+
+    @pytest.mark.slow
+    def test_without_tap_devices_a_delay_is_refused(self, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+        monkeypatch.setattr(medium, "TAP_DEVICES", tmp_path / "tun")
+        with pytest.raises(UserError, match="give the network without a latency"), Hosts(2, 1e8, delay=0.02):
+            pass
+
+
+def transfer(hosts: Hosts, size: int, source: int, to: int) -> int:
+    """Send so many bytes from host to host, and return how many arrive."""
+    listener = within(hosts._namespaces[to], lambda: socket.create_server((hosts.address(to), 0)))
+    sender = within(hosts._namespaces[source], lambda: socket.create_connection(listener.getsockname()))
+    with listener, sender, listener.accept()[0] as receiver, ThreadPoolExecutor() as threads:
+        threads.submit(sender.sendall, bytes(size))
+        return len(receiver.recv(size, socket.MSG_WAITALL))
 
 
 class TestRemoval:

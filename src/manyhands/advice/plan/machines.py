@@ -11,7 +11,7 @@ from manyhands.clusters.simulated.gpus import USABLE
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.studies.networks import INSIDE, NetworkKind, in_hosts
 from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.networks import window_warning
+from manyhands.trainer.networks import SHARED, is_shared, window_warning
 from manyhands.utils import limits
 from manyhands.utils.config.units import bytes_of, bytes_per_second, nanoseconds
 from manyhands.utils.errors import UserError
@@ -42,6 +42,9 @@ class Machines:
     def __post_init__(self) -> None:
         limits.WORKERS.check(self.size, f"the cluster has {self.size:,} GPUs", "use fewer")
         bytes_per_second(self.inside)
+        for network in filter(None, (self.network, self.uplink)):
+            if is_shared(network.bandwidth):
+                raise UserError(f"a plan needs a link for each host, but {network} is one channel: remove {SHARED}")
         if self.hosts % self.sites:
             raise UserError(f"--hosts {self.hosts} cannot be divided equally among --sites {self.sites}")
         if (self.sites > 1) != bool(self.uplink):

@@ -28,6 +28,7 @@ from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Processes, Simulated
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.hardware import choose_hardware
+from manyhands.trainer.networks import link_rate
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
 from manyhands.utils.config.json_files import Json
@@ -196,7 +197,7 @@ def _talks(runtime: Runtime, pool: ProcessPool) -> dict[float, list[Json]]:
     repeats = ceil(REPEATS / ROUNDS)
     if not pool.hosts:
         return {0.0: pool.call(probes.time_communication, runtime, MESSAGES, repeats)}
-    own = bytes_per_second(pool.options.network)
+    own = link_rate(pool.options.network)
     other = own / OTHER_RATE if own >= SLOW_LINK else own * OTHER_RATE
     talks = {}
     for rate, sizes in ((other, OTHER_MESSAGES), (own, MESSAGES)):

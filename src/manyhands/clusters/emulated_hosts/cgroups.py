@@ -126,8 +126,9 @@ class ControlGroups:
         if hierarchy.version == 2:
             (group / "cgroup.subtree_control").write_text("+cpu +cpuset")
         if "cpu" in hierarchy.controllers:  # other processes of the machine must not slow down the hosts
-            file, most = ("cpu.weight", 10_000) if hierarchy.version == 2 else ("cpu.shares", 262_144)
-            (group / file).write_text(str(most))
+            _give_most_weight(hierarchy, group)
+            (group / "network").mkdir()
+            _give_most_weight(hierarchy, group / "network")
         for folder in (group, *(group / f"host{host}" for host in range(count))):
             folder.mkdir(exist_ok=True)
             if "cpuset" in hierarchy.controllers:
@@ -144,6 +145,12 @@ class ControlGroups:
     def process_files(self, host: int) -> tuple[str, ...]:
         """A process that writes its number into these files moves into the host's groups, with all its threads."""
         return tuple(str(group / f"host{host}" / "cgroup.procs") for group in self.groups)
+
+    def enter_network(self) -> None:
+        """Move this process into a group that goes before all hosts, because it carries their packets."""
+        for hierarchy, group in zip(self._hierarchies, self.groups, strict=True):
+            if "cpu" in hierarchy.controllers:
+                (group / "network" / "cgroup.procs").write_text(str(os.getpid()))
 
     def kill(self, host: int) -> None:
         """Kill the processes of a host, and wait until they are gone."""
@@ -168,6 +175,11 @@ class ControlGroups:
         for lock in self._locks:
             os.close(lock)
         self._locks.clear()
+
+
+def _give_most_weight(hierarchy: Hierarchy, group: Path) -> None:
+    file, most = ("cpu.weight", 10_000) if hierarchy.version == 2 else ("cpu.shares", 262_144)
+    (group / file).write_text(str(most))
 
 
 def quota(version: int, cpus: float) -> dict[str, str]:

@@ -7,10 +7,11 @@ payload of a TCP stream gets 1448/1514 = 95.6 % of it.
 
 A full bucket lets ``burst`` bytes pass at once, about 0.3 ms of the rate. So after a pause a message of S bytes on the
 wire takes (S - burst) / rate. A smaller burst would be less exact, because it would depend on the machine's timers.
+
+A latency, and a channel that all hosts share, are the work of a `Medium`.
 """
 
 import contextlib
-import errno
 import os
 import socket
 import statistics
@@ -20,19 +21,23 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 from manyhands.clusters.emulated_hosts import namespaces
 from manyhands.clusters.emulated_hosts.cgroups import ControlGroups
 from manyhands.clusters.emulated_hosts.errors import CannotEmulate
+from manyhands.clusters.emulated_hosts.medium import ENTRANCE, Medium
 from manyhands.trainer.cluster import PACKET_SECONDS, check_count, check_rate
-from manyhands.utils.errors import OptionName, UserError
+from manyhands.trainer.networks import is_shared, link_rate
+from manyhands.utils.config.units import nanoseconds
 
 INTERFACE = "eth0"
 QUEUE_SECONDS = 0.05
 """the queue at a port of the switch, in seconds at the rate; it fills when several hosts send to one"""
 MIN_QUEUE = 100_000
+_LONGEST_QUEUE = 2**30
 _QUEUED_PACKETS = 6
+_WARM_UP_TRIPS = 12
+"""round trips in which TCP finds its pace"""
 _SEGMENT = 1600
 """bytes: enough for one TCP segment"""
 _ROOT = 0xFFFFFFFF
@@ -94,18 +99,28 @@ class Hosts:
 
     ``rate``: bytes per second of each host's interface, in each direction. ``cpus``: cores that each host may use; by
     default the hosts share the machine's cores, with at most one each. ``delay``: additional seconds from host to host.
-    Needs Linux and root; raises UserError if the machine cannot emulate hosts.
+    ``is_shared``: whether all hosts together have that rate. Needs Linux and root; raises UserError if the machine
+    cannot emulate hosts.
     """
 
-    def __init__(self, count: int, rate: float, *, cpus: float | None = None, delay: float = 0.0) -> None:
+    def __init__(
+        self, count: int, rate: float, *, cpus: float | None = None, delay: float = 0.0, is_shared: bool = False
+    ) -> None:
         check_count(count)
         check_rate(rate)
-        self.count, self.rate, self.delay = count, rate, delay
+        self.count, self.rate, self.delay, self.is_shared = count, rate, delay, is_shared
         self.cores = sorted(os.sched_getaffinity(0)) if sys.platform == "linux" else []
         self.cpus = cpus or min(1.0, len(self.cores) / count)
         self._namespaces: list[int] = []
         self._switch = -1
         self._groups: ControlGroups | None = None
+        self._medium: Medium | None = None
+
+    @classmethod
+    def on_network(cls, count: int, network: str, delay: str = "", cpus: float | None = None) -> "Hosts":
+        """Return hosts for a ``network`` and a ``delay`` as `Processes` has them."""
+        seconds = nanoseconds(delay) / 1e9 if delay else 0.0
+        return cls(count, link_rate(network), cpus=cpus, delay=seconds, is_shared=is_shared(network))
 
     def __enter__(self) -> "Hosts":
         check_machine()
@@ -122,6 +137,9 @@ class Hosts:
 
     def close(self) -> None:
         """End all processes on the hosts, and remove the hosts."""
+        if self._medium:
+            self._medium.close()
+            self._medium = None
         if self._groups:
             self._groups.close()
             self._groups = None
@@ -168,6 +186,7 @@ class Hosts:
         for number, namespace in enumerate(self._namespaces):
             namespaces.within(namespace, self._shape_interface)
             namespaces.within(self._switch, partial(self._shape_end, _port(number)))
+        self._shape_channel()
 
     def _connect(self) -> None:
         try:
@@ -181,14 +200,19 @@ class Hosts:
         namespaces.within(self._switch, self._make_switch)
         for number, namespace in enumerate(self._namespaces):
             namespaces.within(namespace, partial(self._set_up, number))
+        if self.delay or self.is_shared:
+            assert self._groups
+            self._medium = Medium(self._switch, self.delay, self._groups.enter_network)
+            self._medium.connect("switch", {_port(host): _hardware_address(host) for host in range(self.count)})
+            self._shape_channel()
 
     def _make_switch(self) -> None:
-        with _netlink() as ip:
+        with namespaces.netlink() as ip:
             ip.link("add", ifname="switch", kind="bridge", br_forward_delay=0, br_stp_state=0, br_mcast_snooping=0)
             (switch,) = ip.link_lookup(ifname="switch")
             ip.link("set", index=switch, state="up")
             for number, namespace in enumerate(self._namespaces):
-                peer = {"ifname": INTERFACE, "net_ns_fd": namespace}
+                peer = {"ifname": INTERFACE, "net_ns_fd": namespace, "address": _hardware_address(number)}
                 ip.link("add", ifname=_port(number), kind="veth", peer=peer)
                 (port,) = ip.link_lookup(ifname=_port(number))
                 ip.link("set", index=port, master=switch, state="up")
@@ -196,34 +220,15 @@ class Hosts:
             self._shape_end(_port(number))
 
     def _set_up(self, number: int) -> None:
-        with _netlink() as ip:
+        with namespaces.netlink() as ip:
             (loopback,) = ip.link_lookup(ifname="lo")
             (interface,) = ip.link_lookup(ifname=INTERFACE)
             ip.link("set", index=loopback, state="up")
             ip.addr("add", index=interface, address=self.address(number), prefixlen=24)
-            if self.delay:
-                self._slow_down(ip, interface)
         _set_tcp("congestion_control", "reno")  # every kernel has it; BBR takes a throttled host for a slow link
         self._shape_interface()
-        with _netlink() as ip:
+        with namespaces.netlink() as ip:
             ip.link("set", index=interface, state="up")
-
-    def _slow_down(self, ip: Any, interface: int) -> None:
-        """Add a delay before the token bucket that limits what leaves a host."""
-        from pyroute2.netlink.exceptions import NetlinkError
-
-        packets = max(1000, round(4 * self.rate * self.delay / 1500))
-        try:
-            ip.tc("add", "netem", interface, handle="1:", parent=_ROOT, delay=round(self.delay * 1e6), limit=packets)
-        except NetlinkError as error:
-            if error.code not in (errno.ENOENT, errno.EOPNOTSUPP):
-                raise
-            raise UserError(
-                OptionName("--cluster.delay"),
-                " needs netem, which this kernel lacks (CONFIG_NET_SCH_NETEM): remove it; ",
-                OptionName("--cluster.network"),
-                " works without netem",
-            ) from None
 
     def _shape_interface(self) -> None:
         """Limit what leaves a host. Each connection may queue only a few packets there.
@@ -234,29 +239,36 @@ class Hosts:
         self._shape_end(INTERFACE)
         _set_tcp("limit_output_bytes", _QUEUED_PACKETS * bucket(self.rate)[0])
 
-    def _shape_end(self, name: str) -> None:
+    def _shape_channel(self) -> None:
+        """Limit the sum of all packets. The queue has room for those of all connections, so that these take turns."""
+        if self.is_shared:
+            namespaces.within(self._switch, partial(self._shape_end, ENTRANCE, queues=self.count**2))
+
+    def _shape_end(self, name: str, queues: int = 1) -> None:
         packet, burst, queue = bucket(self.rate)
-        parent = 0x00010001 if self.delay and name == INTERFACE else _ROOT
-        with _netlink() as ip:
+        limit = min(queues * queue, _LONGEST_QUEUE)
+        with namespaces.netlink() as ip:
             (index,) = ip.link_lookup(ifname=name)
             ip.link("set", index=index, gso_max_size=packet)
-            ip.tc("replace", "tbf", index, handle=_BUCKET, parent=parent, rate=int(self.rate), burst=burst, limit=queue)
+            ip.tc("replace", "tbf", index, handle=_BUCKET, parent=_ROOT, rate=int(self.rate), burst=burst, limit=limit)
 
     def measure(self, seconds: float = 0.3) -> tuple[float, float]:
         """Measure the link between the first two hosts: bytes per second of payload over TCP, and seconds of latency.
 
-        The latency is half of the median of 100 round trips of a single byte. Each wakes a thread at both ends.
+        The latency is half of the median round trip of a single byte, which wakes a thread at both ends.
         """
         assert self.count > 1, "a link connects two hosts"
+        warm_up = 0.1 + _WARM_UP_TRIPS * 2 * self.delay
+        timeout, trips = 10 + warm_up, 5 if self.delay else 100
         listener = namespaces.within(self._namespaces[1], lambda: socket.create_server((self.address(1), 0)))
         address = listener.getsockname()
-        sender = namespaces.within(self._namespaces[0], lambda: socket.create_connection(address, timeout=10))
+        sender = namespaces.within(self._namespaces[0], lambda: socket.create_connection(address, timeout))
         with listener, sender, listener.accept()[0] as receiver:
             for end in (sender, receiver):
                 end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                end.settimeout(10)
-            latency = statistics.median(_round_trips(sender, receiver, 100)) / 2
-            return _stream(sender, receiver, seconds), latency
+                end.settimeout(timeout)
+            latency = statistics.median(_round_trips(sender, receiver, trips)) / 2
+            return _stream(sender, receiver, seconds + 4 * self.delay, warm_up), latency
 
 
 def bucket(rate: float) -> tuple[int, int, int]:
@@ -317,7 +329,7 @@ def _set_tcp(name: str, value: object) -> None:
 
 
 def _set_link(name: str, state: str) -> None:
-    with _netlink() as ip:
+    with namespaces.netlink() as ip:
         (index,) = ip.link_lookup(ifname=name)
         ip.link("set", index=index, state=state)
 
@@ -326,17 +338,8 @@ def _port(number: int) -> str:
     return f"host{number}"
 
 
-@contextlib.contextmanager
-def _netlink() -> Iterator[Any]:
-    """The kernel's network configuration, in the namespace of the calling thread."""
-    from pyroute2 import IPRoute
-    from pyroute2.netlink.exceptions import NetlinkError
-
-    try:
-        with IPRoute() as ip:
-            yield ip
-    except NetlinkError as error:
-        raise UserError(f"this kernel cannot connect emulated hosts: {error}") from None
+def _hardware_address(number: int) -> str:
+    return f"02:00:00:00:00:{number + 1:02x}"
 
 
 def _round_trips(one: socket.socket, other: socket.socket, count: int) -> list[float]:
@@ -357,9 +360,8 @@ def _round_trips(one: socket.socket, other: socket.socket, count: int) -> list[f
     return times
 
 
-def _stream(sender: socket.socket, receiver: socket.socket, seconds: float) -> float:
-    """Payload bytes per second, without the first 0.1 s, in which TCP finds its pace and the buckets empty."""
-    warm_up = 0.1
+def _stream(sender: socket.socket, receiver: socket.socket, seconds: float, warm_up: float) -> float:
+    """Payload bytes per second, without the first seconds, in which TCP finds its pace and the buckets empty."""
     stop = threading.Event()
 
     def send() -> None:

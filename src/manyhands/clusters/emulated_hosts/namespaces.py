@@ -4,11 +4,14 @@ A namespace exists as long as a process, a socket or an open file refers to it, 
 So the network between processes goes when they end, for whatever reason. Nothing is stored on disk.
 """
 
+import contextlib
 import ctypes
 import os
 import threading
-from collections.abc import Callable
-from typing import TypeVar
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
+
+from manyhands.utils.errors import UserError
 
 T = TypeVar("T")
 
@@ -47,6 +50,19 @@ def within(namespace: int, act: Callable[[], T]) -> T:
         return act()
 
     return _in_thread(visit)
+
+
+@contextlib.contextmanager
+def netlink() -> Iterator[Any]:
+    """Open the kernel's network configuration, in the namespace of the calling thread."""
+    from pyroute2 import IPRoute
+    from pyroute2.netlink.exceptions import NetlinkError
+
+    try:
+        with IPRoute() as ip:
+            yield ip
+    except NetlinkError as error:
+        raise UserError(f"this kernel cannot connect emulated hosts: {error}") from None
 
 
 def _in_thread(act: Callable[[], T]) -> T:

@@ -34,7 +34,7 @@ from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.cluster import Processes
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.membership import Membership
-from manyhands.utils.config.units import bytes_per_second, nanoseconds
+from manyhands.trainer.networks import is_shared, link_rate
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system.machine_memory import return_freed_memory
 from manyhands.utils.system.network import LOOPBACK, listen, store_has_libuv, why_no_gloo
@@ -118,12 +118,7 @@ class ProcessPool:
             )
             stack.callback(self.__dict__.pop, "_store")
             if options.hosts:
-                hosts = Hosts(
-                    options.hosts,
-                    bytes_per_second(options.network),
-                    cpus=options.cpus or None,
-                    delay=nanoseconds(options.delay) / 1e9 if options.delay else 0.0,
-                )
+                hosts = Hosts.on_network(options.hosts, options.network, options.delay, options.cpus or None)
                 self.hosts = stack.enter_context(hosts)
                 self._divide_cores(options)
             stack.callback(self._end)
@@ -222,13 +217,15 @@ class ProcessPool:
         self._check_size(nodes)
         own = self.options
         same = own.hosts == options.hosts or 0 < nodes <= options.hosts <= own.hosts  # each node has a host of its own
-        if not same or own.delay != options.delay or own.interface != options.interface:
+        same_medium = own.delay == options.delay and is_shared(own.network) == is_shared(options.network)
+        if not (same and same_medium and own.interface == options.interface):
             raise UserError(
-                "the pool and the specification differ in their number of hosts, delay or interface: use another pool"
+                "the pool and the specification differ in their number of hosts, delay, shared channel or interface: "
+                "use another pool"
             )
         if not self.hosts:
             return
-        rate = bytes_per_second(options.network)
+        rate = link_rate(options.network)
         if rate != self.hosts.rate:
             self.hosts.shape(rate)
         self._divide_cores(options)

@@ -39,7 +39,7 @@ def conditions_of(experiment: Experiment) -> TrainingConditions:
         workers=workers,
         step_seconds=max(slowdowns) * step_seconds(run.batch_size),
         alone_seconds=min(slowdowns) * step_seconds(workers * run.batch_size),
-        bandwidth=profile.backend.efficiency * min(costs.bandwidth / max([1, *costs.links.values()]), costs.uplink),
+        bandwidth=profile.backend.efficiency * costs.rate_while_all_send(workers),
         latency=costs.latency / 1e9 + profile.backend.collective_seconds,
         weights=weights,
         gradient_bytes=weights * (2 if run.wire == "bf16" else 4),

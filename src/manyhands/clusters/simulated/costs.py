@@ -22,7 +22,8 @@ from manyhands.learner.mesh import Ranks
 from manyhands.nodes.collectives import Collective, HalfRing, Native, RingAllReduce, Traffic
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.experiment import Experiment
-from manyhands.utils.config.units import bytes_per_second, nanoseconds
+from manyhands.trainer.networks import is_shared, link_rate
+from manyhands.utils.config.units import nanoseconds
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,6 +43,8 @@ class Costs:
     """bandwidth of each rack's uplink, in each direction, headers included (bytes/s)"""
     machines: bool = False
     """whether each rack is a machine: only messages that leave it have the latency, and its groups share its link"""
+    is_shared: bool = False
+    """whether the hosts, or else the racks if there are any, share one channel of their bandwidth"""
 
     @classmethod
     def of(cls, experiment: Experiment, profile: DeviceProfile) -> "Costs":
@@ -52,12 +55,19 @@ class Costs:
         return cls(
             backend=profile.backend,
             machines=options.racks > 1 and (bool(profile.gpu) or experiment.racks_are_machines),
-            bandwidth=bytes_per_second(options.bandwidth),
+            bandwidth=link_rate(options.bandwidth),
             latency=nanoseconds(options.latency),
             links=options.link_factors(workers, seed),
             racks=[options.rack_of(rank, workers) for rank in range(nodes)] if options.racks > 1 else (),
-            uplink=bytes_per_second(options.uplink or options.bandwidth),
+            uplink=link_rate(options.uplink or options.bandwidth),
+            is_shared=is_shared(options.uplink or options.bandwidth),
         )
+
+    def rate_while_all_send(self, workers: int) -> float:
+        """Return the bytes/s of the slowest link, headers included."""
+        senders = len(set(self.racks)) or workers
+        uplink = self.uplink / senders if self.is_shared else self.uplink
+        return min(self.bandwidth / max([1, *self.links.values()]), uplink)
 
     def network(self, nodes: int) -> Network:
         """The network for messages."""
@@ -73,15 +83,17 @@ class Costs:
         bandwidth = self.bandwidth * self.backend.efficiency
         own = {host: bandwidth / factor for host, factor in self.links.items() if host < hosts}
         outside = self.latency if self.machines else 0
-        network = Network.star(hosts, bandwidth, self.latency - outside + round(delay * 1e9), own)
+        connect = Network.channel if self.is_shared and not self.racks else Network.star
+        network = connect(hosts, bandwidth, self.latency - outside + round(delay * 1e9), own)
         if not self.racks:
             return network
-        return network.in_racks(self.racks[:hosts], self.uplink * self.backend.efficiency, outside)
+        uplink = self.uplink * self.backend.efficiency
+        return network.in_racks(self.racks[:hosts], uplink, outside, is_shared=self.is_shared)
 
     def time_of(self, collective: Collective, profile: DeviceProfile, ranks: Ranks, numbers: int, itemsize: int) -> int:
         """The time (ns) of a collective operation of some workers. GPUs on even links use NCCL's own."""
         is_ring = isinstance(collective, Native | HalfRing) and (profile.gpu or self.machines)
-        if self.links or not (is_ring and isinstance(ranks, range)):
+        if self.links or self.is_shared or not (is_ring and isinstance(ranks, range)):
             return time_ns(collective, self.network_of(collective, max(ranks) + 1), ranks, numbers, itemsize)
         latency = self.latency / 1e9
         tiers = [Tier(1, self.bandwidth, 0.0 if self.racks or latency <= HOP_SECONDS else latency)]  # 0: within a host

@@ -51,17 +51,42 @@ class Network:
         down = [Link(bandwidth=own) for own in bandwidths.values()]
         return cls(hosts=hosts, links=(*up, *down), route=lambda source, destination: (source, hosts + destination))
 
-    def in_racks(self, racks: Sequence[int], uplink: float, latency: int = 0) -> "Network":
+    @classmethod
+    def channel(
+        cls, hosts: int, bandwidth: float, latency: int = 0, overrides: Mapping[int, float] | None = None
+    ) -> "Network":
+        """All hosts on one channel, which all flows share. The arguments are those of `star`.
+
+        A host in ``overrides`` also has a link of its own, for both directions together.
+        """
+        overrides = overrides or {}
+        own_links = {host: number for number, host in enumerate(overrides, 1)}
+
+        def route(source: int, destination: int) -> tuple[int, ...]:
+            return 0, *[own_links[host] for host in (source, destination) if host in own_links]
+
+        links = Link(bandwidth=bandwidth, latency=latency), *(Link(bandwidth=own) for own in overrides.values())
+        return cls(hosts=hosts, links=links, route=route)
+
+    def in_racks(self, racks: Sequence[int], uplink: float, latency: int = 0, *, is_shared: bool = False) -> "Network":
         """A copy with the hosts in racks: flows from one rack to another also cross the uplinks of both.
 
         racks: the rack of each host, from 0.
         uplink: bandwidth between a rack and the non-blocking core switch, in each direction (bytes/s). It is
         oversubscribed if it is less than the sum of the rack's hosts.
         latency: what the way from one rack to another adds (ns).
+        is_shared: whether the racks have no uplinks of their own, but one channel of that bandwidth.
         """
         assert len(racks) == self.hosts, (racks, self.hosts)
         route, out = self.route, len(self.links)
         into = out + max(racks) + 1
+
+        def through_channel(source: int, destination: int) -> tuple[int, ...]:
+            links = route(source, destination)
+            return links if racks[source] == racks[destination] else (*links, out)
+
+        if is_shared:
+            return replace(self, links=(*self.links, Link(bandwidth=uplink, latency=latency)), route=through_channel)
 
         def through_core(source: int, destination: int) -> tuple[int, ...]:
             here, there = racks[source], racks[destination]

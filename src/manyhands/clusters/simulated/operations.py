@@ -35,6 +35,7 @@ from manyhands.trainer.checks import check_batches, check_strategy
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.heterogeneity import Even
+from manyhands.trainer.networks import is_shared
 from manyhands.trainer.specification import Specification
 from manyhands.updates.compression import Uncompressed
 from manyhands.updates.exchange import Started
@@ -298,6 +299,8 @@ def _unplayable(specification: Specification) -> str:
         return "the computing times are random"
     if cluster.racks > 1 or not (isinstance(cluster.links, Even) and isinstance(cluster.speeds, Even)):
         return "the cluster has racks, or nodes or links of different speeds"
+    if is_shared(cluster.bandwidth):
+        return "the nodes share one channel"
     return ""
 
 

@@ -32,8 +32,9 @@ from manyhands.report.results.series import styles
 from manyhands.report.results.target import goal
 from manyhands.runs.commands import quoted
 from manyhands.runs.statistics import Interval
+from manyhands.trainer.networks import link_rate
 from manyhands.utils.config.json_files import Json, check_type
-from manyhands.utils.config.units import bytes_per_second, format_rate
+from manyhands.utils.config.units import format_rate
 from manyhands.utils.measures import Measure
 
 ADVICE = "advice.json"
@@ -293,7 +294,7 @@ def _choices(by_bandwidth: Json) -> Table:
 
 def _figure(content: Json) -> Figure:
     """The times by bandwidth, below a strip in the colour of the choice. Those far above all choices are cut off."""
-    found, own = content["by_bandwidth"], 8 * bytes_per_second(content["network"]["bandwidth"])
+    found, own = content["by_bandwidth"], 8 * link_rate(content["network"]["bandwidth"])
     rows, bandwidths = found["settings"], found["bandwidths"]
     place = bandwidths.index(own)
     top = 5 * max(rows[choice]["seconds"][column] for column, choice in enumerate(found["choices"]))

@@ -18,8 +18,8 @@ from manyhands.report.results.rows import Row
 from manyhands.report.results.series import Series, in_text, prefixes
 from manyhands.report.results.target import Needed, aim, data_of, missed, too_far_apart
 from manyhands.runs.statistics import Estimate, Interval, difference
+from manyhands.trainer.networks import link_rate
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.config.units import bytes_per_second
 
 BANDWIDTH = Axis(title="bandwidth of each worker", unit="bit/s", scale="steps", write=numbers.general)
 ON_NETWORK = "learning_on_network"
@@ -70,9 +70,7 @@ class ByNetwork:
     @cached_property
     def rates(self) -> dict[str, float]:
         """Bits per second of each network."""
-        return {
-            one["name"]: 8 * bytes_per_second(one["bandwidth"]) for one in self.series[0].runs[0].record["networks"]
-        }
+        return {one["name"]: 8 * link_rate(one["bandwidth"]) for one in self.series[0].runs[0].record["networks"]}
 
     @cached_property
     def times(self) -> Mapping[str, Mapping[Series, Needed]]:

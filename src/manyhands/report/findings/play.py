@@ -27,8 +27,9 @@ from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import estimate
 from manyhands.runs.targets import crossing
 from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.networks import link_rate
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.config.units import bytes_per_second, nanoseconds
+from manyhands.utils.config.units import nanoseconds
 from manyhands.utils.errors import UserError
 
 MOST = 16  # series that can be played
@@ -123,7 +124,7 @@ def _network(run: RunView) -> Json:
     except UserError:
         there = Simulated()
     return {
-        "bandwidth": bytes_per_second(there.bandwidth) / 1e9,
+        "bandwidth": link_rate(there.bandwidth) / 1e9,
         "latency": nanoseconds(there.latency),
         "slow": there.slow_factors(),
     }

@@ -29,7 +29,8 @@ from manyhands.studies.bench.results import (
 )
 from manyhands.studies.bench.step_time import time_in_turns
 from manyhands.trainer.cluster import Processes
-from manyhands.utils.config.units import bytes_per_second, format_seconds
+from manyhands.trainer.networks import link_rate
+from manyhands.utils.config.units import format_seconds
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.device import CPU
 
@@ -145,7 +146,7 @@ def measure_communication(
     with ProcessPool(processes, options) as pool:
         progress("the link's limit")
         rate, latency = pool.call(link_limit, pool.hosts.address(0) if pool.hosts else "127.0.0.1", nodes=2)[0]
-        limit = TcpLimit(rate, latency, bytes_per_second(options.network) if pool.hosts else None)
+        limit = TcpLimit(rate, latency, link_rate(options.network) if pool.hosts else None)
         bench.result.conditions = {**bench.result.conditions, **_conditions(limit, options, processes, repeats)}
         seconds: dict[tuple[str, int], Spread] = {}
         for operation in operations:
