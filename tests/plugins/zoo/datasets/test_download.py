@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from unittest.mock import Mock
+from urllib.parse import unquote
 
 import pytest
 from requests import exceptions
@@ -25,8 +26,13 @@ class Handler(BaseHTTPRequestHandler):
         kind = self.path.split("/")[1]
         start = int(self.headers.get("Range", "bytes=0-")[6:-1])
         self.server.asked.append((kind, start))
-        if kind == "gone" or (kind == "dying" and start):
-            self.send_error(503)
+        is_first = self.server.asked.count((kind, start)) == 1
+        if kind == "hanging-up" and is_first:
+            return
+        if kind in ("gone", "down") or (kind == "dying" and start) or (kind.startswith("busy") and is_first):
+            self.send_response(404 if kind == "gone" else 503)
+            self.send_header("Retry-After", unquote(kind.removeprefix("busy-")))
+            self.end_headers()
             return
         if kind in ("rangeless", "login"):
             start = 0
@@ -47,7 +53,16 @@ class Handler(BaseHTTPRequestHandler):
 
 
 @pytest.fixture
-def fetch_from(tiny_cifar, tmp_path, monkeypatch):
+def pauses(monkeypatch):
+    """The clock moves only in the pauses, which take no time."""
+    taken = []
+    monkeypatch.setattr(download, "sleep", taken.append)
+    monkeypatch.setattr(download, "monotonic", lambda: sum(taken))
+    return taken
+
+
+@pytest.fixture
+def fetch_from(tiny_cifar, tmp_path, monkeypatch, pauses):
     """Fetches from these kinds of servers and checks the files; returns each request's kind and first byte."""
 
     def fetch(*kinds):
@@ -99,6 +114,28 @@ def test_a_slow_server_is_left_although_each_connection_is_short(fetch_from, mon
 def test_a_slow_server_is_better_than_none(fetch_from, monkeypatch):
     monkeypatch.setattr(download, "monotonic", itertools.count(step=100).__next__)
     assert fetch_from("slow", "gone") == [("slow", 0), ("gone", 4096), ("slow", 4096)]
+
+
+@pytest.mark.parametrize(
+    ("kind", "pause"), [("busy-7", 7), ("busy-soon", 1), ("busy-Sun, 06 Nov 1994 08:49:37 GMT", 1), ("hanging-up", 1)]
+)
+def test_a_busy_server_is_asked_again_when_it_wishes(fetch_from, pauses, kind, pause):
+    assert len(fetch_from(kind)) == 2
+    assert pauses == [pause]
+
+
+@pytest.mark.parametrize(
+    ("kind", "expected"), [("down", [1, 2, 4, 8]), ("gone", []), ("busy-3600", []), ("busy-1 Jan 2999 0:00 GMT", [])]
+)
+def test_the_pauses_grow_and_end(fetch_from, pauses, kind, expected):
+    with pytest.raises(UserError, match=r"\(127.0.0.1: HTTP status \d+\)"):
+        fetch_from(kind)
+    assert pauses == expected
+
+
+def test_a_busy_server_comes_before_a_slow_one(fetch_from, monkeypatch):
+    monkeypatch.setattr(download._Pace, "check", Mock(side_effect=[download._TooSlow(1e4), *[None] * 100]))
+    assert fetch_from("busy-1", "slow") == [("busy-1", 0), ("slow", 0), ("busy-1", 4096), ("busy-1", 4096)]
 
 
 @pytest.mark.slow

@@ -1,13 +1,18 @@
 """Download a file from one of several servers. A download continues where an earlier one has stopped."""
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from email.utils import parsedate_to_datetime
 from http import HTTPStatus
+from math import ceil
 from pathlib import Path
-from time import monotonic
+from time import monotonic, sleep
 from urllib.parse import urlsplit
 
 import requests
-from urllib3.exceptions import ReadTimeoutError
+from urllib3.exceptions import ProtocolError, ReadTimeoutError
 
 from manyhands.plugins.zoo.datasets.catalogue import Source
 from manyhands.plugins.zoo.datasets.checksums import fault
@@ -19,11 +24,22 @@ _WINDOW = 10
 """seconds over which a server's rate is measured"""
 _PATIENCE = 300
 """a server is slow if it needs more seconds than this for the rest of a file"""
+_PAUSES, _LONGEST_PAUSE = (1, 2, 4, 8), 120
+"""seconds before each further request to a server that is busy, and the most that its ``Retry-After`` may ask for"""
+_BUSY = (408, 425, 429, 500, 502, 503, 504)
 _CHUNK = 4096
 
 
 class DownloadError(Exception):
     """The file did not arrive. The message says why, in a few words."""
+
+
+class _Busy(DownloadError):
+    """A failure that may pass. ``pause``: the seconds that the server has asked for."""
+
+    def __init__(self, reason: str, pause: float) -> None:
+        super().__init__(reason)
+        self.pause = pause
 
 
 class _TooSlow(Exception):
@@ -34,31 +50,43 @@ class _TooSlow(Exception):
 def downloads(sources: Sequence[Source], folder: Path) -> Iterator[Path]:
     """Yield a file with the right checksum in `folder`; ask again to get that of another source.
 
-    Slow servers are put off until all others have failed. Raises DownloadError when no source is left, and OSError.
+    Each server is asked once. Then the busy ones are asked again, with growing pauses, and only then a slow one is
+    accepted. Raises DownloadError when no source is left, and OSError.
     """
-    reasons = []
-    slow: dict[Source, float] = {}
+    reasons: dict[Source, str] = {}
     untried = sorted(sources, key=lambda source: -_size(folder / source.file.name))
-    while untried or slow:
+    busy: dict[Source, float] = {}
+    """when each may be asked again"""
+    slow: dict[Source, float] = {}
+    """the seconds that each would need"""
+    retries = Counter[Source]()
+    while untried or busy or slow:
+        may_give_up = True
         if untried:
             source = untried.pop(0)
-            may_give_up = bool(untried or slow)
+        elif busy:
+            source = min(busy, key=busy.__getitem__)
+            if (pause := busy.pop(source) - monotonic()) > 0:
+                terminal.tell(f"{reasons[source]}: trying again in {ceil(pause)} s")
+                sleep(pause)
         else:
-            source = min(slow, key=slow.__getitem__)
+            source, may_give_up = min(slow, key=slow.__getitem__), False
             del slow[source]
-            may_give_up = False
         host, path = urlsplit(source.url).hostname, folder / source.file.name
         try:
-            _download(source, path, may_give_up=may_give_up)
+            _download(source, path, may_give_up=may_give_up and bool(untried or busy or slow))
         except _TooSlow as error:
             slow[source] = error.seconds_left
             terminal.tell(f"{host} would need {error.seconds_left / 60:.0f} more minutes: looking for a faster server")
         except DownloadError as error:
-            reasons.append(f"{host}: {error}")
+            reasons[source] = f"{host}: {error}"
+            if isinstance(error, _Busy) and retries[source] < len(_PAUSES) and error.pause <= _LONGEST_PAUSE:
+                busy[source] = monotonic() + max(error.pause, _PAUSES[retries[source]])
+                retries[source] += 1
         else:
             yield path
-            reasons.append(f"{host}: the file has another content")
-    raise DownloadError("; ".join(reasons))
+            reasons[source] = f"{host}: the file has another content"
+    raise DownloadError("; ".join(reasons.values()))
 
 
 def _size(path: Path) -> int:
@@ -70,17 +98,17 @@ def _download(source: Source, path: Path, *, may_give_up: bool) -> None:
     is_continued = _size(path) > 0
     pace = _Pace() if may_give_up else None
     while (before := _size(path)) < source.file.size:
-        reason = "the file is incomplete"
+        failure: DownloadError = _Busy("the file is incomplete", pause=0)
         try:
             _receive(source, path, pace)
         except OSError as error:
             if error.errno and not isinstance(error, requests.RequestException):
                 raise  # from the disk
-            reason = _reason(error)
+            failure = _failure(error)
         except ValueError:  # from urllib3
-            reason = "the address of the proxy or of a redirection is invalid"
+            failure = DownloadError("the address of the proxy or of a redirection is invalid")
         if _size(path) <= before:
-            raise DownloadError(reason)
+            raise failure
     if fault(path, source.file):
         path.unlink()
         if not is_continued:
@@ -130,6 +158,27 @@ class _Pace:
         self._start, self._received = now, 0
 
 
+def _failure(error: OSError) -> DownloadError:
+    """Tell a failure that may pass from one that needs the user, such as a missing network."""
+    errors = requests.exceptions
+    match error:
+        case errors.HTTPError(response=response) if response is not None and response.status_code in _BUSY:
+            return _Busy(_reason(error), _seconds_until(response.headers.get("Retry-After", "").strip()))
+        case errors.ChunkedEncodingError() | errors.ConnectionError(args=[ProtocolError(), *_]):
+            return _Busy("the connection broke", pause=0)
+    return DownloadError(_reason(error))
+
+
+def _seconds_until(retry_after: str) -> float:
+    """Read a number of seconds or a date; 0 if it is neither."""
+    if retry_after.isdecimal():
+        return float(retry_after)
+    with suppress(ValueError, OverflowError):
+        date = parsedate_to_datetime(retry_after)
+        return (date.replace(tzinfo=date.tzinfo or UTC) - datetime.now(UTC)).total_seconds()
+    return 0
+
+
 def _reason(error: OSError) -> str:
     """Why a request failed, in a few words."""
     errors, text = requests.exceptions, str(error).lower()
@@ -148,8 +197,6 @@ def _reason(error: OSError) -> str:
             return "the server stopped sending"
         case errors.ConnectionError():
             return "no connection"
-        case errors.ChunkedEncodingError():
-            return "the connection broke"
         case errors.HTTPError(response=response) if response is not None:
             if response.status_code == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
                 return "the proxy needs a password"
