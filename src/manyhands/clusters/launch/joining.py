@@ -37,11 +37,11 @@ class JoinRequest:
             raise UserError(self._explain(error))
 
     def _explain(self, error: OSError) -> str:
-        rule = firewall.usual_rule(addresses.address_towards(self._store_at[0]))
+        advice = firewall.advice_for_other_machine(addresses.address_towards(self._store_at[0]))
         return (
             f"cannot reach {addresses.endpoint(*self._store_at)} ({error.strerror or error}): start 'manyhands launch "
             "--hosts N' there first, in Docker with --network host, and use the address that it prints. If it runs, "
-            f"let this host through its firewall, as in: {rule}"
+            f"let this host through its firewall: {advice}"
         )
 
     def _ask(self, question: Callable[[], T], more_seconds: float = 0.0) -> T:

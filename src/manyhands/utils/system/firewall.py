@@ -2,6 +2,7 @@
 
 import json
 import os
+import platform
 import shutil
 import subprocess
 import sys
@@ -11,41 +12,58 @@ from pathlib import Path
 from manyhands.utils.system import shell
 
 UFW_SETTINGS = Path("/etc/ufw/ufw.conf")
+DOCKER_MARK = Path("/.dockerenv")
 WSL_CREATOR = "{40E0AC32-46A5-438A-A0B2-2B479E8F2E90}"
 """the name of WSL in the firewall of Hyper-V"""
 
 
 def is_wsl() -> bool:
-    return "WSL_DISTRO_NAME" in os.environ
+    """Ask the kernel too, because ``sudo`` drops the variable. Docker's containers on that kernel are not WSL."""
+    if "WSL_DISTRO_NAME" in os.environ:
+        return True
+    return "microsoft" in platform.release().lower() and not DOCKER_MARK.exists()
 
 
 def rule_for(peer: str) -> str:
-    """The command that admits TCP connections from this IP address."""
+    """Return the command that admits TCP connections from this IP address to this machine."""
     if rule := rule_of_active_firewall(peer):
         return rule
-    if sys.platform == "linux" and not is_wsl():
-        path = os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin"])
-        if shutil.which("iptables", path=path):
-            return _iptables_rule(peer)
-        return _nftables_rule(peer, "inet filter input")
-    return usual_rule(peer)
-
-
-def usual_rule(peer: str) -> str:
-    """The command for the most common firewall of this operating system."""
     inbound = "-DisplayName manyhands -Direction Inbound -Protocol TCP -Action Allow"
-    if sys.platform == "win32":
-        return f"New-NetFirewallRule {inbound} -RemoteAddress {peer}  # in PowerShell, as administrator"
+    if sys.platform == "win32":  # a cancelled prompt leaves rules that block the program, and these win
+        program = _own_program().replace("'", "''")
+        return (
+            f"Get-NetFirewallApplicationFilter | Where-Object Program -eq '{program}' | Get-NetFirewallRule | "
+            "Where-Object Action -eq Block | Remove-NetFirewallRule; "
+            f"New-NetFirewallRule {inbound} -RemoteAddress {peer}  # in PowerShell, as administrator"
+        )
     if sys.platform == "darwin":  # its firewall knows programs, but no peers
-        python = os.path.realpath(sys.executable)
-        tool = "/usr/libexec/ApplicationFirewall/socketfilterfw"
-        return shell.join(["sudo", tool, "--add", python, "--unblockapp", python])
+        tool, program = "/usr/libexec/ApplicationFirewall/socketfilterfw", _own_program()
+        return shell.join(["sudo", tool, "--add", program, "--unblockapp", program])
     if is_wsl():
         return (
             f"New-NetFirewallHyperVRule {inbound} -VMCreatorId '{WSL_CREATOR}' -RemoteAddresses {peer}  "
             "# in Windows' PowerShell, as administrator"
         )
-    return _ufw_rule(peer)
+    if shutil.which("iptables", path=os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin"])):
+        return _iptables_rule(peer)
+    return _nftables_rule(peer, "inet filter input")
+
+
+def advice_for_other_machine(peer: str) -> str:
+    """Say how a machine whose system is unknown admits this address."""
+    return (
+        f"'launch' there prints the rule for a firewall of Linux, such as '{_ufw_rule(peer)}'. In Windows, WSL or "
+        "macOS, allow incoming connections to Python, and remove the rules that block it"
+    )
+
+
+def _own_program() -> str:
+    """Return the file that runs. In a framework build or a virtual environment, ``sys.executable`` only starts it."""
+    import psutil
+
+    with suppress(psutil.Error):
+        return str(psutil.Process().exe())
+    return os.path.realpath(sys.executable)
 
 
 def rule_of_active_firewall(peer: str) -> str:
