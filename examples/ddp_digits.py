@@ -24,10 +24,12 @@ if "RANK" not in os.environ:
     parser.error("start this script with manyhands launch or torchrun")
 
 device = torch.device("cpu")
-if torch.cuda.is_available():
-    device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
+if gpus:
+    device = torch.device("cuda", int(os.environ["LOCAL_RANK"]) % gpus)
     torch.cuda.set_device(device)
-dist.init_process_group("nccl" if device.type == "cuda" and dist.is_nccl_available() else "gloo")
+has_own_gpu = gpus >= int(os.environ["LOCAL_WORLD_SIZE"])  # NCCL refuses two processes on one GPU
+dist.init_process_group("nccl" if has_own_gpu and dist.is_nccl_available() else "gloo")
 
 digits = load_task("mnist-mini/cnn")
 dataset = TensorDataset(digits.train.inputs / 255, digits.train.targets)
