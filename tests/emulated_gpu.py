@@ -40,6 +40,7 @@ from manyhands.clusters.processes import wire
 from manyhands.clusters.simulated.executor import Executor
 from manyhands.own_loop import checks
 from manyhands.own_loop.steps.node import ScriptNode
+from manyhands.plugins.kernels.gpu.exchange import forget_trials
 
 Kind = Literal["cuda", "mps"]
 PACKAGE = Path(manyhands.__file__).parent
@@ -540,6 +541,7 @@ def emulated_gpu(kind: Kind = "cuda", index: int = 0, stand_in: torch.device = M
         pytest.skip(f"torch {torch.__version__} has no torch._C.{missing[0]}, which the emulated GPU needs")
     gpu = _gpu = EmulatedGPU(kind, index, stand_in)
     module = getattr(torch, kind)
+    forget_trials()  # they were of another GPU
     with ExitStack() as stack:
         stack.callback(_turn_off)
         patch = stack.enter_context(pytest.MonkeyPatch.context())
@@ -564,6 +566,7 @@ def emulated_gpu(kind: Kind = "cuda", index: int = 0, stand_in: torch.device = M
         patch.setattr(torch.cuda, "stream", Stream.selected)
         patch.setattr(torch.cuda, "CUDAGraph", Graph)
         patch.setattr(torch.cuda, "graph", Graph.recording)
+        patch.setattr(torch.cuda, "is_current_stream_capturing", lambda: gpu.graph is not None)
         properties = SimpleNamespace(name="an emulated GPU", total_memory=2**34)
         patch.setattr(torch.cuda, "get_device_properties", lambda device: properties)
         patch.setattr(torch.cuda, "max_memory_allocated", lambda device=None: 0)
@@ -653,7 +656,6 @@ def turn_on(place: object, index: int = 0) -> None:
     _kept[-1].__enter__()
     torch.accelerator.current_accelerator = lambda check_available=False: torch.device("cuda")  # as Accelerate asks
     torch.accelerator.current_stream = torch.cuda.current_stream
-    torch.cuda.is_current_stream_capturing = lambda: False
 
 
 def _seeing_the_gpu(backward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

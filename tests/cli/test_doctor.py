@@ -44,7 +44,7 @@ def test_text(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     titles = [line for line in lines if not line.startswith(" ")]
     assert titles == [
         *("hardware", "versions", "backends", "device of simulations", "device of processes"),
-        *("precision", "kernels", "data"),
+        *("precision", "kernels", "self-checks", "data"),
         "missing",
     ]
     assert any(line.startswith("  mnist-mini/lenet5  auto is ") for line in lines)

@@ -174,7 +174,7 @@ def each_library(request, monkeypatch, native_kernels):
             pytest.skip("this processor has only one kind of kernels")
         monkeypatch.setattr(torch.backends.cpu, "get_cpu_capability", lambda: "AVX2")
         monkeypatch.setattr(exchange, "library", native.library.__wrapped__)
-        monkeypatch.setattr(exchange, "_functions", exchange._functions.__wrapped__)
+        monkeypatch.setattr(exchange, "_load_functions", exchange._load_functions.__wrapped__)
 
 
 def awkward_tensor(draw, shape):

@@ -3,7 +3,7 @@
 import json
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from importlib import metadata
@@ -16,11 +16,13 @@ from manyhands.utils.system.terminal import wrapped
 
 DESCRIPTION = """Show what this machine has and what is missing: hardware, versions, backends and datasets.
 
-This also measures what --device auto and --precision auto would choose, which takes about ten seconds."""
+This also measures what --device auto and --precision auto would choose, which takes about ten seconds. With a GPU, it
+checks the compression there, which takes about a minute."""
 
 MODELS = ("mnist-mini/lenet5", "cifar10/resnet18")
 BATCH = 32
-TITLES = {"simulations": "device of simulations", "processes": "device of processes"}
+SECTIONS = ("hardware", "versions", "backends", "simulations", "processes", "precision", "kernels", "checks", "data")
+TITLES = {"simulations": "device of simulations", "processes": "device of processes", "checks": "self-checks"}
 """of the sections whose names do not say enough"""
 
 
@@ -46,7 +48,7 @@ def run(argv: Sequence[str]) -> int:
         for line in findings["missing"]:
             print(line)
         return 0
-    for title in ("hardware", "versions", "backends", "simulations", "processes", "precision", "kernels", "data"):
+    for title in SECTIONS:
         print(TITLES.get(title, title))
         for name, value in findings[title].items():
             print(wrapped(f"{name:<18} {_text(value)}", "  ", " " * 21))
@@ -65,14 +67,36 @@ def examine(data_dir: Path | None) -> dict[str, Any]:
     from manyhands.runs.environment import backends, hardware, versions
     from manyhands.trainer.precision_choice import has_bf16
 
+    faults: list[str] = []
+    checks = _self_checks(faults.append)  # first, because its processes need room on the GPUs
     findings: dict[str, Any] = {
         "hardware": hardware() | {"bfloat16": has_bf16(torch.device("cpu"))},
         "versions": versions() | _packages(),
         "backends": backends() | {"kernels": _has_kernels()},
         **_choices(),
+        "checks": checks,
         "data": {here.card.name: not here.missing for here in inventory(data_dir)},
     }
-    return findings | {"missing": list(_missing(findings, data_dir))}
+    return findings | {"missing": [*dict.fromkeys(faults), *_missing(findings, data_dir)]}
+
+
+def _self_checks(say: Callable[[str], None]) -> dict[str, str]:
+    """Run the checks that need only this machine, and return their results. ``say`` gets the line of each fault."""
+    import torch
+
+    from manyhands.learner.safety_net import IS_PLAIN, wants_plain
+    from manyhands.plugins.kernels.gpu import exchange, trials
+    from manyhands.utils.system.device import gpu_names
+
+    results = {"tuned paths": f"off, because {IS_PLAIN}" if wants_plain() else "on"}
+    names = gpu_names()
+    devices = [torch.device("cuda", names.index(name)) for name in dict.fromkeys(names)]
+    if torch.backends.mps.is_available():
+        devices.append(torch.device("mps", 0))
+    for device in devices:
+        coders = {str(code): exchange.examine(device, code, say) for code in trials.CODES}
+        results[f"coding on {device}"] = ", ".join(f"{code} by {coder}" for code, coder in coders.items())
+    return results
 
 
 def _has_kernels() -> bool | None:

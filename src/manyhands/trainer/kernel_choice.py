@@ -13,9 +13,11 @@ import torch
 
 from manyhands.learner.learner import Learner
 from manyhands.learner.precision import FP32, Precision
+from manyhands.learner.safety_net import IS_PLAIN, wants_plain
 from manyhands.tasks.task import Task
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.record_privacy import record_privacy
+from manyhands.utils.system import terminal
 from manyhands.utils.system.device import CPU
 
 PROVIDER = "manyhands.plugins.kernels.choice:FastKernels"
@@ -90,6 +92,10 @@ def kernels_for(
     """
     if experiment.specification.kernels == "torch":
         return Kernels(name="torch", why="asked for")
+    if wants_plain():
+        if experiment.specification.kernels != "auto":
+            terminal.warn([f"--kernels {experiment.specification.kernels} has no effect, because {IS_PLAIN}"])
+        return Kernels(name="torch", why=IS_PLAIN)
     if record_privacy(experiment.specification):
         return Kernels(name="torch", why="auto: DP-SGD needs the gradient of each record")
     return kernel_provider().choose(experiment, precision, device, threads, may_compile=may_compile)

@@ -55,10 +55,8 @@ def compiled() -> ExchangeKernels:
 
 
 def code_kernels(like: "Tensor") -> CodeKernels | None:
-    """Those for a tensor's device, if they can find its numbers by its address."""
-    import torch
-
-    if type(like) is torch.Tensor and like.is_cuda and like.is_contiguous():
+    """Return those for a tensor's device; None if PyTorch needs no check there, and nothing is faster."""
+    if not (like.is_cpu or like.is_meta):
         on_gpu: CodeKernels = resolve_name(GPU_PROVIDER)
         return on_gpu
     return compiled() if is_plain(like) else None

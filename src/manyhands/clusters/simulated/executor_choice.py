@@ -5,6 +5,7 @@ from pkgutil import resolve_name
 
 from manyhands.clusters.simulated.dispatch import dispatch_provider
 from manyhands.learner.reader import holds_open_files
+from manyhands.learner.safety_net import IS_PLAIN, wants_plain
 from manyhands.optim.optimizers import FromTask
 from manyhands.tasks.sources import Items
 from manyhands.trainer.cluster import Simulated
@@ -78,6 +79,8 @@ def _obstacle(name: str, runtime: Runtime) -> str:
     if name == "ray":
         return resolve_name(WHY_NO_RAY)() or _not_elsewhere(runtime)
     if name == "cohorts":
+        if wants_plain():
+            return IS_PLAIN
         if record_privacy(runtime.experiment.specification):
             return "DP-SGD needs the gradient of each record"
         return dispatch_provider().why_no_cohorts(runtime)

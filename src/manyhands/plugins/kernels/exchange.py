@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.autograd.graph import increment_version
 
 from manyhands.learner.fallback import Unsupported
+from manyhands.learner.safety_net import wants_plain
 from manyhands.plugins.kernels.addresses import TensorForm, address, fields, vector_address
 from manyhands.plugins.kernels.native import library
 from manyhands.updates.chunks import Piece, chunks, scratch
@@ -201,8 +202,12 @@ class _CodeLayout(ctypes.Structure):
     ]
 
 
-@cache
 def _functions() -> ctypes.CDLL | None:
+    return None if wants_plain() else _load_functions()
+
+
+@cache
+def _load_functions() -> ctypes.CDLL | None:
     try:
         functions = library()
     except Unsupported:

@@ -1,13 +1,11 @@
 """The report as one HTML page that works offline."""
 
 import json
-import os
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from importlib import import_module
 from importlib.metadata import version
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from manyhands.report import numbers
@@ -16,6 +14,7 @@ from manyhands.report.charts.figure import THEME
 from manyhands.report.document import Document, Play, Priority, Section
 from manyhands.report.files import write_file
 from manyhands.utils.errors import UserError
+from manyhands.utils.system.files import user_cache
 
 if TYPE_CHECKING:
     from jinja2 import Environment
@@ -75,8 +74,7 @@ def renderer() -> str:
     """
     from vl_convert import javascript_bundle
 
-    folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "manyhands"
-    kept = folder / f"vega-embed-{version('vl-convert-python')}.js"
+    kept = user_cache() / f"vega-embed-{version('vl-convert-python')}.js"
     try:
         return kept.read_text(encoding="utf-8")
     except (OSError, ValueError):

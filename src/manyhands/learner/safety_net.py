@@ -1,0 +1,96 @@
+"""The checks with which a tuned path proves itself against a plain one, on the user's own machine.
+
+A trial is a function that raises an error if the path is wrong. `SelfCheck.passes` runs it, lets the ranks agree, and
+prints one line if the plain path must take over.
+"""
+
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from manyhands.learner.fallback import Unsupported, trying
+from manyhands.utils.system import terminal
+
+PLAIN = "MANYHANDS_PLAIN"
+"""the environment variable that turns all tuned paths off"""
+IS_PLAIN = f"{PLAIN} is set"
+FIRST_LOOKS, LONGEST_INTERVAL = (1, 2, 3, 6, 12, 24, 48, 96, 192), 384
+"""steps. From the sixth on, they are those in which the timing of steps waits for a GPU anyway"""
+
+
+def wants_plain() -> bool:
+    """Whether the user has turned the tuned paths off."""
+    return os.environ.get(PLAIN, "").lower() not in ("", "0", "false", "no")
+
+
+def is_look(step: int) -> bool:
+    """Whether a repeated check is due in this step, from 1. The intervals double, up to a limit."""
+    return step in FIRST_LOOKS or step % LONGEST_INTERVAL == 0
+
+
+def _warn(line: str) -> None:
+    terminal.warn([line], always=True)
+
+
+@dataclass(frozen=True, kw_only=True)
+class SelfCheck:
+    """What happens if a tuned path fails its trial."""
+
+    consequence: str
+    """a clause"""
+    remedy: str
+    """for a fault that does not name its own, see `KnownFault`"""
+
+    def passes(
+        self,
+        trial: Callable[[], object],
+        *,
+        agree: Callable[[str], str] = str,
+        say: Callable[[str], object] = _warn,
+    ) -> bool:
+        """Run the trial, and ``say`` one line if it fails.
+
+        ``agree``: for a path that changes the messages. All ranks call it with their fault, which may be empty, and it
+        returns one unless they have none.
+        """
+        fault = ""
+        try:
+            with trying():
+                trial()
+        except KnownFault as known:
+            fault = str(known)
+        except Unsupported as reason:
+            fault = f"{str(reason).rstrip('.')}. {self.remedy}"
+        if fault := agree(fault):
+            say(f"{self.consequence}: {fault}")
+        return not fault
+
+
+class KnownFault(Unsupported):
+    """A fault whose remedy is known."""
+
+    def __init__(self, cause: str, remedy: str) -> None:
+        super().__init__(f"{cause}. {remedy}")
+
+
+_REPORT = "please report this with the output of 'manyhands doctor'"
+TRITON = SelfCheck(
+    consequence="PyTorch compresses the messages, which is slower",
+    remedy="Install a newer PyTorch with its own Triton; 'manyhands doctor' repeats the trial",
+)
+DEVICE_CODING = SelfCheck(
+    consequence="the CPU compresses the messages, which is slower",
+    remedy=f"Update PyTorch and the GPU's driver; if that does not help, {_REPORT}",
+)
+BACKEND = SelfCheck(
+    consequence="cannot train, because its processes have failed to add up and gather a few numbers",
+    remedy="Check the firewalls, and that GLOO_SOCKET_IFNAME names the network between the hosts, or is not set",
+)
+CODED_MEAN = SelfCheck(
+    consequence="the gradients travel uncompressed from now on, which is slower",
+    remedy=f"Install the same PyTorch and manyhands on all hosts; if that does not help, {_REPORT}",
+)
+EQUAL_WEIGHTS = SelfCheck(
+    consequence="all ranks go on with the weights and the optimizer of rank 0, and with uncompressed gradients",
+    remedy=f"Let your script change the weights in the same way at all ranks; if it does, {_REPORT}",
+)
