@@ -5,8 +5,8 @@ import torch.nn.functional as F
 from torch import nn
 
 from manyhands import Task, train
+from manyhands.learner.inspection.loss_fit import NO_SECOND_SOFTMAX, SECOND_SOFTMAX
 from manyhands.learner.inspection.profiling import profile_task
-from manyhands.learner.inspection.softmax import NO_SECOND_SOFTMAX, SECOND_SOFTMAX
 from manyhands.runs.folder import RunFolder
 from own_loop import DATA, X, Y, assert_same, mlp, specify
 

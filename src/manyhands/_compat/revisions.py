@@ -416,6 +416,8 @@ AUGMENTED_OBJECTS = 35
 """a run that began before this revision stays without augmentation, because its source has none"""
 KERAS_BYTES = 38
 """a run that began before this revision goes on dividing its inputs, because its weights were trained for that"""
+CODED_LABELS = 42
+"""a run that began before this revision keeps its metric and its clients' tests, so that its rows can be compared"""
 
 REVISIONS: dict[int, Revision] = {
     1: Revision("only averages statistics, such as those of batch norm", _changed_statistics),
@@ -463,6 +465,7 @@ REVISIONS: dict[int, Revision] = {
     39: Revision("checks the options of your own strategies, and counts the time of their computing", _own_strategy),
     40: Revision("draws new clients, batches and noise after --pretrained on the same data", _repeated_its_draws),
     41: Revision("gives eden scales for all rows and columns, and sends its gradients during the backward pass", _eden),
+    CODED_LABELS: Revision("finds the classes of yes-or-no models, and of labels in other forms", _corrects("labels")),
 }
 
 

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, replace
 from functools import cached_property
+from math import inf
 from pathlib import Path
 
 from manyhands.advice.settings import Setting, usual_strategies
@@ -75,7 +76,8 @@ class Question:
 
     @cached_property
     def preparations(self) -> Preparations:
-        return Preparations(self.task)
+        target = inf if self.target is None else self.target  # the targets of trials must not change the metric
+        return Preparations(replace(self.task, study_target=target))
 
     @cached_property
     def alone(self) -> Experiment:

@@ -85,7 +85,7 @@ def _guessed(task: Task) -> float | None:
     assert task.validation is not None
     data, metric = task.validation, task.metrics[0]
     if metric.name == ACCURACY.name:
-        labels = data.labels(read=True) if task.classes else None
+        labels = task.known_labels(data, read=True) if task.classes else None
         return None if labels is None else float(np.unique(labels, return_counts=True)[1].max() / len(labels))
     if not isinstance(metric, Metric) and metric != LOSS:
         return None

@@ -127,6 +127,7 @@ def _estimate(options: Advise, name: str, budget: Budget) -> "Advice":
     alone = [Single()] if 1 in resources.counts else []
     configurations = configurations_of(asked, [*alone, *(strategies if several else ())], options.seed)
     task = load_task(name, output.data_dir, augment=options.augment)
+    task = replace(task, study_target=options.target)
     headline, target = task.metrics[0], options.target
     if task.acting:
         raise UserError(

@@ -372,9 +372,9 @@ def _batches(samples: int, size: int, owners: np.ndarray | None) -> Iterator[np.
 def _cross_entropy(task: Task, outputs: Tensor, targets: Tensor) -> Tensor:
     """Without label smoothing, and of each sample if that has one class."""
     logits = as_logits(outputs) if task.traits and task.traits.test_probabilities else outputs
-    if targets.dim() > 1:
+    if logits.dim() > 2 and targets.dim() > 1:
         return CrossEntropy()(logits, targets)
-    return F.cross_entropy(logits.float(), targets, reduction="none")
+    return F.cross_entropy(logits.float(), targets.flatten(), reduction="none")
 
 
 class _Sums:
@@ -399,10 +399,15 @@ class _Sums:
         if has_loss(outcome):
             self._add_loss(outcome, count)
         if self._classifies:
-            logits, classes = logits_of(outcome.outputs), len(self._task.classes)
-            if logits.shape != (count, classes):
-                raise UserError(f"the model must return [b, {classes}], one number per class, not {list(logits.shape)}")
-            self._classes.append(torch.stack([outcome.targets.long(), logits.argmax(1)]))
+            outputs, coding = logits_of(outcome.outputs), self._task.coding
+            if coding.is_binary and count == 1:
+                outputs = outputs.reshape(-1)  # squeeze() leaves a single sample no dimension
+            if outputs.shape[:1] != (count,) or not coding.fits(outputs):
+                raise UserError(
+                    f"the model must return [b, {coding.outputs}], one number per class, not {list(outputs.shape)}"
+                )
+            true = coding.classes_of(torch.atleast_1d(outcome.targets))
+            self._classes.append(torch.stack([true, coding.predicted(outputs)]))
         for metric, total in self._means.items():
             self._means[metric] = total + to_float64(per_sample(metric.of, outcome.outputs, outcome.targets).sum())
         if self._metric_states:

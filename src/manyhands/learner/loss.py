@@ -77,10 +77,10 @@ def by_class(logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
     """Logits [n, classes] and targets [n], from targets [b, …] and logits [b, classes, …] or [b, …, classes]."""
     if targets.dim() < 2 or targets.is_floating_point():
         return logits, targets
+    if targets.shape[1:] == (1,) and logits.dim() == 2:  # class numbers in a column
+        return logits, targets.flatten().long()
     second, last = logits.shape[:1] + logits.shape[2:] == targets.shape, logits.shape[:-1] == targets.shape
     if second == last and not (second and targets.dim() > 2):  # images have their channels first
-        if targets.shape[1:] == (1,) and logits.dim() == 2:
-            raise UserError(f"the targets {list(targets.shape)} must be one class for each sample: use .squeeze(1)")
         raise UserError(
             f"the logits {list(logits.shape)} do not show which of their dimensions has the classes of the targets "
             f"{list(targets.shape)}: give the task a loss"

@@ -4,21 +4,13 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-_OVER_CLASSES = {F.cross_entropy, F.nll_loss}
-_LOSSES = {
-    *_OVER_CLASSES,
-    F.binary_cross_entropy,
-    F.binary_cross_entropy_with_logits,
-    F.mse_loss,
-    F.l1_loss,
-    F.smooth_l1_loss,
-    F.huber_loss,
-}
-"""torch's functions that compare outputs with targets"""
+from manyhands.learner.torch_losses import CLASS, TORCH_LOSSES
+
+_LOSSES = {function for function, loss in TORCH_LOSSES.items() if loss.is_weighed}
+_OVER_CLASSES = {function for function in _LOSSES if TORCH_LOSSES[function].decides == CLASS}
 _SUMS, _MEANS = {torch.sum, Tensor.sum}, {torch.mean, Tensor.mean}
 _DIVISIONS = {torch.div, Tensor.div, Tensor.__truediv__}
 _REDUCTIONS = _SUMS | _MEANS | _DIVISIONS

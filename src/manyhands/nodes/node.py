@@ -46,6 +46,7 @@ from manyhands.nodes.watched_plan import MET_END, READ_LENGTH, WatchedPlan, Watc
 from manyhands.optim.loss_scaling import LossScaler, is_skipped, skipped
 from manyhands.optim.optimizers import Optimizer
 from manyhands.optim.schedule import Tick, TrainingPlan
+from manyhands.tasks.profile import LossFit
 from manyhands.tasks.rollouts import Actor
 from manyhands.tasks.sampler import Batch, Sampler, TurnSampler
 from manyhands.tasks.shapes import hooks_on
@@ -1626,9 +1627,11 @@ class Node:
 
     def _add_loss(self, loss: float, samples: float, step: int) -> None:
         if not isfinite(loss):
+            fit = self.tester.traits.loss_fit if self.tester else LossFit()
+            usual = f"a smaller --lr (now {self.lr:g}) or --optimizer.clip-norm may help"
             raise DivergedError(
                 f"the loss is {loss} at step {step} of worker {self.rank}: the training diverged",
-                advice=f"; a smaller --lr (now {self.lr:g}) or --optimizer.clip-norm may help",
+                advice=fit.advice_on_divergence(self.account.loss_sum, usual),
             )
         self.account.loss_sum += loss * samples
         self.account.loss_samples += samples

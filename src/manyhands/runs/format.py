@@ -492,6 +492,8 @@ class SitesModelRecord(TypedDict):
     """the dense layers in the order in which they compute, if that is not their order in the model"""
     known: bool
     classes: list[str]
+    metrics: NotRequired[list[str]]
+    """the names of the default metrics, if they do not follow from the classes"""
     kernels: Literal["native", "winograd", "dense", "channels-last", "cuda-graph", "torch"]
 
 

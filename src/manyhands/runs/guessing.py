@@ -32,7 +32,7 @@ def entropy(counts: np.ndarray) -> float:
 
 def beats_frequencies(cross_entropy: float | None, counts: np.ndarray) -> bool:
     """Whether a model's probabilities are clearly better than the frequencies of the classes."""
-    return cross_entropy is not None and cross_entropy < (1 - CLEARLY) * entropy(counts)
+    return cross_entropy is not None and 0 <= cross_entropy < (1 - CLEARLY) * entropy(counts)
 
 
 def tells_classes_apart(confusion: np.ndarray) -> bool:

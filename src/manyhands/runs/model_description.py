@@ -41,12 +41,16 @@ class ModelDescription(TypedDict):
     named: bool
     """whether that name has the model and its options, and not Python code"""
     classes: list[str]
+    threshold: NotRequired[Finite]
+    """if a single output decides between two classes: the value above which it predicts the second"""
     images: NotRequired[ImagesRecord]
     table: NotRequired[TableRecord]
 
 
 def describe(task: Task) -> ModelDescription:
     description = ModelDescription(task=task.name, named=names_data(task.name), classes=list(task.classes))
+    if task.coding.is_binary and task.coding.threshold is not None:
+        description["threshold"] = task.coding.threshold
     samples = task.train if isinstance(task.train, Samples) else None
     if task.encoding:
         usual_shape = [] if task.classes else [1]
@@ -65,7 +69,7 @@ def save_description(task: Task, folder: RunFolder) -> None:
     if task.schema:
         folder.write_bytes(SCHEMA, task.schema.to_text().encode())
     has_class_names = are_names(task.classes) and not isinstance(task.train, Samples)  # their order may be the run's
-    if task.schema or names_data(task.name) or has_class_names:
+    if task.schema or names_data(task.name) or has_class_names or task.coding.is_binary:
         folder.write_json(DESCRIPTION, describe(task))
 
 

@@ -222,7 +222,8 @@ def run_and_report(
 
     networks = [parse_network(one) for one in study.networks]
     summary = RunSummary(workers=False, rates=_shares_rate(study))
-    tasks = StudyTasks(task, data_dir)
+    targets = (study.target, *(one.until for one in study.specifications))
+    tasks = StudyTasks(task, data_dir, next((target for target in targets if target is not None), None))
 
     def run(plan: StudyPlan, folder: Path) -> None:
         shown = partial(watching, scored_on=plan.scored_on, summary=summary)

@@ -26,7 +26,7 @@ from manyhands.tasks.partition import Iid, Partition
 from manyhands.tasks.registry import load_task, outline_task, recorded_task
 from manyhands.tasks.task import Task
 from manyhands.trainer.callback import Observer
-from manyhands.trainer.checks import check_compared
+from manyhands.trainer.checks import check_compared, check_loss
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.edited_code import check_loaded_code
 from manyhands.trainer.experiment import Experiment
@@ -37,6 +37,7 @@ from manyhands.trainer.run_record import describe_copy
 from manyhands.trainer.specification import Specification, with_defaults
 from manyhands.trainer.trainer import Trainer, describe_failure
 from manyhands.utils.errors import BusyError, RunError, UserError
+from manyhands.utils.measures import LOSS
 from manyhands.utils.system import terminal
 from manyhands.utils.system.capacity import most_processes
 
@@ -54,8 +55,8 @@ class Display(Protocol):
 class StudyTasks:
     """The tasks of a study and its trials. Each is loaded and examined once; a given ``task`` replaces all others."""
 
-    def __init__(self, task: Task | None = None, data_dir: Path | None = None) -> None:
-        self._task, self._data_dir = task, data_dir
+    def __init__(self, task: Task | None = None, data_dir: Path | None = None, target: float | None = None) -> None:
+        self._task, self._data_dir, self._target = task, data_dir, target
         self._known: dict[tuple[object, ...], Preparations] = {}
         self.has_begun = False
         """whether runs have been planned. Later ones go on with the same code, even if you edit its files"""
@@ -65,6 +66,8 @@ class StudyTasks:
         key = run.task, run.augment, out if is_fine_tuning(run.task) else None
         if key not in self._known:
             task = self._task or _load(run.task, run.augment, self._data_dir, out)
+            if self._target is not None:
+                task = replace(task, study_target=self._target)
             self._known[key] = Preparations(task, keeps_loaded=False)
         return self._known[key]
 
@@ -117,6 +120,9 @@ def run_study(
     if begun:
         _keep_if_damaged(folder, tell)
     runs = [_Run(one, kept.folder_for(one), name) for one, name in zip(planned, names, strict=True)]
+    for run in runs:
+        if not run.folder.is_begun():
+            check_loss(run.planned.task)
     _find_twins(runs)
     _write_record(folder, study, command, runs)
     for run in runs:
@@ -147,11 +153,36 @@ def _plan(study: StudyPlan, tasks: StudyTasks, out: Path) -> "list[_Planned]":
     """The distinct runs of a study; raises UserError if one is impossible."""
     wanted = [_Planned.of(one, tasks.of(one, out), checks_code=not tasks.has_begun) for one in study.specifications]
     tasks.has_begun = True
+    wanted = _with_stored_labels(wanted, study.target, out)
     check_compared([(one.specification, one.task) for one in wanted])
     for one in wanted:
         one.task.metrics[0].check_target(study.target, "--target")
     chosen = [one for one in wanted if one.specification.strategy.name == "auto"]  # their runs say why they are chosen
     return list({one.identity: one for one in [*wanted, *chosen]}.values())
+
+
+def _with_stored_labels(planned: "list[_Planned]", target: float | None, out: Path) -> "list[_Planned]":
+    """Plan the runs without their coding of labels, if the folder has some from a release that lacked it.
+
+    Those have no accuracy. So they are trained again if the study asks for one, or if a new run needs the classes.
+    """
+    coded = [one for one in planned if "labels" in one.task.corrected]
+    if not coded or any(target is not None and one.task.metrics[0] != LOSS for one in coded):
+        return planned
+    records = _Kept.read(out, ()).records.values()
+    stored = [(one, record) for one in coded for record in records if one.has_options_of(record)]
+    if not stored or not all(one.why_not(record) for one, record in stored):
+        return planned
+    shared = {one.preparations for one in coded}
+    plain = {own: Preparations(replace(own.task, codes_labels=False), keeps_loaded=False) for own in shared}
+    with suppress(UserError):
+        again = [
+            _Planned.of(one.specification, plain.get(one.preparations, one.preparations), checks_code=False)
+            for one in planned
+        ]
+        if any(one.has_options_of(record) and not one.why_not(record) for one in again for record in records):
+            return again
+    return planned
 
 
 def _load(name: str, augment: bool, data_dir: Path | None, out: Path) -> Task:

@@ -46,6 +46,8 @@ def are_classes(targets: Any) -> bool:
 
 def check_classes(targets: Any, classes: int, kind: str, places: np.ndarray) -> None:
     """Raise UserError unless the samples at these places, of a kind such as ``training``, have one class each."""
+    if isinstance(targets, Tensor) and targets.shape[1:] == (1,):
+        targets = targets.flatten()
     if not are_classes(targets) or len(targets) != len(places):
         raise UserError(f"the targets of the {kind} samples {places.tolist()} are not one class for each")
     if len(wrong := ((targets < 0) | (targets >= classes)).nonzero()):

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import torch
 
 from manyhands.tasks.cost import Cost, ForwardWork
+from manyhands.tasks.labels import LabelCoding
 from manyhands.utils.observations import Observations
 
 FEW, EXAMPLES = 2, 4
@@ -39,6 +40,30 @@ class Feature(Enum):
     NAMES_DEVICE = "the task's code names a GPU"
 
 
+class LossFit(NamedTuple):
+    """How the task's loss suits the outputs and targets, if it is one of torch's."""
+
+    lowest: float | None = None
+    """the lowest value that it has for outputs and targets that suit it; None if that is unknown"""
+    rule: str = ""
+    """what it takes, as a sentence; empty without a ``lowest`` value"""
+    misfit: str = ""
+    """what the trial step has given it instead, with a remedy"""
+    is_hopeless: bool = False
+    """whether no training can work with this ``misfit``"""
+
+    def too_low(self, loss: float | None) -> str:
+        """Explain a loss that is below the lowest value; return "" for any other."""
+        if self.lowest is None or loss is None or not loss < self.lowest - 1e-3:
+            return ""
+        return f"the loss is below {self.lowest:g}, which is a fault and no progress. {self.misfit or self.rule}"
+
+    def advice_on_divergence(self, last_loss: float | None, usual: str) -> str:
+        """Return what follows "the training diverged": the ``usual`` advice, unless the loss is at fault."""
+        cause = self.misfit if self.is_hopeless else self.too_low(last_loss)
+        return f"; {cause or usual}"
+
+
 @dataclass(frozen=True, kw_only=True)
 class Traits:
     """How a model behaves, as far as that matters for the way in which a run computes."""
@@ -58,6 +83,9 @@ class Traits:
     """whether the model or the step computes the loss"""
     classifies: bool = True
     """whether it is known which of the task's classes the model predicts"""
+    coding: LabelCoding | None = None
+    """how the outputs predict labels; None if there is simply one for each class, or if they predict none"""
+    loss_fit: LossFit = field(default_factory=LossFit)
     probabilities: bool = False
     """whether the default loss gets probabilities in training, and not logits"""
     test_probabilities: bool = False

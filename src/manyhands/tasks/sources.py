@@ -62,6 +62,10 @@ class Source(ABC):
     def labels(self, *, read: bool = False) -> Indices | None:
         """The targets, int64 [n]; None if they are no classes, or unknown unless it may ``read`` all samples."""
 
+    def all_targets(self, *, read: bool = False) -> Tensor | None:
+        """The targets in any form, [n, …]; None if they are no tensor, or unknown unless it may ``read`` them."""
+        return None
+
     @property
     @abstractmethod
     def digest(self) -> str:
@@ -187,6 +191,9 @@ class Samples(Source):
 
     def labels(self, *, read: bool = False) -> Indices | None:
         return self.targets.cpu().numpy() if are_classes(self.targets) else None
+
+    def all_targets(self, *, read: bool = False) -> Tensor:
+        return self.targets
 
     def to(self, device: torch.device) -> "Samples":
         return self.each(lambda tensor: tensor.to(device))
@@ -349,6 +356,26 @@ class Items(Source):
         if read and self._labels is None:
             vars(self)["_labels"] = self._read_labels()
         return self._labels
+
+    def all_targets(self, *, read: bool = False) -> Tensor | None:
+        if not (is_read_lazily(self) or self.convert):
+            targets = self.dataset.targets
+            return targets[torch.from_numpy(self.places)] if isinstance(targets, Tensor) else None
+        return self._read_targets if read or "_read_targets" in vars(self) else None
+
+    @cached_property
+    def _read_targets(self) -> Tensor | None:
+        rows: list[Tensor] = []
+        with terminal.bar("reading labels", len(self), "items") as bar:
+            for place in range(len(self)):  # one by one, or collate could mix them
+                row = targets_of(self.read(np.array([place]), 0))
+                if not isinstance(row, Tensor) or row.dim() not in (1, 2) or len(row) != 1:
+                    return None
+                if rows and row.shape != rows[0].shape:
+                    return None
+                rows.append(row)
+                bar.move(place + 1)
+        return torch.cat(rows)
 
     @cached_property
     def _labels(self) -> Indices | None:

@@ -19,12 +19,13 @@ from manyhands.tasks.classes import align
 from manyhands.tasks.data import Conversion, DataPart, ItemStream
 from manyhands.tasks.frames import Tables, has_frame
 from manyhands.tasks.keras_models import as_function, is_keras_model, is_of_keras, with_outputs_first
+from manyhands.tasks.labels import LabelCoding, are_distributions, has_one_number
 from manyhands.tasks.loaders import Loaders
 from manyhands.tasks.metrics import Metric, PerSample, as_measures
 from manyhands.tasks.pairs import read_pairs
 from manyhands.tasks.partition.features import check_groups, match_groups
 from manyhands.tasks.plugins import tabular
-from manyhands.tasks.profile import Profile, Traits
+from manyhands.tasks.profile import LossFit, Profile, Traits
 from manyhands.tasks.rollouts import Acting
 from manyhands.tasks.schema import Encoding, Schema
 from manyhands.tasks.shapes import copy_of, takes_inputs, without_weights
@@ -88,6 +89,7 @@ class Task:
     """the task's name in reports; default: ``custom/`` and the model's name"""
     classes: tuple[str, ...] = ()
     """the names of the classes, in the order of the model's outputs; default: those in the data, or the class numbers.
+    A model with a single output can have two classes, no and yes.
     If a dataset names its classes, as an ``ImageFolder`` does, its targets are renumbered to match this order"""
     loss: Callable[[Any, Any], Tensor] | None = None
     """compares outputs with targets, and returns one number for the batch or for each sample; default: the loss that
@@ -137,8 +139,13 @@ class Task:
     """the names of the clients, if each has its own dataset; `groups` then has their numbers"""
     inferred_clients: tuple[str, ...] = field(default=(), repr=False)
     """the parts of the data whose equally long pairs are taken as clients"""
-    corrected: tuple[Literal["classes", "accents"], ...] = field(default=(), repr=False)
-    """what was changed in the data: the numbers of classes, or accents that were characters of their own"""
+    corrected: tuple[Literal["classes", "accents", "labels"], ...] = field(default=(), repr=False)
+    """what was changed in the data: the numbers of classes, or accents that were characters of their own. ``labels``:
+    the targets count as labels, although they are no plain class numbers"""
+    codes_labels: bool = field(default=True, repr=False)
+    """false for a stored run in which only plain class numbers were labels"""
+    study_target: float | None = field(default=None, repr=False)
+    """the target of the study that trains the task, which may decide its default metric"""
     syncs_norms: bool = field(default=True, repr=False)
     """false for a stored run in which SyncBatchNorm was each worker's own batch norm"""
     augment_option: Literal["unused", "applied", "ignored"] = field(default="unused", repr=False)
@@ -332,6 +339,10 @@ class Task:
             )
             if targets.dim() == 1 and targets.equal(targets.round()):
                 problem += ". If they are classes, convert them with .long()"
+            elif has_one_number(targets) and targets.eq(targets.bool()).all():
+                problem += ". For yes or no, that is nn.BCEWithLogitsLoss()"
+            elif are_distributions(targets):
+                problem += ". For one-hot or soft labels, that is nn.CrossEntropyLoss()"
         elif not are_classes(targets):
             return classes  # one for each pixel or token
         else:
@@ -552,12 +563,30 @@ class Task:
             return len(self.train)
         return len(self.train) * self.acting.algorithm.length // self.acting.algorithm.passes
 
+    @property
+    def coding(self) -> LabelCoding:
+        """How targets and outputs stand for the task's classes."""
+        return (self.traits and self.traits.coding) or LabelCoding(outputs=len(self.classes))
+
+    @property
+    def loss_fit(self) -> LossFit:
+        """What the trial step has shown about the loss."""
+        return self.traits.loss_fit if self.traits else LossFit()
+
+    def known_labels(self, samples: Source, *, read: bool = False) -> Indices | None:
+        """The classes of the samples, int64 [n]; None if they have none, or are unknown unless it may ``read``."""
+        numbers = samples.labels(read=read)
+        if "labels" not in self.corrected or not self.classes:
+            return numbers
+        targets = samples.all_targets(read=read) if numbers is None else torch.from_numpy(numbers)
+        return None if targets is None else self.coding.classes_of(targets).cpu().numpy()
+
     def labels(self, samples: Source, *, needed: bool = False) -> Indices:
         """The classes of the samples, int64 [n], for partitions; all 0 if the task has none.
 
         If a Dataset does not list them, they are all 0 as well, unless they are ``needed``: then all items are read.
         """
-        labels = samples.labels(read=needed) if self.classes else None
+        labels = self.known_labels(samples, read=needed) if self.classes else None
         if labels is None and needed and self.classes:
             raise UserError(
                 f"the partition needs the classes of {self.name}: make them the last part of each item, or call them "

@@ -46,15 +46,18 @@ def poor_result(
 
     ``untrained``: the row of the history from before the training, if there is one.
     """
+    if tester.task.loss_fit.too_low(final.loss):  # the recorder has warned of it
+        return ""
     metric = _deciding_metric(final)
     if not isfinite(value := final.value(metric)):
         return ""
     comparison = _Comparison(final, metric, tester, weights)
     for find in (comparison.guess, partial(comparison.untrained, untrained, evaluate_untrained)):
         if (baseline := find()) and not comparison.beats(baseline):
+            advice = tester.task.loss_fit.misfit or "Try another --lr or a longer training, and check the targets"
             return (
                 f"{POOR_RESULT}the test {metric.name} is {_shown(metric, value)}, and {baseline.name} gives "
-                f"{_shown(metric, baseline.value)}. Try another --lr or a longer training, and check the targets"
+                f"{_shown(metric, baseline.value)}. {advice[0].upper()}{advice[1:]}"
             )
     return ""
 
@@ -88,12 +91,18 @@ class _Comparison:
         if task.loss is None and not task.step:
             return True
         with suppress(Exception):  # as in `guess`
-            guessed = self._evaluate_constant(self._log_frequencies()).value(LOSS)
+            guessed = self._evaluate_constant(self._by_frequency()).value(LOSS)
             return isclose(guessed, entropy(self._counts), rel_tol=0.01)  # so the task's loss is a cross-entropy
         return False
 
-    def _log_frequencies(self) -> Tensor:
-        return torch.from_numpy(self._counts / self._counts.sum()).float().clamp(min=1e-9).log()
+    def _by_frequency(self) -> Tensor:
+        """The outputs for a sample that give each class its share of the test samples."""
+        coding = self._task.coding
+        outputs = coding.guess(torch.from_numpy(self._counts / self._counts.sum()).float())
+        if coding.is_binary:  # the loss needs the model's own shape, with or without a column
+            inputs = (part.to(self._tester.device) for part in self._task.example(2)[:-1])
+            return outputs.reshape(self._tester.outputs(self._weights, *inputs).shape[1:])
+        return outputs
 
     def beats(self, baseline: _Baseline) -> bool:
         value, loss = self._final.value(self._metric), self._final.loss
@@ -143,7 +152,7 @@ class _Comparison:
             return None
         with suppress(Exception):  # the user's step, loss or metric may need more than a model with such outputs
             if self._final.classes:
-                return self._constant(_BY_FREQUENCY, self._log_frequencies())
+                return self._constant(_BY_FREQUENCY, self._by_frequency())
             return self._guess_from_targets()
         return None
 
@@ -167,6 +176,9 @@ class _Comparison:
             return None
         shape = outputs.shape[1:]
         targets = train.targets if isinstance(train, Samples) else task.unpack(_spread(train, AVERAGED))[-1]
+        if task.coding.is_multi_label:
+            shares = (task.coding.classes_of(targets) == 1).float().mean(0)
+            return self._constant("guessing by the frequencies of the labels", task.coding.guess(shares))
         if example.is_floating_point():
             fits = outputs.numel() == example.numel()
             return self._constant("always guessing the mean", targets.nanmean(0).reshape(shape)) if fits else None

@@ -63,10 +63,20 @@ def check_task(experiment: Experiment) -> None:
         raise UserError(f"{task.name} has a loss of its own: remove the options that begin with --loss")
     if task.classes:
         return
+    lack, advice = f"{task.name} has none", "use iid. If its targets are class numbers, give the task classes="
+    if task.coding.is_multi_label:
+        lack = f"a sample of {task.name} can have several labels"
+        advice = "use iid, or give the task groups= and use the partition groups"
     if spec.partition.assigning.by_class:
-        raise UserError(f"partition '{spec.partition}' divides classes, but {task.name} has none: use iid")
+        raise UserError(f"partition '{spec.partition}' divides classes, but {lack}: {advice}")
     if any(isinstance(fault, LabelFlip) for fault in spec.faults):
-        raise UserError(f"label-flip changes classes, but {task.name} has none")
+        raise UserError(f"label-flip changes classes, but {lack}")
+
+
+def check_loss(task: Task) -> None:
+    """A loss with which no training can work. Only new runs are checked, so that stored ones still open."""
+    if task.loss_fit.is_hopeless:
+        raise UserError(task.loss_fit.misfit)
 
 
 def _check_keras(experiment: Experiment) -> None:

@@ -35,6 +35,7 @@ from manyhands.trainer.record_privacy import record_privacy
 from manyhands.trainer.specification import QUICKLY_TESTED, Specification
 from manyhands.trainer.split import with_classes_of_data
 from manyhands.trainer.strategy_choice import AnyExperiment, with_chosen_strategy
+from manyhands.trainer.target_metric import with_metric_for
 from manyhands.utils.config.own_files import use_folders_of
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.capacity import check_processes
@@ -171,6 +172,7 @@ def _checked(
     kind: Callable[..., AnyExperiment], specification: Specification, task: Task, trains: bool
 ) -> AnyExperiment:
     """The experiment of a profiled task."""
+    task = with_metric_for(specification.until if task.study_target is None else task.study_target, task)
     specification = with_task_defaults(specification, task)
     task = replace(task, notes=(*task.notes, *_notes(specification, task)))
     if len(task.test) <= QUICKLY_TESTED or any(isinstance(fault, Crash) for fault in specification.faults):

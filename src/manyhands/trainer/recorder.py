@@ -15,6 +15,7 @@ from manyhands.nodes.trace import NodeTrace, encode
 from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, HISTORY, ORDER, WORKERS, RunFolder
 from manyhands.runs.format import EarlyRow, OrderRow
 from manyhands.runs.statistics import spread, worst_decile
+from manyhands.tasks.profile import LossFit
 from manyhands.trainer.callback import Callback, Row
 from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.specification import Specification
@@ -110,6 +111,7 @@ class Recorder:
     """if this run repeats another one: the epochs or rounds that the other one had, whatever the metrics say now"""
     acts: bool = False
     """whether the workers act in environments"""
+    loss_fit: LossFit = field(default_factory=LossFit)
     rows: int = 0
     """number of rows in the history"""
     best: Tensor | None = None
@@ -186,7 +188,18 @@ class Recorder:
                 )
             raise DivergedError(
                 f"the test loss is {evaluation.loss} after {unit} {completed}: the training diverged",
-                advice="; a smaller --lr or --optimizer.clip-norm may help",
+                advice=self.loss_fit.advice_on_divergence(
+                    min(node.loss_sum for node in nodes),
+                    "a smaller --lr or --optimizer.clip-norm may help",
+                ),
+            )
+        if fault := self.loss_fit.too_low(evaluation.loss):
+            self.warn(fault)
+        if not completed and self._reached(evaluation):
+            first = evaluation.metrics[0]
+            self.warn(
+                f"the untrained model already meets --until {self.specification.until:g} with its {first.name}: "
+                "choose a harder target, or give the task other metrics="
             )
         workers = nodes[: self.specification.size]
         samples, steps = (sum(getattr(node, key) for node in nodes) for key in ("samples", "environment_steps"))

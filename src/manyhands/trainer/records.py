@@ -19,7 +19,7 @@ def partition_json(experiment: Experiment) -> dict[str, Any]:
     """The content of ``partition.json``: which samples the workers have."""
     partition, task = experiment.specification.partition, experiment.task
     parts = experiment.split.train  # first, because the partition may read the labels
-    targets, classes = task.labels(task.train), task.classes if task.train.labels() is not None else ()
+    targets, classes = task.labels(task.train), task.classes if task.known_labels(task.train) is not None else ()
     content: dict[str, Any] = {
         "partition": str(partition),
         "about": partition.about,

@@ -9,6 +9,7 @@ import torch
 
 from manyhands.learner.mesh import Mesh
 from manyhands.nodes.faults import LabelFlip, by_rank
+from manyhands.tasks.labels import LabelCoding, has_one_number
 from manyhands.tasks.partition import Groups, Iid, share_test_set, skewed
 from manyhands.tasks.sources import Samples, Source
 from manyhands.tasks.task import Guess, Task
@@ -54,7 +55,7 @@ class DataSplit:
         task, spec = self.task, self.specification
         if groups is not None and spec.partition.assigning == Groups():
             targets = [task.groups, groups]
-        elif _looks_at_labels(spec) or (task.train.labels() is not None and samples.labels() is not None):
+        elif _looks_at_labels(spec) or all(task.known_labels(one) is not None for one in (task.train, samples)):
             targets = [task.labels(one, needed=True) for one in (task.train, samples)]
         else:
             targets = [np.zeros(len(one), np.int64) for one in (task.train, samples)]
@@ -85,7 +86,7 @@ class DataSplit:
         places = torch.from_numpy(np.concatenate([self.train[rank] for rank in workers]))
         samples = task.train.in_memory
         targets = samples.targets.clone()
-        targets[places] = len(task.classes) - 1 - targets[places]
+        targets[places] = task.coding.flipped(targets[places])
         return replace(task, train=replace(samples, targets=targets))
 
 
@@ -94,12 +95,32 @@ def with_classes_of_data(task: Task, specification: Specification, listed: tuple
 
     ``listed``: their names, if the data have any.
     """
-    if task.classes or task.acting or not specification.partition.assigning.by_class:
+    if task.acting or not specification.partition.assigning.by_class:
+        return task
+    if task.classes and "labels" in task.corrected:
         return task
     labels = task.train.labels(read=True)
+    if task.classes:  # a step may make class numbers from other labels
+        is_coded = labels is None and task.coding.describes(task.train.all_targets(read=True))
+        return replace(task, corrected=(*task.corrected, "labels")) if is_coded else task
+    if labels is None and task.codes_labels and not task.coding.is_multi_label:
+        labels = _evident_labels(task.train.all_targets(read=True))
+        task = task if labels is None else replace(task, corrected=(*task.corrected, "labels"))
     if labels is None or labels.min() < 0 or labels.max() >= max(len(listed), len(labels)):
         return task
     return replace(task, classes=Guess(listed if labels.max() < len(listed) else map(str, range(labels.max() + 1))))
+
+
+def _evident_labels(targets: torch.Tensor | None) -> np.ndarray | None:
+    """Return the classes of targets that are integers in a column, zeros and ones, or one-hot or soft labels."""
+    if targets is None:
+        return None
+    if not has_one_number(targets):
+        count = targets.shape[1]
+    else:
+        count = 2 if targets.is_floating_point() else int(targets.max()) + 1
+    coding = LabelCoding(outputs=count)
+    return coding.classes_of(targets).numpy() if coding.describes(targets) else None
 
 
 def split_data(specification: Specification, task: Task, mesh: Mesh) -> DataSplit:

@@ -116,6 +116,8 @@ class Trainer:
                 _check_options(folder, legacy, experiment)
             again = partial(prepare, specification, task, data_dir)
             check_same_task(folder, experiment, again, unchanged=self._unchanged)
+        else:
+            checks.check_loss(experiment.task)
         return experiment
 
     @plain_modes()

@@ -125,6 +125,7 @@ class RunWriter:
             run.callback,
             run.repeated,
             acts=bool(experiment.task.acting),
+            loss_fit=experiment.task.loss_fit,
         )
         self.early = EarlyRows(experiment)
         self.write_own_results: Callable[[], None] = lambda: None

@@ -13,9 +13,10 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.learner.evaluation_step import EvaluationStep, has_loss
+from manyhands.learner.inspection.labels import find_coding, known_targets
+from manyhands.learner.inspection.loss_fit import NO_SECOND_SOFTMAX, gives_probabilities, loss_fit, watching_losses
 from manyhands.learner.inspection.model_factory import taking
 from manyhands.learner.inspection.models import device_of
-from manyhands.learner.inspection.softmax import NO_SECOND_SOFTMAX, gives_probabilities, softmax_warnings
 from manyhands.learner.inspection.testing import StepFindings, rewards_classes, try_evaluation
 from manyhands.learner.known_layers import is_ordinary
 from manyhands.learner.loss import CrossEntropy, OwnLoss, by_class, loss_of, per_sample
@@ -23,6 +24,7 @@ from manyhands.learner.metric_state import MetricState, is_listed
 from manyhands.learner.step import TaskStep, is_of_torch, logits_of
 from manyhands.tasks.batches import are_classes, is_flat, on_device, targets_of, tensors_in
 from manyhands.tasks.classes import is_composed
+from manyhands.tasks.labels import LabelCoding, label_metrics
 from manyhands.tasks.metrics import Metric
 from manyhands.tasks.profile import Traits
 from manyhands.tasks.sources import Columns, Items, Samples
@@ -54,7 +56,7 @@ def check_outputs(task: Task, module: nn.Module, samples: int) -> Task:
     task = replace(task, profile=None)
     step = TaskStep(replace(task, traits=traits), OwnLoss(partial(_checked_loss, task)))
     example = task.example(samples)  # a step may change its own batch
-    with taking(task, example), _largest_output(module) as sizes, softmax_warnings(task) as about_softmax:
+    with taking(task, example), _largest_output(module) as sizes, watching_losses(task) as watch:
         outcome = step(module, on_device(task.example(samples), device_of(module)))
     if not (outcome.loss.requires_grad or task.update) and any(
         parameter.requires_grad for parameter in module.parameters()
@@ -68,6 +70,10 @@ def check_outputs(task: Task, module: nn.Module, samples: int) -> Task:
             f"the model of {task.name} returns {outcome.outputs.shape[-1]} numbers for an observation, but it must "
             f"return {needed}: one for each action, then the value of the state"
         )
+    has_column = task.loss is None and not outcome.own and outcome.each is not None and outcome.targets.dim() > 1
+    if has_column and (flat := _with_flat_targets(task)):
+        return check_outputs(flat, module, samples)
+    fit = loss_fit(task, watch, outcome)
     trained, tested = outcome, StepFindings(outcome, samples)
     are_alike = isinstance(task.train, Samples) and isinstance(task.test, Samples)
     is_pointwise = outcome.each is not None or task.loss is None or is_of_torch(task.loss)
@@ -83,9 +89,16 @@ def check_outputs(task: Task, module: nn.Module, samples: int) -> Task:
         traits = replace(traits, predicts_directly=True)
         tested = try_evaluation(EvaluationStep(replace(task, traits=traits), step.loss), module, samples)
         classes, classifies = _classes(task, tested._replace(outcome=tested.outcome._replace(own=True)))
+    coding = None
+    if not classifies and task.codes_labels and not (task.acting or tested.compares_samples):
+        traits, tested, coding = _with_coding(replace(task, traits=traits), step, module, tested)
+        coded_classes = _coded_classes(task, coding)
+        if coding or (coded_classes and not classes):
+            task = replace(task, corrected=(*task.corrected, "labels"))
+            classes, classifies = coded_classes, bool(coding and not coding.is_multi_label)
     direct = (
         is_flat(example)
-        and not (outcome.own or task.update)
+        and not (outcome.own or task.update or has_column)
         and traits.input_type == torch.float32
         and (isinstance(trained.outputs, Tensor) or not (task.loss is None or is_of_torch(task.loss)))
     )
@@ -99,6 +112,8 @@ def check_outputs(task: Task, module: nn.Module, samples: int) -> Task:
         direct=direct,
         own_loss=outcome.own,
         classifies=classifies,
+        coding=coding,
+        loss_fit=fit,
         probabilities=gives_probabilities(task, trained),
         test_probabilities=gives_probabilities(task, tested.outcome),
         per_sample=outcome.each is not None,
@@ -108,12 +123,47 @@ def check_outputs(task: Task, module: nn.Module, samples: int) -> Task:
         evaluation_batch=max(1, min(traits.evaluation_batch, EVALUATED_BYTES * samples // max(sizes))),
         logits_batch=_logits_batch(task, tested),
     )
-    if traits.probabilities or traits.test_probabilities:
-        about_softmax.append(NO_SECOND_SOFTMAX)
-    notes = task.notes + tuple(note for note in (*tested.notes, *about_softmax) if note not in task.notes)
+    about_loss = NO_SECOND_SOFTMAX if traits.probabilities or traits.test_probabilities else fit.misfit
+    notes = task.notes + tuple(note for note in (*tested.notes, about_loss) if note and note not in task.notes)
     if dropped := step.dropped(module, example):
         notes += (f"the model does not get {', '.join(map(repr, dropped))}, because its forward has no such argument",)
-    return replace(task, classes=classes, metrics=_metrics(task, tested, classifies), traits=traits, notes=notes)
+    return replace(task, classes=classes, metrics=_metrics(task, tested, traits), traits=traits, notes=notes)
+
+
+def _with_flat_targets(task: Task) -> Task | None:
+    """Return the task without the column around its class numbers, which fast paths need; None for a Dataset."""
+    parts = {name: part for name in ("train", "validation", "test") if (part := getattr(task, name)) is not None}
+    if task.test_step or not all(isinstance(part, Samples) for part in parts.values()):
+        return None
+    flat: dict[str, Any] = {name: replace(part, targets=part.targets.flatten()) for name, part in parts.items()}
+    return replace(replace(task, traits=None, **flat), traits=task.traits)  # without traits, it checks the targets
+
+
+def _with_coding(
+    task: Task, step: TaskStep, module: nn.Module, tested: StepFindings
+) -> tuple[Traits, StepFindings, LabelCoding | None]:
+    """Look for a coding in what the step compares or, if it does not show that, in the outputs of the model."""
+    assert task.traits
+    outputs = logits_of(tested.outcome.outputs)
+    if isinstance(outputs, Tensor):
+        coding = find_coding(EvaluationStep(task, step.loss), module) if outputs.dim() <= 2 else None
+        return task.traits, tested, coding
+    if outputs is None and _may_hide_classes(task, tested):
+        traits = replace(task.traits, predicts_directly=True)
+        direct = EvaluationStep(replace(task, traits=traits), step.loss)
+        if coding := find_coding(direct, module):
+            return traits, try_evaluation(direct, module, tested.samples), coding
+    return task.traits, tested, None
+
+
+def _coded_classes(task: Task, coding: LabelCoding | None) -> tuple[str, ...]:
+    """Return the names of a coding's classes. Without one, those of ``classes=`` still count for the targets."""
+    if coding is None:
+        is_stated = not isinstance(task.classes, Guess) and task.classes
+        return task.classes if is_stated and all(map(task.coding.describes, known_targets(task))) else Guess()
+    if coding.is_multi_label:
+        return Guess()
+    return task.classes if len(task.classes) == coding.classes else Guess(map(str, range(coding.classes)))
 
 
 def _logits_batch(task: Task, tested: StepFindings) -> int:
@@ -162,8 +212,9 @@ def _checked_loss(task: Task, outputs: Any, targets: Any) -> Tensor:
             f"the model of {task.name} returns a {type(outputs).__name__} without logits: give the task loss= or step="
         )
     logits, flat = by_class(outputs, targets)
-    may_use_fewer = isinstance(task.classes, Guess) and is_composed(task.train) and not task.corrected
-    least = len(task.classes) if targets.dim() == 1 and not may_use_fewer else 0
+    may_use_fewer = isinstance(task.classes, Guess) and is_composed(task.train) and "classes" not in task.corrected
+    has_one_class = outputs.dim() == 2 or targets.dim() == 1
+    least = len(task.classes) if has_one_class and not may_use_fewer else 0
     exact = not isinstance(task.classes, Guess) and least
     if (
         logits.dim() != 2
@@ -176,13 +227,15 @@ def _checked_loss(task: Task, outputs: Any, targets: Any) -> Tensor:
             f"[{len(targets)}, {least or 'classes'}], one number per class{_about_classes(task, logits)}"
         )
     _check_targets(task, flat if not isinstance(task.train, Samples) else task.train.targets, logits.shape[1])
-    if targets.dim() > 1:
+    if not has_one_class:
         return CrossEntropy()(outputs, targets)
-    return nn.functional.cross_entropy(logits.float(), targets, reduction="none")
+    return nn.functional.cross_entropy(logits.float(), flat, reduction="none")
 
 
 def _about_classes(task: Task, logits: Tensor) -> str:
     """The end of the error for a wrong number of outputs: the names of the classes, or why there is one too many."""
+    if len(task.classes) == 2 and logits.shape[1:] in ((), (1,)):
+        return ". For a single output, give the task loss=nn.BCEWithLogitsLoss() and float targets of its shape"
     if not all(map(str.isdigit, task.classes)):
         return f" ({listed(task.classes)})"
     labels = task.train.labels()
@@ -204,7 +257,7 @@ def _check_targets(task: Task, targets: Tensor, classes: int) -> None:
 def _may_hide_classes(task: Task, tested: StepFindings) -> bool:
     """Whether a loss of the user may be one for classes. Metrics of the user keep the outputs that the step shows."""
     has_own_loss = task.loss is not None or task.step is not None
-    has_own_metrics = any(isinstance(metric, Metric) for metric in task.metrics)
+    has_own_metrics = not isinstance(task.metrics, Guess) and any(isinstance(one, Metric) for one in task.metrics)
     return has_own_loss and not (has_own_metrics or task.acting or task.test_step or tested.compares_samples)
 
 
@@ -224,9 +277,14 @@ def _classes(task: Task, tested: StepFindings) -> tuple[tuple[str, ...], bool]:
     return task.classes if len(task.classes) == count else Guess(map(str, range(count))), True
 
 
-def _metrics(task: Task, tested: StepFindings, classifies: bool) -> tuple[Measure, ...]:
+def _metrics(task: Task, tested: StepFindings, traits: Traits) -> tuple[Measure, ...]:
     """The metrics of a task, each checked, and with `Metric.whole` as it turns out."""
-    outcome = tested.outcome
+    outcome, classifies = tested.outcome, traits.classifies
+    if traits.coding and traits.coding.is_multi_label:
+        scores = label_metrics(traits.coding)
+        if isinstance(task.metrics, Guess):
+            return Guess(scores)
+        task = replace(task, metrics=tuple(scores[0] if metric == ACCURACY else metric for metric in task.metrics))
     over_classes = task.loss is None or isinstance(task.loss, nn.CrossEntropyLoss | nn.NLLLoss)
     dense = over_classes and not outcome.own and isinstance(outcome.targets, Tensor) and outcome.targets.dim() > 1
     dense = dense and not outcome.targets.is_floating_point() and outcome.each is None
@@ -247,7 +305,7 @@ def _metrics(task: Task, tested: StepFindings, classifies: bool) -> tuple[Measur
         return Guess([accuracy if dense else LOSS])
     if ACCURACY in task.metrics and not has_accuracy:
         raise UserError(
-            f"the accuracy of {task.name} is unknown, because its outputs are not one number per class: define a Metric"
+            f"the accuracy of {task.name} is unknown, because its outputs and targets show no classes: define a Metric"
         )
     metrics = [accuracy if metric == ACCURACY and dense else metric for metric in task.metrics]
     if task.acting:  # they need played episodes

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -14,6 +15,7 @@ from manyhands.learner.inspection.watch import global_generators
 from manyhands.learner.step import StepOutput, is_of_torch, logits_of, outputs_of
 from manyhands.tasks.batches import are_classes, describe, on_device, targets_of
 from manyhands.tasks.keras_models import AdaptedModel
+from manyhands.tasks.labels import LabelCoding
 from manyhands.tasks.profile import EXAMPLES
 from manyhands.utils import seeds
 from manyhands.utils.config.own_code import blaming
@@ -107,20 +109,22 @@ def _depends_on_batch(step: EvaluationStep, module: nn.Module, outcome: StepOutp
     return False
 
 
-def rewards_classes(step: EvaluationStep, module: nn.Module) -> bool:
+def loss_with_outputs(step: EvaluationStep, module: nn.Module, outputs: Tensor) -> float:
+    """Return the loss of the first `EXAMPLES` test samples if the model returns these outputs for them."""
+    with module.register_forward_hook(lambda *_: outputs.clone().requires_grad_()), seeds.seeded(0):
+        return float(step(module, on_device(step.task.test_example(EXAMPLES), device_of(module))).loss.detach())
+
+
+def rewards_classes(step: EvaluationStep, module: nn.Module, coding: LabelCoding | None = None) -> bool:
     """Whether the outputs of the model are scores of classes: the loss is lowest if the target has the top score.
 
-    A loss for embeddings is the same for any order of the outputs.
+    A loss for embeddings is the same for any order of the outputs. Without a ``coding``, targets are class numbers.
     """
-    task = step.task
-
-    def loss_with(scores: Tensor) -> float:
-        with module.register_forward_hook(lambda *_: scores.clone().requires_grad_()), seeds.seeded(0):
-            return float(step(module, on_device(task.test_example(EXAMPLES), device_of(module))).loss.detach())
-
+    task, loss_with = step.task, partial(loss_with_outputs, step, module)
     with suppress(Exception), evaluation_mode(module):  # the loss need not take other outputs
         batch = on_device(task.test_example(EXAMPLES), device_of(module))
-        if not are_classes(targets := targets_of(batch)):
+        targets = coding.classes_of(targets_of(batch)) if coding else targets_of(batch)
+        if not are_classes(targets):
             return False
         with outputs_of(module, look=True) as outputs, seeds.seeded(0):
             step(module, batch)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 
 from manyhands._compat.stored_tables import stored_table
@@ -27,11 +28,12 @@ from manyhands.runs.model_description import ModelDescription, describe, read_de
 from manyhands.tasks.batches import on_device
 from manyhands.tasks.classes import as_given
 from manyhands.tasks.keras_models import adapt, is_keras_model
+from manyhands.tasks.labels import LabelCoding
 from manyhands.tasks.names import HUB, parse_name
 from manyhands.tasks.registry import outline_task, recorded_task
 from manyhands.tasks.schema import Schema, stored_schema
 from manyhands.tasks.spelling import listed
-from manyhands.tasks.task import Samples, Task, Traits
+from manyhands.tasks.task import Guess, Samples, Task, Traits
 from manyhands.tasks.transformers_library import library
 from manyhands.trainer.evaluating import final_state
 from manyhands.utils.config.json_files import Json
@@ -39,6 +41,7 @@ from manyhands.utils.config.keywords import explaining_keywords
 from manyhands.utils.config.own_code import blaming, file_of
 from manyhands.utils.config.own_files import loaded
 from manyhands.utils.errors import UserError
+from manyhands.utils.measures import ACCURACY
 from manyhands.utils.system import terminal
 from manyhands.utils.system.defaults import plain_modes
 from manyhands.utils.system.model_context import UNFUSED_ATTENTION
@@ -151,6 +154,12 @@ class TrainedModel:
         """The names of the classes, in the order of the model's outputs."""
         return tuple(self._description["classes"])
 
+    @property
+    def _coding(self) -> LabelCoding:
+        if "threshold" in self._description:
+            return LabelCoding(outputs=1, threshold=self._description["threshold"])
+        return LabelCoding(outputs=len(self.classes))
+
     @plain_modes()
     def predict(self, data: Any) -> Predictions:
         """Apply the model to a DataFrame, a file of tabular data or a folder of images. Targets are optional.
@@ -160,10 +169,11 @@ class TrainedModel:
         new = self._prepared(data)
         outputs = self._outputs(new)
         values, probabilities = outputs.reshape(len(outputs), -1).squeeze(1).numpy(), None
-        classes = self.classes if outputs.shape[1:] == (len(self.classes),) else ()
+        coding = self._coding
+        classes = self.classes if self.classes and coding.fits(outputs) else ()
         if classes:
-            values = np.array(classes)[outputs.argmax(1).numpy()]
-            probabilities = (outputs if are_probabilities(outputs) else outputs.softmax(1)).numpy()
+            values = np.array(classes)[coding.predicted(outputs).numpy()]
+            probabilities = _probabilities(coding, outputs).numpy()
         evaluation = self._evaluation(outputs, new, classes)
         return Predictions(
             values=values, probabilities=probabilities, classes=classes, evaluation=evaluation, rows=new.rows
@@ -215,6 +225,8 @@ class TrainedModel:
         if not labelled.any() or not (classes or self._task.loss):
             return None
         targets = torch.from_numpy(new.targets[labelled])
+        if classes and self._coding.is_binary:
+            return self._binary_evaluation(outputs[labelled], targets)
         samples = Samples(outputs[labelled], targets.long() if classes else targets)
         scored = Task(
             name=self._task.name,
@@ -228,3 +240,26 @@ class TrainedModel:
         if classes and are_probabilities(outputs):
             scored = replace(scored, traits=Traits(test_probabilities=True))
         return evaluate(nn.Identity(), scored, samples, FP32)
+
+    def _binary_evaluation(self, outputs: Tensor, targets: Tensor) -> Evaluation:
+        """The task's loss takes the targets in the form of the task's own."""
+        own = self._task.train.all_targets()
+        like = outputs if own is None else own
+        samples = Samples(outputs, targets.reshape(-1, *like.shape[1:]).to(like.dtype))
+        loss = self._task.loss or partial(_binary_cross_entropy, self._coding)  # a step needs the real model
+        metrics = () if isinstance(self._task.metrics, Guess) else self._task.metrics
+        scored = Task(name=self._task.name, model=nn.Identity, train=samples, test=samples, loss=loss, metrics=metrics)
+        scored = replace(
+            scored, classes=self.classes, metrics=metrics or (ACCURACY,), traits=Traits(coding=self._coding)
+        )
+        return evaluate(nn.Identity(), scored, samples, FP32)
+
+
+def _binary_cross_entropy(coding: LabelCoding, outputs: Tensor, targets: Tensor) -> Tensor:
+    return F.binary_cross_entropy(coding.probabilities(outputs)[:, 1], targets.flatten().float())
+
+
+def _probabilities(coding: LabelCoding, outputs: Tensor) -> Tensor:
+    if coding.is_binary:
+        return coding.probabilities(outputs)
+    return outputs if are_probabilities(outputs) else outputs.softmax(1)

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from manyhands.tasks.batches import are_classes, map_tensors, target_key, targets_of
 from manyhands.tasks.data import ItemStream
+from manyhands.tasks.labels import PROBABILITY, LabelCoding
 from manyhands.tasks.sources import PROBED, Items, Samples, Source
 
 
@@ -34,10 +35,9 @@ def split(batch: Any) -> tuple[Any, Any]:
 
 @dataclass(frozen=True, kw_only=True)
 class ClassCoding:
-    """How a model's targets stand for classes. Partitions and confusion matrices need one number for each sample."""
+    """The `LabelCoding` of a Keras model, and the form in which Keras needs its targets back."""
 
-    outputs: int
-    """of the model, for each sample: one for each class, or a single one for two classes"""
+    labels: LabelCoding
     shape: tuple[int, ...]
     """of a sample's target"""
     dtype: torch.dtype
@@ -47,8 +47,9 @@ class ClassCoding:
         """The coding of these data, from one batch; None unless each of their targets is exactly one class."""
         if not (isinstance(outputs, Tensor) and isinstance(targets, Tensor) and outputs.dim() == 2):
             return None
-        coding = cls(outputs=outputs.shape[1], shape=tuple(targets.shape[1:]), dtype=targets.dtype)
-        if coding.shape not in ((), (1,), (coding.outputs,)):
+        labels = LabelCoding(outputs=outputs.shape[1], threshold=PROBABILITY if outputs.shape[1] == 1 else None)
+        coding = cls(labels=labels, shape=tuple(targets.shape[1:]), dtype=targets.dtype)
+        if coding.shape not in ((), (1,), (labels.outputs,)):
             return None
         return coding if all(map(coding._describes, data)) else None
 
@@ -66,17 +67,14 @@ class ClassCoding:
     def _fits(self, targets: Any) -> bool:
         if not isinstance(targets, Tensor) or targets.shape[1:] != self.shape:
             return False
-        classes = self._classes(targets)
-        is_in_range = classes.min() >= 0 and classes.max() < max(2, self.outputs)
+        classes = self.labels.classes_of(targets)
+        is_in_range = classes.min() >= 0 and classes.max() < self.labels.classes
         return bool(is_in_range) and self.keras_targets(classes).float().equal(targets.float())
-
-    def _classes(self, targets: Tensor) -> Tensor:
-        return targets.float().argmax(1) if self._is_one_hot else targets.flatten().long()
 
     def numbered(self, data: Source) -> Source:
         """The data with the numbers of their classes as targets."""
         if isinstance(data, Samples):
-            return replace(data, targets=self._classes(data.targets))
+            return replace(data, targets=self.labels.classes_of(data.targets))
         if isinstance(data, Items) and not are_classes(targets_of(data.example(1))):
             return replace(data, convert=self._numbered_batch)
         return data
@@ -86,18 +84,18 @@ class ClassCoding:
         if not self._fits(targets := targets_of(batch)):
             return batch
         if isinstance(batch, Mapping):
-            return {**batch, target_key(batch): self._classes(targets)}
-        return *batch[:-1], self._classes(targets)
+            return {**batch, target_key(batch): self.labels.classes_of(targets)}
+        return *batch[:-1], self.labels.classes_of(targets)
 
     def keras_targets(self, classes: Tensor) -> Tensor:
         """The targets as the user has given them, from classes [b]."""
-        targets = F.one_hot(classes, self.outputs) if self._is_one_hot else classes.view(-1, *self.shape)
+        targets = F.one_hot(classes, self.labels.outputs) if self._is_one_hot else classes.view(-1, *self.shape)
         return targets.to(self.dtype)
 
     def scores(self, outputs: Tensor) -> Tensor:
         """Scores [b, classes], of which the highest is the class that Keras predicts."""
-        return outputs if self.outputs > 1 else torch.cat([1 - outputs, outputs], dim=1)
+        return self.labels.probabilities(outputs) if self.labels.is_binary else outputs
 
     def keras_outputs(self, scores: Tensor) -> Tensor:
         """The inverse of `scores`."""
-        return scores if self.outputs > 1 else scores[:, 1:]
+        return scores[:, 1:] if self.labels.is_binary else scores

@@ -77,7 +77,7 @@ def _unnumbered(name: str, kind: type) -> str:
 
 def is_accuracy(metric: Any, coding: ClassCoding) -> bool:
     """Whether a metric is the share of samples whose class has the highest of the `ClassCoding.scores`."""
-    if coding.outputs == 1:
+    if coding.labels.is_binary:
         return type(metric) is keras.metrics.BinaryAccuracy and metric.threshold == 0.5
     return type(metric) in (keras.metrics.CategoricalAccuracy, keras.metrics.SparseCategoricalAccuracy)
 

@@ -172,7 +172,7 @@ def _classifies(model: Any, metrics: list[Any], coding: ClassCoding) -> bool:
     if any(is_accuracy(metric, coding) for metric in metrics):
         return True
     loss = str(getattr(model.loss, "name", model.loss))
-    has_threshold = coding.outputs > 1 or not getattr(model.loss, "from_logits", False)
+    has_threshold = not coding.labels.is_binary or not getattr(model.loss, "from_logits", False)
     return "crossentropy" in loss and has_threshold and all(metric.name != "accuracy" for metric in metrics)
 
 

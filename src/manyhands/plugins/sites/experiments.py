@@ -11,6 +11,7 @@ from manyhands.learner.learner import Learner
 from manyhands.learner.state import mark, marks_of
 from manyhands.runs.format import SitesModelRecord
 from manyhands.tasks.classes import are_names
+from manyhands.tasks.labels import LabelCoding, label_metrics
 from manyhands.tasks.profile import Traits
 from manyhands.tasks.sources import NO_DATA
 from manyhands.tasks.task import Guess, Task
@@ -137,7 +138,7 @@ def in_order_of(task: Task, names: Sequence[str]) -> Task:
 def found_by_trial(learner: Learner, kernels: Any) -> SitesModelRecord:
     """What a site has found out about the model by trying it on samples, which the server cannot do."""
     marks, called = marks_of(learner.module)
-    return {
+    record: SitesModelRecord = {
         "weights": len(learner.initial_weights),
         "marks": marks,
         "called": called,
@@ -145,13 +146,18 @@ def found_by_trial(learner: Learner, kernels: Any) -> SitesModelRecord:
         "classes": list(learner.task.classes) if learner.traits.classifies else [],
         "kernels": kernels,
     }
+    if "labels" in learner.task.corrected:
+        record["metrics"] = [metric.name for metric in learner.task.metrics]
+    return record
 
 
 def as_tried(task: Task, model: SitesModelRecord) -> Task:
     """The server's task with what a site has found out."""
     metrics = task.metrics
     if isinstance(metrics, Guess):
-        metrics = (ACCURACY,) if model["classes"] else (LOSS,)
+        known = {metric.name: metric for metric in (ACCURACY, LOSS, *label_metrics(LabelCoding(outputs=0)))}
+        named = tuple(known[name] for name in model.get("metrics", ()) if name in known)
+        metrics = named or (ACCURACY if model["classes"] else LOSS,)
     traits = replace(task.traits or Traits(), known=model["known"])
     task = replace(task, metrics=metrics, traits=traits)
     return task.with_model(partial(mark, marks=model["marks"], called=model["called"]))

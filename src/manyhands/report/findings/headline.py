@@ -16,7 +16,7 @@ from manyhands.report.results.quantities import how_far
 from manyhands.report.results.ranking import Ranking, order
 from manyhands.report.results.rows import Row, time_text
 from manyhands.report.results.series import in_text
-from manyhands.report.results.target import FEW, data_of, last_judged, misses_narrowly, seeds_at
+from manyhands.report.results.target import FEW, aim, data_of, last_judged, misses_narrowly, seeds_at
 from manyhands.runs.reading import guessed, has_learned_nothing
 from manyhands.runs.statistics import differs_from_one
 
@@ -56,6 +56,7 @@ def headline(ranking: Ranking) -> tuple[Sentence, ...]:
     elif failed:
         names = names_or_count([in_text(row.series.subject) for row in failed], "models")
         said.append(claim(_nothing_learned(failed, f"{names} {'has' if len(failed) == 1 else 'have'}"), *failed[:FEW]))
+    said.append(claim(_met_untrained(ranking.rows)))
     if ranking.rows[0].is_federated:
         said += about_federated(ranking, useful) if useful else []
     elif not ranking.rows[0].target_leads:  # the speed is true even if nothing was learned
@@ -63,6 +64,18 @@ def headline(ranking: Ranking) -> tuple[Sentence, ...]:
     elif useful:
         said += _about_target(useful, every, at, is_sweep=ranking.sweep)
     return tuple(sentence for sentence in said if sentence.text)
+
+
+def _met_untrained(rows: Sequence[Row]) -> str:
+    """A sentence if the runs have the user's target before their first step; otherwise empty."""
+    target, measure = rows[0].target, rows[0].series.headline
+    if target is None or not rows[0].target_leads:
+        return ""
+    starts = [run.history[0] for row in rows for run in row.series.runs if run.history]
+    scores = [start.get(measure.key) for start in starts if start.get("completed") == 0]
+    if not scores or not all(score is not None and measure.is_reached(score, target) for score in scores):
+        return ""
+    return f"The untrained model already has {aim(target, measure)}: choose a harder target."
 
 
 def _without_ranking(rows: Sequence[Row]) -> str:
