@@ -125,6 +125,7 @@ class StrategyChooser:
         self._running = ALL_REDUCE
         self._problem = ""
         """see `keep_replicas_equal`"""
+        self._stays_exact = False
         self._moments: list[_Moment] = []
         self.link: WorkersLink | None = None
         """the one that the choice is for; None if there is only one worker"""
@@ -162,6 +163,14 @@ class StrategyChooser:
         if not self.choice:
             self._run(ALL_REDUCE)
 
+    def stay_exact(self, reason: str) -> None:
+        """Choose exact all-reduce for good. All workers must have the same weights."""
+        assert self.link
+        self._stays_exact, self._changed_link, self._follower = True, None, None
+        seconds = self.link.exchange_seconds
+        self.choice = StrategyChoice(strategy=ALL_REDUCE, reason=reason, seconds_per_step=seconds, worth=1)
+        self._run(ALL_REDUCE)
+
     @property
     def is_in_trial(self) -> bool:
         return bool(self.link) and (not self.choice or bool(self._changed_link))
@@ -188,7 +197,7 @@ class StrategyChooser:
     def after_step(self) -> None:
         """Follow the link, or else time a step of the trial, and choose if it was the last one."""
         node = self._node
-        if node.done >= node.plan.steps:
+        if node.done >= node.plan.steps or (self._stays_exact and self.choice):
             return
         if not self.link:
             if self._running == LOCAL_STEPS:  # the others have left in the trial, and its first weights get old
@@ -411,6 +420,8 @@ class StrategyChooser:
         return True
 
     def _adopt(self, choice: StrategyChoice) -> None:
+        if self._stays_exact and choice.strategy.startswith(ALL_REDUCE):  # that of a checkpoint
+            choice = replace(choice, strategy=ALL_REDUCE, reason="the gradients must travel exactly")
         earlier, self.choice = self.choice, choice
         self._run(choice.strategy)
         if not earlier:

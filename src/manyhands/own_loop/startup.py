@@ -17,21 +17,23 @@ from manyhands.clusters.emulated_hosts.counters import Meter
 from manyhands.clusters.processes.account import Stopwatch
 from manyhands.clusters.processes.notices import notify
 from manyhands.learner.parallel.empty_weights import absent
+from manyhands.learner.safety_net import IS_PLAIN
 from manyhands.nodes.ledger import Ledger, NodeAccount
 from manyhands.nodes.trace import NodeTrace, limit_for
 from manyhands.optim.optimizers import FromTask
 from manyhands.optim.schedule import TrainingPlan
 from manyhands.own_loop import admission, checks, grid_checks
 from manyhands.own_loop.choosing import ALL_REDUCE
+from manyhands.own_loop.first_weights import take_first_weights
 from manyhands.own_loop.grid import RankGrid
 from manyhands.own_loop.hints import OWN_LOOP, Hints, in_script
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.run_logger import RunLogger, describe
+from manyhands.own_loop.safety import all_stay_plain, is_coded
 from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.steps.shards import is_sharded
-from manyhands.own_loop.steps.weights import SharedWeights, crc_of
+from manyhands.own_loop.steps.weights import SharedWeights
 from manyhands.own_loop.suitability import Length, Usage, check_usage
-from manyhands.own_loop.torch_private import local
 from manyhands.own_loop.watchers.optimizer_kind import is_adaptive
 from manyhands.own_loop.watchers.second_copies import why_replicas_must_be_equal
 from manyhands.own_loop.watchers.status import StatusLine, read_interval
@@ -151,6 +153,10 @@ def _start(model: nn.Module, optimizer: Optimizer, options: RunOptions) -> tuple
         job.catch_sigterm(options.grace)
     if isinstance(named, AutoStrategy):
         worker.add_chooser(shares=batch_sizes if all(batch_sizes) else all_weights)
+    with job.explaining():
+        may_compress = is_coded(node) or (worker.chooser and grid.workers > 1)
+        if may_compress and all_stay_plain(job):
+            worker.guard.stay_exact(IS_PLAIN)
     worker.overheads.add("start", time.perf_counter() - began)
     return worker, logger
 
@@ -265,19 +271,6 @@ def _share(job: ScriptJob, grid: RankGrid, model: nn.Module, strategy: Strategy,
         ranks.links.close()
         raise UserError(refusal)
     return weights
-
-
-def take_first_weights(job: ScriptJob, ranks: WorkerRanks, tensors: Sequence[Tensor]) -> None:
-    """Give all ranks the weights of rank 0, or the shards of worker 0. Tensors that are equal do not travel."""
-    told = job.gather("distribute()", [(crc_of(tensor), tensor.numel()) for tensor in tensors])
-    grid = ranks.grid
-    for tensor, *by_rank in zip(tensors, *told, strict=True):
-        if len({size for _, size in by_rank}) > 1:  # see `extra_entries`
-            continue
-        if (is_sharded(tensor) or grid.position == 0) and len({by_rank[rank] for rank in grid.column}) > 1:
-            ranks.take_from_worker(local(tensor), 0)
-        if not is_sharded(tensor) and len(set(by_rank)) > 1:
-            ranks.spread(tensor, 0)
 
 
 def _refusal_of_part(weights: SharedWeights, strategy: Strategy) -> str:

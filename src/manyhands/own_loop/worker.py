@@ -24,6 +24,7 @@ from manyhands.own_loop.clock import RunClock
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.mean import WorkersMean
 from manyhands.own_loop.run_logger import RunLogger
+from manyhands.own_loop.safety import ReplicaGuard
 from manyhands.own_loop.steps import rewind
 from manyhands.own_loop.steps.ddp import GradientMean
 from manyhands.own_loop.steps.node import ScriptNode
@@ -122,6 +123,7 @@ class Worker:
         )
         self.step.rebase([slice(0, len(node.part))])
         self._mean, self.overheads = WorkersMean(job, node, warn, intervals), Overheads(job, node)
+        self.guard = ReplicaGuard(job, self.step, self.overheads, warn)
         self._mean_advice, self._planned_steps = MeanAdvice(node, warn, intervals), node.plan.steps
         self.clock = RunClock(node)
         node.on_extension = self._restart_clock
@@ -137,7 +139,7 @@ class Worker:
     def add_chooser(self, shares: Sequence[float]) -> None:
         """Let the first steps choose the strategy. See `StrategyChooser`."""
         with self.calling(), self.job.off_the_clock():
-            self.chooser = self.chooser_class(
+            self.chooser = self.guard.chooser = self.chooser_class(
                 self.job,
                 self.step,
                 self._mean,
@@ -223,6 +225,7 @@ class Worker:
     def _after_step(self) -> None:
         if self.job.grace:
             self.job.grace.after_step()
+        self.guard.after_step()
         if self.chooser:
             self.chooser.after_step()
         if self.node.done == self.node.last_step:

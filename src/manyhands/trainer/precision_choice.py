@@ -14,6 +14,7 @@ from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.record_privacy import record_privacy
 from manyhands.updates.compression import Uncompressed
 from manyhands.utils.errors import UserError, brief
+from manyhands.utils.system.device import synchronize
 from manyhands.utils.system.tensors import trainable
 
 PRECISIONS = ("fp32", "tf32", "bf16", "fp16", "auto")
@@ -170,8 +171,7 @@ class _Probe:
             loss = self.loss(self.module(*map(precision.layout, inputs)), targets)
         loss.backward()  # type: ignore[no-untyped-call]
         self.module.zero_grad()
-        if targets.device.type != "cpu":
-            torch.accelerator.synchronize(targets.device)
+        synchronize(targets.device)
         return float(loss.detach())
 
     def seconds(self, size: int, budget: float, precisions: Sequence[Precision]) -> list[float]:

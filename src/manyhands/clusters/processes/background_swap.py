@@ -13,6 +13,7 @@ from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.clusters.processes.memory import ReusedVectors
 from manyhands.clusters.processes.wire import BACKGROUND_SWAP, Exchange, Wire, in_thread
 from manyhands.learner.mesh import Ranks
+from manyhands.utils.system.device import synchronize
 
 Arrived = tuple[list[Tensor], int, int]
 """the messages of all workers in the host's memory, the time at which the own one left, and that of the last arrival"""
@@ -96,4 +97,4 @@ def _copy_to_host(message: Tensor) -> tuple[Tensor, list[Callable[[], object]]]:
     host.copy_(message, non_blocking=True)
     is_copied = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
     is_copied.record(torch.cuda.current_stream(message.device))
-    return host, [is_copied.synchronize]
+    return host, [partial(synchronize, message.device, until=is_copied)]

@@ -29,6 +29,7 @@ import torch.distributed as dist
 
 from manyhands.clusters.processes.notices import notify
 from manyhands.nodes.where import runs_at
+from manyhands.utils.system.device import is_recording, synchronize
 from manyhands.utils.system.threads import alongside
 
 FOREVER = timedelta(days=21)
@@ -136,8 +137,10 @@ class _Queued:
 
     def add(self, beat: Beat, size: int) -> None:
         """Note one that the current stream has just been told to wait for."""
+        if is_recording((stream := torch.cuda.current_stream()).device):
+            return
         end = torch.cuda.Event(enable_timing=False)  # type: ignore[no-untyped-call]
-        end.record(stream := torch.cuda.current_stream())
+        end.record(stream)
         with self._lock:
             self._operations.append(_QueuedOperation(beat, size, end, stream.device))
             self._size += size
@@ -155,7 +158,8 @@ class _Queued:
         A script's own operation queues behind them, but the timeout of its group counts from its call.
         """
         while (oldest := self.oldest()) and self._size > NCCL_BYTES:
-            oldest.end.synchronize()
+            if not synchronize(oldest.device, until=oldest.end):
+                return
 
 
 _queued = _Queued()

@@ -11,6 +11,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from manyhands.utils.system.device import is_recording
+
 GATHERS = ("all_gather", "all_gather_into_tensor", "all_gather_single", "gather")
 OTHERS = ("all_reduce", "reduce", "broadcast", "barrier", "all_gather_object", "broadcast_object_list")
 FOR_WEIGHTS = ("manyhands.", "torch.nn.", "torch.distributed.algorithms.", "torch.distributed.optim.")
@@ -38,7 +40,7 @@ class Collective(NamedTuple):
         tensor = self.tensor
         if tensor is None or (tensor.numel() == 1 and self.name not in GATHERS):
             return False
-        if tensor.is_cuda and torch.cuda.is_current_stream_capturing():
+        if is_recording(tensor.device):
             return False
         extremes = torch.tensor([tensor.numel(), -tensor.numel()], dtype=torch.int64, device=tensor.device)
         dist.all_reduce(extremes, dist.ReduceOp.MAX, self.group)

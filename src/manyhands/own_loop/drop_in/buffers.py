@@ -7,7 +7,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from manyhands.nodes.layout import NORMS
-from manyhands.own_loop.steps.weights import crc_of
+from manyhands.own_loop.digests import digest
 from manyhands.utils.system.tensors import acts_as, bytes_of
 
 LARGE = 2**14
@@ -19,10 +19,10 @@ def without_equal(tensors: Sequence[Tensor], group: dist.ProcessGroup) -> list[T
     large = [tensor for tensor in tensors if tensor.layout == torch.strided and tensor.nbytes > LARGE]
     if not large:
         return list(tensors)
-    checksums = torch.tensor(list(map(crc_of, large)), dtype=torch.int64, device=large[0].device)
-    extremes = torch.stack([checksums, -checksums])
+    digests = torch.stack([digest(tensor).to(large[0].device) for tensor in large])
+    extremes = torch.stack([digests, ~digests])
     dist.all_reduce(extremes, dist.ReduceOp.MAX, group)
-    spreads = extremes.sum(0).tolist()
+    spreads = (extremes[0] != ~extremes[1]).tolist()
     equal = {tensor for tensor, spread in zip(large, spreads, strict=True) if not spread}
     return [tensor for tensor in tensors if tensor not in equal]
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from manyhands.own_loop.startup import take_first_weights
+from manyhands.own_loop.first_weights import take_first_weights
 from manyhands.own_loop.steps.weights import SharedWeights
 from manyhands.own_loop.worker import Worker
 from manyhands.utils.system.tensors import trainable

@@ -29,6 +29,7 @@ from manyhands.own_loop.drop_in.worker import DropInWorker
 from manyhands.own_loop.hints import OWN_LOOP
 from manyhands.own_loop.job import ScriptJob, watch_exit
 from manyhands.own_loop.link import measure_link
+from manyhands.own_loop.safety import all_stay_plain
 from manyhands.own_loop.startup import RunOptions, start_run
 from manyhands.own_loop.steps.hooks import Arguments, uncompiled
 from manyhands.own_loop.torch_private import compiles_ddp_itself, is_ignored_by_ddp
@@ -123,6 +124,8 @@ def start_training(
     _end_replaced_trainings(model)
     job, snapshots = ScriptJob.join(TIMEOUT), SnapshotCheck(model)
     ranks_per_host = gcd(*job.gather(HINTS.call("distribute()"), job.place.local_world))
+    if str(strategy) != ALL_REDUCE and all_stay_plain(job):
+        strategy = checks.read_strategy(ALL_REDUCE)
     compression = strategy.compression
     is_for_slow_links = isinstance(compression, Eden) or _streams(strategy)
     if ranks_per_host == job.place.world and is_for_slow_links:

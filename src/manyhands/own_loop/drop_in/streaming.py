@@ -23,9 +23,9 @@ from manyhands.own_loop.drop_in.snapshots import SnapshotCheck
 from manyhands.own_loop.drop_in.states import Gradient, Phase
 from manyhands.own_loop.drop_in.training import DropInTraining
 from manyhands.own_loop.drop_in.weight_pair import WeightPair
+from manyhands.own_loop.first_weights import take_first_weights
 from manyhands.own_loop.link import WorkersLink
 from manyhands.own_loop.run_logger import RunLogger
-from manyhands.own_loop.startup import take_first_weights
 from manyhands.own_loop.steps.hooks import Arguments, Closure, uncompiled, with_closure, with_gradients
 from manyhands.own_loop.torch_private import at_end_of_pass, base_of, count_collectives
 from manyhands.own_loop.watchers.mistakes import WATCHED

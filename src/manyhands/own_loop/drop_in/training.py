@@ -33,6 +33,7 @@ from manyhands.own_loop.watchers.watcher import instances
 from manyhands.own_loop.worker import Worker
 from manyhands.updates.compression import Uncompressed
 from manyhands.utils.config.units import format_seconds, format_size
+from manyhands.utils.system.device import is_recording
 from manyhands.utils.system.tensors import acts_as
 
 LARGE_BUFFERS = (
@@ -91,6 +92,11 @@ class DropInTraining(LoopHooks):
     def is_dropped(self) -> bool:
         """Whether the wrapper is gone."""
         return self._share_buffers() is None
+
+    @property
+    def is_recorded(self) -> bool:
+        """Whether the script is recording a CUDA graph."""
+        return is_recording(self._weights.device)
 
     @property
     def compresses(self) -> bool:
@@ -244,6 +250,8 @@ class DropInTraining(LoopHooks):
         self._node.compression = Uncompressed()
         if self.worker.is_running and self._has_saved_bytes:
             inform_on_host(f"the compression ends here, because {reason}")
+        elif self.worker.is_running and self._node.done:
+            inform_on_host(f"PyTorch's DistributedDataParallel trains alone from here on, because {reason}")
         elif self.worker.is_running:
             say_unused(reason)
         if self.balancer:
@@ -269,7 +277,7 @@ class DropInTraining(LoopHooks):
         links = worker.release()
         worker.clock.close()
         worker.job.trainings.remove(worker)
-        if dist.group.WORLD is self.group:
+        if dist.group.WORLD is self.group and not self.is_recorded:  # NCCL would wait for the GPU
             links.drop()
         if node.done and node.grid.workers > 1:
             inform_on_host(self._summary())

@@ -10,7 +10,7 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
-from manyhands.own_loop.startup import take_first_weights
+from manyhands.own_loop.first_weights import take_first_weights
 from manyhands.own_loop.steps.flat import FlatVector, VectorWindow
 from manyhands.own_loop.steps.parts import places_in
 from manyhands.own_loop.steps.weights import crc_of

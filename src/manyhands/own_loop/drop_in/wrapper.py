@@ -109,6 +109,8 @@ class DistributedDataParallel(TorchDataParallel):
 
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
         """Call the model. A pass with gradients is a part of a training step."""
+        if self._training and torch.is_grad_enabled():
+            self._training.call_uncompiled(self._step_aside_for_graph)
         if self._balancer and torch.is_grad_enabled():
             self._balancer.before_pass((inputs, kwargs))
         training = self._training
@@ -215,6 +217,11 @@ class DistributedDataParallel(TorchDataParallel):
         if self._training:
             self._training.step_aside(reason)
             self._training, self.require_forward_param_sync = None, True
+
+    def _step_aside_for_graph(self) -> None:
+        """A replay runs no Python, so it could neither count its step nor draw new rotations."""
+        if self._training and self._training.is_recorded:
+            self._step_aside("the script records its step as a CUDA graph")
 
     def _end_accounts(self, line: str) -> None:
         if self._training:

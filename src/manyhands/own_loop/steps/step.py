@@ -28,6 +28,7 @@ from manyhands.strategies import Strategy
 from manyhands.strategies.capabilities import Capabilities
 from manyhands.updates.compression import UnbiasedCompression, Uncompressed
 from manyhands.utils.errors import UserError
+from manyhands.utils.system.device import is_recording
 
 IDLE, ACCUMULATING, COMPLETE, EXCHANGED = State.IDLE, State.ACCUMULATING, State.COMPLETE, State.EXCHANGED
 RESTORED, OVERFLOWED, UPDATING, SKIPPED = State.RESTORED, State.OVERFLOWED, State.UPDATING, State.SKIPPED
@@ -187,6 +188,11 @@ class LoopStep:
     def begin_backward(self, *, is_last: bool) -> None:
         """Handle `BACKWARD`, and send what is held back. ``is_last``: whether the pass is outside of ``no_sync``."""
         self._is_last_pass = is_last
+        if is_recording(self._weights.device) and len(self.node.workers) > 1 and not self.can_be_recorded:
+            raise UserError(
+                f"a CUDA graph would repeat this step without {self.node.strategy.name}: record only the model, with "
+                "torch.cuda.make_graphed_callables, or use all-reduce without compression"
+            )
         if self.node.posted and self.node.swaps.holds_back:
             self.node.swaps.release()
         self.handle(Event.BACKWARD)
@@ -439,6 +445,11 @@ class LoopStep:
     def exchanges_gradient(self) -> bool:
         """Whether the strategy must have the gradient of this step before the optimizer does."""
         return self.node.request.kind not in ("local gradient", "nothing")
+
+    @property
+    def can_be_recorded(self) -> bool:
+        """Whether a step needs nothing but DDP's exact mean."""
+        return self.node.request.kind == "mean gradient" and isinstance(self.node.compression, Uncompressed)
 
     @property
     def can_sync_every_pass(self) -> bool:

@@ -149,10 +149,23 @@ def allows_threads(device: torch.device) -> bool:
     return device.type != "mps"
 
 
-def synchronize(device: torch.device) -> None:
-    """Wait until an accelerator has finished its work."""
-    if device.type != "cpu":
+def is_recording(device: torch.device) -> bool:
+    """Whether this thread records a CUDA graph. Its work then runs only later, so nothing can wait for it."""
+    return device.type == "cuda" and torch.cuda.is_current_stream_capturing()
+
+
+def synchronize(device: torch.device, until: torch.cuda.Event | torch.cuda.Stream | None = None) -> bool:
+    """Wait until an accelerator has finished its work, or has got as far as an event or the end of a stream.
+
+    This is the gate for all our waits. While a graph is recorded, it returns False at once.
+    """
+    if is_recording(device):
+        return False
+    if until is not None:
+        until.synchronize()
+    elif device.type != "cpu":
         torch.accelerator.synchronize(device)
+    return True
 
 
 def to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
@@ -162,7 +175,7 @@ def to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
         host = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=tensor.is_cuda)
         copies.append(host.copy_(tensor.detach(), non_blocking=tensor.is_cuda))
     if on_gpu := [tensor for tensor in tensors if tensor.is_cuda]:
-        torch.cuda.current_stream(on_gpu[0].device).synchronize()
+        synchronize(on_gpu[0].device, until=torch.cuda.current_stream(on_gpu[0].device))
     return copies
 
 

@@ -1,0 +1,154 @@
+"""Faults in a script's coded means and weights. The training ends with one model, and one line says what happened."""
+
+import os
+from contextlib import contextmanager
+from copy import deepcopy
+from unittest.mock import patch
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.testing import assert_close
+
+import ddp_scripts
+import emulated_gpu
+import manyhands
+from ddp_scripts import IMPORTED
+from emulated_nccl import own_gpus
+from hosts import LivingHosts, on_hosts, own_rank
+from manyhands.clusters.processes.worker_process import ProcessRank
+from manyhands.learner.safety_net import PLAIN
+from manyhands.own_loop import choosing
+from manyhands.own_loop.link import WorkersLink
+
+pytestmark = [pytest.mark.slow, pytest.mark.unix]
+EDEN, STEPS = "all-reduce:compression=eden:2", 14
+
+
+@pytest.fixture(scope="module")
+def hosts(tmp_path_factory):
+    with LivingHosts(tmp_path_factory.mktemp("hosts"), IMPORTED) as living:
+        yield living
+
+
+def train(way, strategy, before_step=lambda step, model, optimizer: None):
+    """Return the last weights. ``way``: DDP, wrapper or distribute."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 16))
+    optimizer, run = torch.optim.Adam(model.parameters(), 0.01), None
+    slow = WorkersLink(1e6, 0, 1)
+    patch.object(choosing, "measure_link", lambda *_: slow).start()
+    if way == "distribute":
+        net = (run := manyhands.distribute(model, optimizer, strategy=strategy, steps=STEPS)).model
+    elif way == "wrapper":
+        net = manyhands.DistributedDataParallel(model, strategy=strategy)
+    else:
+        net = nn.parallel.DistributedDataParallel(model)
+    for step in range(1, STEPS + 1):
+        before_step(step, model, optimizer)
+        torch.manual_seed(2 * step + own_rank())
+        optimizer.zero_grad()
+        (net(torch.randn(8, 64)) - torch.randn(8, 16)).square().mean().backward()
+        optimizer.step()
+    weights = deepcopy(model.state_dict())
+    if run:
+        run.finish()
+    return weights
+
+
+@contextmanager
+def listening():
+    """Yield a list, which gets the lines of the block at its end."""
+    said, lines = ddp_scripts.listening(), []
+    yield lines
+    lines += said().splitlines()
+
+
+def one_line_with(words, lines):
+    (line,) = [line for line in lines if words in line]
+    return line
+
+
+# ---- the weights
+
+
+def train_with_a_change(way, size):
+    def change(step, model, optimizer):
+        if step == 8 and own_rank() == 1:
+            model[2].weight.data[3, 5] += size
+            optimizer.state[model[0].bias]["exp_avg"] += size
+
+    with listening() as lines:
+        return train(way, EDEN, change), lines
+
+
+@pytest.mark.fails_a_trial
+@pytest.mark.parametrize(("way", "size"), [("wrapper", 1e-3), ("distribute", 1e-3)])
+def test_ranks_that_drift_apart_get_one_model_and_one_optimizer(way, size, hosts, tmp_path):
+    (first, lines), (second, _) = hosts.call(tmp_path, train_with_a_change, way, size)
+    assert_close(first, second, rtol=0, atol=0)
+    assert "differs between ranks 0 and 1" in one_line_with("all ranks go on with the weights", lines)
+
+
+def test_rounding_is_no_drift(hosts, tmp_path):
+    (first, lines), (second, _) = hosts.call(tmp_path, train_with_a_change, "wrapper", 2e-8)
+    assert not first["2.weight"].equal(second["2.weight"])
+    assert not [line for line in lines if "uncompressed" in line]
+
+
+# ---- the variable
+
+
+def train_plainly(way, strategy):
+    patch.dict(os.environ, {PLAIN: str(own_rank())}).start()
+    with listening() as lines:
+        return train(way, strategy), train("DDP", None), lines
+
+
+@pytest.mark.parametrize(
+    ("way", "strategy"),
+    [("wrapper", EDEN), ("wrapper", "streaming-sgd"), ("distribute", EDEN), ("distribute", "auto")],
+)
+def test_the_variable_at_one_rank_gives_all_the_weights_of_ddp(way, strategy, hosts, tmp_path):
+    for weights, expected, lines in hosts.call(tmp_path, train_plainly, way, strategy):
+        assert_close(weights, expected, rtol=0, atol=0)
+        assert one_line_with(PLAIN, lines).endswith("is set at rank 1")
+
+
+# ---- waits for a GPU
+
+
+def record_steps(strategies):
+    """Return for each strategy the waits in steps 10 and 11, those in the recording of step 12, and what was said."""
+    own_gpus(ProcessRank.of_torchrun())
+    dist.init_process_group("nccl")
+    gpu, results = emulated_gpu.the_gpu(), {}
+    for strategy in strategies:
+        model = nn.Linear(64, 16)
+        model.register_buffer("mask", torch.ones(128, 128).tril())
+        model.register_buffer("queue", torch.arange(2.0**13))
+        net = manyhands.DistributedDataParallel(model.to(gpu.device), strategy=strategy)
+        optimizer, inputs = torch.optim.SGD(model.parameters(), 0.1), torch.ones(8, 64).to(gpu.device) + own_rank()
+        waits = []
+        with listening() as lines:
+            for step in range(1, 13):
+                gpu.waits.clear()
+                gpu.graph = torch.cuda.CUDAGraph() if step == 12 else None
+                model.queue.copy_(model.queue.roll(own_rank()))
+                optimizer.zero_grad()
+                net(inputs).square().mean().backward()
+                optimizer.step()
+                waits.append(sum(count for place, count in gpu.waits.items() if not place.startswith("elsewhere")))
+                assert model.queue.cpu()[0] == 0
+        gpu.graph = None
+        results[strategy] = waits[-3:], lines
+    return results, list(gpu.faults)
+
+
+def test_large_buffers_need_one_wait_and_a_recorded_step_none(tmp_path):
+    for rank in on_hosts(tmp_path, record_steps, ["all-reduce", EDEN]):
+        results, faults = rank.result
+        assert not faults
+        assert [waits for waits, _ in results.values()] == [[0, 0, 0], [1, 1, 0]]
+        assert all(one_line_with("records its step as a CUDA graph", lines) for _, lines in results.values())
