@@ -314,7 +314,10 @@ def refusal(
         pytest.param("--hosts 2 --emulate 1Gbit/s --strategy gossip train.py", "gossip", marks=pytest.mark.slow),
         ("--hosts 2 --shares 3:1 train.py", "such as 3,1"),
         ("--hosts 2 --shares 1,nan train.py", "such as 3,1"),
-        ("--hosts 2 --shares 3,1,1 train.py", "3 numbers for 2 hosts"),
+        ("--hosts 3 --shares 3,1 train.py", "2 numbers for 3 hosts"),
+        ("--hosts 2 --copy train.py", "add --ssh"),
+        ("--ssh lab1 --join 10.0.0.1 train.py", "--ssh cannot be combined with --join"),
+        pytest.param("--ssh lab1 --env ABSENT train.py", "your shell has no 'ABSENT'", marks=pytest.mark.unix),
         ("--hosts 1:2 --shares 3,1 train.py", "a fixed number"),
         ("--hosts 4:1 train.py", "a range such as 1:4"),
         ("--hosts=0 train.py", "a range such as 1:4"),
@@ -353,14 +356,13 @@ def test_other_gpus_strategies_or_versions_get_one_line(
 ) -> None:
     server = store.serve(network.LOOPBACK, 0)
     job = store.JobStore(network.LOOPBACK, server.port)
-    job.admit("1 process on 1 GPU", "auto")
+    job.admit("auto", has_gpus=True)
     job.announce(range(2, 3))
     monkeypatch.setattr(store.JobStore, "compare_clocks", lambda _: None)
     join = f"--join 127.0.0.1 --port {server.port} train.py"
-    for gpus, devices in {0: "1 process without a GPU", 2: "2 processes on 2 GPUs"}.items():
-        monkeypatch.setattr(device, "gpu_count", lambda gpus=gpus: gpus)
-        assert f"would use {devices}, but each host of the job uses 1 process on 1 GPU" in refusal(join)
-    monkeypatch.setattr(device, "gpu_count", lambda: 1)
+    monkeypatch.setattr(device, "gpu_count", lambda: 0)
+    assert "would train on CPUs, but the job trains on GPUs" in refusal(join)
+    monkeypatch.setattr(device, "gpu_count", lambda: 2)
     assert "this host has no --strategy, but the job has --strategy auto" in refusal(join)
     assert "this host has --strategy all-reduce, but the job has" in refusal(f"--strategy all-reduce {join}")
     assert "this host has --strategy auto --balance, but the job has" in refusal(f"--strategy auto --balance {join}")

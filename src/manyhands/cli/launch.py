@@ -1,12 +1,12 @@
-"""``manyhands launch``: run a script on several processes or machines, with one command on each machine."""
+"""``manyhands launch``: run a script on several processes or machines, with one command, or one on each machine."""
 
 import os
 import re
 import sys
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field, fields, replace
-from importlib.machinery import PathFinder
-from importlib.util import find_spec
+from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -19,17 +19,20 @@ from manyhands.cli.startup import import_torch
 from manyhands.clusters.launch import addresses
 from manyhands.clusters.launch.fingerprint import ScriptFingerprint
 from manyhands.clusters.launch.place import StartsOwnProcesses
+from manyhands.clusters.launch.supervision import Supervision
 from manyhands.utils.bounds import Bounds, Few, Port
-from manyhands.utils.errors import UserError
-from manyhands.utils.system import firewall, network, output, shell, signals, terminal
+from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.system import firewall, main_module, network, output, shell, signals, terminal
 
 if TYPE_CHECKING:
     from manyhands.clusters.launch.settings import HostSettings
+    from manyhands.clusters.launch.ssh.host_list import SshHost
 
-DESCRIPTION = """Run your script on several machines, with one command on each. With --hosts 1, it runs only here.
+DESCRIPTION = """Run your script on several machines. With --hosts 1, it runs only here.
 
-The first machine hosts the store in which all meet, and prints the command for the others. The machines test their
-connections and compare their scripts. torchrun's agent then starts one process for each GPU.
+--ssh starts it here and on the machines that you name. With --hosts, this machine prints a command for the others
+instead. It hosts the store in which all meet. The machines test their connections and compare their scripts.
+torchrun's agent then starts one process for each GPU.
 
 Put the options before the script, and the script's own arguments after it.
 
@@ -46,9 +49,10 @@ Seconds = Annotated[int, Bounds(least=1, most=1_000_000)]
 class Launch:
     """The options of ``manyhands launch``."""
 
-    first = "--hosts --join --strategy --balance --module --out --address --per-host --store-only --emulate --print"
+    first = "--ssh --copy --python --hosts --join --strategy --balance --module --out --address --per-host --emulate"
     examples = (
         "manyhands launch --hosts 1 --per-host 2 train.py",
+        "manyhands launch --ssh lab1,me@lab2 --strategy auto train.py",
         "manyhands launch --hosts 2 train.py --lr 0.001",
         "manyhands launch --join 10.0.0.1 train.py --lr 0.001",
         "manyhands launch --hosts 2 --strategy auto -m tool.train",
@@ -68,6 +72,14 @@ class Launch:
     """balance in this ratio instead, such as 3,1: one number for each host or each rank, in the order of the ranks"""
     out: str = ""
     """write a run folder with this name; needs --strategy, and is on the machine of rank 0"""
+    ssh: str = ""
+    """also run on these machines, through ssh: names such as lab1,me@lab2, or a file with one on each line"""
+    copy: bool = False
+    """with --ssh: copy the script's folder to a new place there, without environments, runs and what git ignores"""
+    python: str = ""
+    """with --ssh: the Python on the other machines, such as '~/venv/bin/python'; default: the same path as here"""
+    env: str = ""
+    """with --ssh: pass on these variables of your shell, such as HF_HOME,OMP_NUM_THREADS; PYTHONPATH always is"""
     hosts: str = ""
     """start a job for so many machines, or for a range such as 1:4 if they may come and go"""
     join: str = ""
@@ -94,7 +106,7 @@ class Launch:
     grace: Seconds = 120
     """seconds from SIGTERM until the script is killed; must be longer than the script's own grace"""
     wait: Seconds = 20
-    """seconds for which --join tries to reach the store"""
+    """seconds for which --join tries to reach the store, and --ssh its machines"""
     timeout: Seconds = 120
     """seconds after which a store that does not answer counts as lost"""
     quiet: bool = False
@@ -109,19 +121,39 @@ def run(argv: Sequence[str]) -> int:
     options, command = _read(argv)
     signals.ignore_repeated_termination()
     with output.dropped_if_lost():
-        if options.strategy or not options.emulate:
-            _import_torch_quietly()
-        if options.strategy:
-            command = replace(command, strategy=_read_strategy(options.strategy))
-        if options.emulate:
-            return _emulate(options, command)
-        if options.print:
-            _print_torchrun(options, command)
-        elif options.join:
-            _join(options, command)
-        else:
-            _begin(options, command)
+        if options.ssh:
+            _supervise(options, command)
+            return 0
+        if supervision := Supervision.claim():
+            return _run_supervised(options, command, supervision)
+        return _run_here(options, command, None)
+
+
+def _run_here(options: Launch, command: ScriptCommand, supervision: Supervision | None) -> int:
+    if options.strategy or not options.emulate:
+        _import_torch_quietly()
+    if options.strategy:
+        command = replace(command, strategy=_read_strategy(options.strategy))
+    if options.emulate:
+        return _emulate(options, command)
+    if options.print:
+        _print_torchrun(options, command)
+    elif options.join:
+        _join(options, command, supervision)
+    else:
+        _begin(options, command, supervision)
     return 0
+
+
+def _run_supervised(options: Launch, command: ScriptCommand, supervision: Supervision) -> int:
+    """Leave the last line to the supervisor, which has one for all hosts."""
+    try:
+        return _run_here(options, command, supervision)
+    except (UserError, RunError) as error:
+        supervision.tell_failure(error)
+        return 2
+    except KeyboardInterrupt:
+        return 128 + signals.TERMINATION
 
 
 # ---- options
@@ -149,15 +181,26 @@ def _read(argv: Sequence[str]) -> tuple[Launch, ScriptCommand]:
 
 
 def _check(options: Launch) -> None:
-    if not options.hosts and not options.join:
-        raise UserError("before the script, give --hosts N on the first machine, and --join ADDRESS on the others")
+    if not (options.hosts or options.join or options.ssh):
+        raise UserError(
+            "before the script, give --hosts N on the first machine and --join ADDRESS on the others, or --ssh HOSTS"
+        )
     if options.hosts:
         _check_shares(options, _read_hosts(options.hosts))
-    conflicts = {"store_only": ("join", "emulate", "print", "per_host"), "emulate": ("join", "address", "print")}
+    conflicts = {
+        "store_only": ("join", "emulate", "print", "per_host"),
+        "emulate": ("join", "address", "print"),
+        "ssh": ("join", "emulate", "print", "store_only"),
+    }
     for name, others in conflicts.items():
         for other in others:
             if getattr(options, name) and getattr(options, other):
                 raise UserError(f"--{name} cannot be combined with --{other}: remove one".replace("_", "-"))
+    for name in ("copy", "python", "env"):
+        if getattr(options, name) and not options.ssh:
+            raise UserError(f"--{name} is for the machines of --ssh: remove it, or add --ssh lab1,lab2")
+    if options.ssh and not signals.can_signal_process():
+        raise UserError("--ssh does not work on Windows: use WSL, or --hosts here and --join on the other machines")
     if options.shared_folder and not options.emulate:
         raise UserError("--shared-folder is for emulated hosts: remove it, or add --emulate 100Mbit/s")
     if options.port == 0 and (options.join or options.print):
@@ -172,7 +215,7 @@ def _check_shares(options: Launch, hosts: range) -> None:
     count = len(read_shares(options.shares))
     if count and len(hosts) > 1:
         raise UserError("--shares needs a fixed number of --hosts: use --balance instead")
-    if count % hosts[0]:
+    if 0 < count < hosts[0]:
         raise UserError(f"--shares has {count} numbers for {hosts[0]} hosts: give one for each host, or each rank")
 
 
@@ -187,9 +230,9 @@ def _check_script(options: Launch) -> None:
     elif options.script in ("python", "python3"):
         raise UserError(f"name your script without '{options.script}', as in: manyhands launch --hosts 2 train.py")
     elif not options.print and not os.path.isfile(options.script):
-        if not options.script.endswith(".py") and _may_be_module(options.script):
+        if not options.script.endswith(".py") and main_module.may_be_module(options.script):
             advice = f"to run a module, write -m {options.script}"
-        elif options.hosts == "1":
+        elif options.hosts == "1" or options.ssh:
             advice = "check its path"
         else:
             advice = "each machine needs its own copy"
@@ -199,16 +242,8 @@ def _check_script(options: Launch) -> None:
 def _check_module(options: Launch) -> None:
     if options.module.endswith(".py") and os.path.isfile(options.module):
         raise UserError(f"'{options.module}' is a script, not a module: remove -m")
-    if not options.print and not _may_be_module(options.module):
+    if not options.print and not main_module.may_be_module(options.module):
         raise UserError(f"there is no module '{options.module}': check its name, and install it on each machine")
-
-
-def _may_be_module(name: str) -> bool:
-    """Whether ``python -m`` would find the first part of this name. A look at the others would run the package."""
-    package = name.partition(".")[0]
-    if not package:
-        return False
-    return package in sys.modules or bool(PathFinder.find_spec(package, [os.getcwd()]) or find_spec(package))
 
 
 def _read_strategy(text: str) -> str:
@@ -234,7 +269,9 @@ def _import_torch_quietly() -> None:
         del os.environ["TORCH_CPP_LOG_LEVEL"]
 
 
-def _settings(options: Launch, command: ScriptCommand, hosts: range) -> "HostSettings":
+def _settings(
+    options: Launch, command: ScriptCommand, hosts: range, supervision: Supervision | None = None
+) -> "HostSettings":
     from manyhands.clusters.launch.settings import HostSettings
     from manyhands.utils.system import device
 
@@ -246,7 +283,13 @@ def _settings(options: Launch, command: ScriptCommand, hosts: range) -> "HostSet
     elif hosts[-1] == 1 and command.name:
         address = network.LOOPBACK
     else:
+        if supervision:
+            _override_loopback(options)
+        addresses.check_chosen_interfaces()
         address = addresses.private_address()
+    if not ip_address(address).is_loopback:
+        _override_loopback(options)
+        addresses.check_chosen_interfaces()
     settings = HostSettings(
         script=command.name,
         command=command.python_words() if command.name else [],
@@ -258,12 +301,18 @@ def _settings(options: Launch, command: ScriptCommand, hosts: range) -> "HostSet
         store=(joined or address, options.port),
         has_store=not joined,
         grace=options.grace,
+        supervision=supervision,
     )
     if not options.address and address != joined:
         addresses.check_reachable(address, settings.interface)
     if command.name:
         _check_ranks(settings)
     return settings
+
+
+def _override_loopback(options: Launch) -> None:
+    if dropped := addresses.drop_loopback_choice():
+        options.say(f"ignoring your {' and '.join(dropped)}, because other machines cannot reach that interface")
 
 
 def _check_ranks(settings: "HostSettings") -> None:
@@ -281,25 +330,28 @@ def _check_ranks(settings: "HostSettings") -> None:
 # ---- real hosts
 
 
-def _begin(options: Launch, command: ScriptCommand) -> None:
+def _begin(options: Launch, command: ScriptCommand, supervision: Supervision | None) -> None:
     from manyhands.clusters.launch.checks import HostChecks
     from manyhands.clusters.launch.host import JobHost
     from manyhands.clusters.launch.store import JobStore, serve
+    from manyhands.utils.system import device
 
-    settings = _settings(options, command, _read_hosts(options.hosts))
+    settings = _settings(options, command, _read_hosts(options.hosts), supervision)
     needs_no_known_port = settings.is_alone and options.port == Launch.port  # so that several such jobs can run
     server = serve(settings.address, 0 if needs_no_known_port else options.port)
     settings = replace(settings, store=(settings.address, server.port))
     store = JobStore(*settings.store)
     checks = None
     if settings.command:
-        checks = HostChecks(settings, store, store.admit(settings.devices, settings.strategy))
+        checks = HostChecks(settings, store, store.admit(settings.strategy, has_gpus=device.gpu_count() > 0))
         checks.enter(_fingerprint(command), tries_network=False)
     if settings.command and not network.store_has_libuv():
         options.say(OWN_STORE)
     if not settings.is_alone:
         _invite(options, settings, command)
     store.announce(settings.hosts)
+    if supervision:
+        supervision.tell_store(*settings.store)
     reach_children(os.environ)
     has_own_threads = "OMP_NUM_THREADS" in os.environ
     try:
@@ -310,11 +362,17 @@ def _begin(options: Launch, command: ScriptCommand) -> None:
         options.say(f"{command.name} starts its own processes, so it begins again, as with --per-host 1")
         if not has_own_threads:
             del os.environ["OMP_NUM_THREADS"]
-        _begin(replace(options, per_host=1, port=0), command)
+        _begin(replace(options, per_host=1, port=0), command, supervision)
 
 
 def _invite(options: Launch, settings: "HostSettings", command: ScriptCommand) -> None:
     options.say(f"the store listens at {addresses.endpoint(*settings.store)}, on {settings.interface}")
+    if settings.supervision:
+        options.say(TRUST)
+        return
+    if ip_address(settings.address).is_loopback and not options.address:
+        variable = f"GLOO_SOCKET_IFNAME={os.environ['GLOO_SOCKET_IFNAME']}"
+        terminal.warn([f"with your {variable}, no other machine can join: unset it, and start again"], always=True)
     others = [address for address in addresses.usable_addresses() if address != settings.address]
     if others and not options.address:
         options.say(f"if the others reach this machine at {' or '.join(others)}, give that as --address")
@@ -343,7 +401,7 @@ def _command_for_others(options: Launch, settings: "HostSettings", command: Scri
     return shell.join([*words, *replace(command, name=command.name or "SCRIPT").words()])
 
 
-def _join(options: Launch, command: ScriptCommand) -> None:
+def _join(options: Launch, command: ScriptCommand, supervision: Supervision | None) -> None:
     from manyhands.clusters.launch.host import JobHost
     from manyhands.clusters.launch.joining import JoinRequest
 
@@ -351,13 +409,13 @@ def _join(options: Launch, command: ScriptCommand) -> None:
         options.say(f"connecting to {options.join}")
     request = JoinRequest(options.join, options.port, options.wait)
     store = request.store
-    with request.telling_refusal():
+    with nullcontext() if supervision else request.telling_refusal():
         hosts = request.read_hosts(tries_network=not options.skip_checks)
         if options.hosts and _read_hosts(options.hosts) != hosts:
             raise UserError(
                 f"the job at {store.where} was not started with --hosts {options.hosts}: remove that option"
             )
-        settings = _settings(options, command, hosts)
+        settings = _settings(options, command, hosts, supervision)
         checks = request.enter(settings, _fingerprint(command), tries_network=not options.skip_checks)
     options.say(f"joining the job at {store.where} from {settings.address}, on {settings.interface}")
     options.say(TRUST)
@@ -398,6 +456,76 @@ def _slurm_command(settings: "HostSettings") -> str:
         f'--rdzv-backend c10d --rdzv-endpoint "{first_host}:{settings.store[1]}" '
         f"{shell.join(settings.torchrun_command())}"
     )
+
+
+# ---- hosts that ssh starts
+
+
+@dataclass(frozen=True)
+class _SshArguments:
+    """The arguments of the ``launch`` on each host."""
+
+    options: Launch
+    command: ScriptCommand
+    command_of_others: ScriptCommand
+
+    def of_first(self, host: "SshHost", address: str) -> list[str]:
+        options = self.options
+        port = 0 if options.port == Launch.port else options.port  # so that no host can end up in another job
+        words = ["--hosts", options.hosts, "--port", str(port)]
+        if address := options.address or address:
+            words += ["--address", address]
+        if options.quiet:
+            words.append("--quiet")
+        return [*words, *self._shared(host), *self.command.words()]
+
+    def of_other(self, host: "SshHost", store: tuple[str, int]) -> list[str]:
+        words = ["--join", store[0], "--port", str(store[1]), "--wait", str(self.options.wait), "--quiet"]
+        return [*words, *self._shared(host), *self.command_of_others.words()]
+
+    def _shared(self, host: "SshHost") -> list[str]:
+        return _shared_options(replace(self.options, per_host=self.options.per_host or host.slots))
+
+
+def _supervise(options: Launch, command: ScriptCommand) -> None:
+    from manyhands.clusters.launch.ssh.client import SshClient
+    from manyhands.clusters.launch.ssh.folder_copy import FolderCopy
+    from manyhands.clusters.launch.ssh.host_list import read_hosts
+    from manyhands.clusters.launch.ssh.keeper import Order
+    from manyhands.clusters.launch.ssh.supervisor import SshJob, Supervisor, with_this_machine_first
+
+    order = Order(os.getcwd(), command.name, command.is_module, "", _read_variables(options.env), options.grace)
+    hosts = with_this_machine_first(read_hosts(options.ssh))
+    options = replace(options, hosts=options.hosts or str(len(hosts)))
+    counts = _read_hosts(options.hosts)
+    if len(hosts) not in counts:
+        raise UserError(f"with this machine, --ssh gives {len(hosts)} hosts: remove --hosts {options.hosts}")
+    _check_shares(options, counts)
+    command = replace(command, strategy=options.strategy)  # this machine's launch checks it, for that needs torch
+    copy, command_of_others = None, command
+    if options.copy and command.is_module:
+        copy = FolderCopy("")
+    elif options.copy:
+        copy = FolderCopy(command.name)
+        command_of_others = replace(command, name=copy.script)
+    job = SshJob(
+        hosts=hosts,
+        fewest_hosts=counts[0],
+        client=SshClient(python=options.python or sys.executable, wait=options.wait, timeout=options.timeout),
+        order=order,
+        copy=copy,
+        arguments=_SshArguments(options, command, command_of_others),
+    )
+    Supervisor(job, options.say).run()
+
+
+def _read_variables(names: str) -> dict[str, str]:
+    variables = {}
+    for name in filter(None, map(str.strip, names.split(","))):
+        if name not in os.environ:
+            raise UserError(f"--env takes names of variables, and your shell has no '{name}': export it first")
+        variables[name] = os.environ[name]
+    return variables
 
 
 # ---- emulated hosts

@@ -7,6 +7,7 @@ processes that it starts.
 """
 
 import atexit
+import json
 import os
 import shutil
 import sys
@@ -14,9 +15,16 @@ from argparse import ArgumentParser
 from collections.abc import Sequence
 from tempfile import mkdtemp
 
-from manyhands.cli.script_command import RUNNER, ScriptCommand, read_shares, split_at_script, with_absolute_file
+from manyhands.cli.script_command import (
+    RUNNER,
+    ScriptCommand,
+    read_shares,
+    shares_of_ranks,
+    split_at_script,
+    with_absolute_file,
+)
 from manyhands.cli.script_process import Patches
-from manyhands.clusters.launch.place import Place
+from manyhands.clusters.launch.place import HOST_SIZES, Place
 from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import main_module
@@ -25,13 +33,14 @@ from manyhands.utils.system import main_module
 def main(argv: Sequence[str]) -> None:
     try:
         command = _read(argv)
+        shares = shares_of_ranks(command.shares, json.loads(os.environ.get(HOST_SIZES, "[]")))
     except UserError as error:
         print(f"manyhands: error: {error}", file=sys.stderr)
         sys.exit(2)
     notice = _UnusedNotice("--balance" if command.balance else "--strategy")
     main_module.prepare(command.name, command.arguments, is_module=command.is_module)
     strategy = with_absolute_file(command.strategy)  # the script may change its folder
-    Patches(strategy, command.out, command.balance, list(command.shares), notice.use_file).apply_here_and_in_children()
+    Patches(strategy, command.out, command.balance, shares, notice.use_file).apply_here_and_in_children()
     try:
         main_module.run(command.name, is_module=command.is_module)
     except BaseException as error:

@@ -77,6 +77,18 @@ def read_shares(text: str) -> list[float]:
     raise UserError(f"--shares takes a positive number for each host, such as 3,1, not '{text}'")
 
 
+def shares_of_ranks(shares: Sequence[float], host_sizes: Sequence[int]) -> list[float]:
+    """Divide each host's share among its ranks, if the hosts have different numbers of them. Otherwise keep them."""
+    if not shares or len(set(host_sizes)) < 2 or 0 in host_sizes or len(shares) == sum(host_sizes):
+        return list(shares)
+    if len(shares) != len(host_sizes):
+        raise UserError(
+            f"--shares has {len(shares)} numbers for {len(host_sizes)} hosts with {sum(host_sizes)} ranks: give one "
+            "for each host, or each rank"
+        )
+    return [share / size for share, size in zip(shares, host_sizes, strict=True) for _ in range(size)]
+
+
 def split_at_script(argv: Sequence[str], switches: Collection[str]) -> tuple[list[str], list[str]]:
     """Return the words up to the script or module, with ``--module`` for ``-m``, and the arguments after it.
 

@@ -2,6 +2,7 @@
 
 import os
 import socket
+from collections.abc import Sequence
 from ipaddress import ip_address
 from operator import itemgetter
 
@@ -14,6 +15,13 @@ OF_CONTAINERS = ("docker", "br-", "veth", "virbr", "lxc", "cni", "podman")
 
 def endpoint(address: str, port: int) -> str:
     return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
+
+
+def name_some(names: Sequence[str], most: int = 4) -> str:
+    """Join the first few names, and count the rest."""
+    if len(names) > most:
+        return f"{', '.join(names[: most - 1])} and {len(names) - most + 1:,} more"
+    return ", ".join(names)
 
 
 def resolve(name: str, flag: str) -> str:
@@ -43,6 +51,23 @@ def usable_addresses() -> list[str]:
             if parsed.version == 4 or (":" in addresses[0] and not parsed.is_link_local):
                 ranked.append(((address != addresses[0], parsed.is_link_local, parsed.version), address))
     return [address for _, address in sorted(ranked, key=itemgetter(0))]
+
+
+def drop_loopback_choice() -> list[str]:
+    """Remove the variables that would keep the ranks on loopback, and return them as the user has set them."""
+    dropped = []
+    for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):
+        if network.loopback_interface() in os.environ.get(name, "").removeprefix("=").split(","):
+            dropped.append(f"{name}={os.environ.pop(name)}")
+    return dropped
+
+
+def check_chosen_interfaces() -> None:
+    """Raises UserError if GLOO_SOCKET_IFNAME has an interface that Gloo cannot use."""
+    chosen = os.environ.get("GLOO_SOCKET_IFNAME", "")
+    for name in filter(None, chosen.split(",")):
+        if not network.addresses_of(name):
+            raise UserError(f"your shell has GLOO_SOCKET_IFNAME={chosen}, but {name} has no address here: unset that")
 
 
 def private_address() -> str:

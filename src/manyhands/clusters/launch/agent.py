@@ -4,6 +4,7 @@ It differs from the command ``torchrun`` where that has no option: a script gets
 restart, the ranks' own store listens at one address, and a host that gives up does not end the job for the others.
 """
 
+import json
 import os
 import sys
 import threading
@@ -15,17 +16,24 @@ from pathlib import Path
 from subprocess import TimeoutExpired
 from typing import Any
 
-from torch.distributed import DistStoreError
+from torch.distributed import DistStoreError, Store
 from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, WorkerSpec
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, SubprocessContext
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousInfo
-from torch.distributed.elastic.rendezvous.dynamic_rendezvous import DynamicRendezvousHandler, RendezvousTimeout
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import (
+    DynamicRendezvousHandler,
+    RendezvousSettings,
+    RendezvousTimeout,
+    _BackendRendezvousStateHolder,
+)
 
 from manyhands.clusters.launch import last_words
-from manyhands.clusters.launch.place import check_for_stop
+from manyhands.clusters.launch.descriptions import describe_hosts
+from manyhands.clusters.launch.place import HOST_SIZES, check_for_stop
 from manyhands.clusters.launch.settings import JOIN_TIMEOUT, LAST_CALL, HostSettings
-from manyhands.clusters.launch.store import JOB, JobStore, LocalTimeBackend, connect, serve
+from manyhands.clusters.launch.store import HEARTBEAT_LIFE, JOB, JobStore, LocalTimeBackend, PlacedNode, connect, serve
+from manyhands.clusters.launch.supervision import TimedFailure
 from manyhands.utils.errors import RunError
 from manyhands.utils.system import network, signals, terminal
 from manyhands.utils.system.processes import cause_of_end, end_with_children
@@ -36,7 +44,7 @@ STABLE = 600
 """seconds after which a running script has shown that its earlier failures were accidents"""
 
 
-class ScriptFailure(RunError):
+class ScriptFailure(TimedFailure):
     """This host's script has ended with an error."""
 
 
@@ -56,6 +64,15 @@ class _Rounds(DynamicRendezvousHandler):
 
     current: RendezvousInfo | None = None
 
+    @classmethod
+    def of_host(cls, host: HostSettings, store: Store, backend: LocalTimeBackend) -> "_Rounds":
+        node = cls._node_desc_generator.generate(host.address)
+        if host.supervision:
+            node = PlacedNode(node.addr, node.pid, node.local_id, host.supervision.place)
+        timeout = RendezvousTimeout(join=timedelta(seconds=JOIN_TIMEOUT), last_call=timedelta(seconds=LAST_CALL))
+        settings = RendezvousSettings(JOB, host.hosts[0], host.hosts[-1], timeout, HEARTBEAT_LIFE / 3, 3)
+        return cls(node, settings, backend.name, store, _BackendRendezvousStateHolder(backend, settings))
+
     @property
     def use_agent_store(self) -> bool:
         """``init_process_group`` can only join an agent's store with libuv. Otherwise rank 0 must host its own."""
@@ -64,7 +81,7 @@ class _Rounds(DynamicRendezvousHandler):
     @property
     def members(self) -> list[tuple[str, int]]:
         """The address and the process number of each agent, in the order of their ranks."""
-        return sorted((node.addr, node.pid) for node in self._state_holder.state.participants)
+        return [(node.addr, node.pid) for node in sorted(self._state_holder.state.participants)]
 
     def next_rendezvous(self) -> RendezvousInfo:
         self.current = info = super().next_rendezvous()
@@ -104,15 +121,12 @@ class HostAgent(LocalElasticAgent):
         self._job, self._folder = job, folder
         store = connect(*settings.store)
         self._backend = _StoppableBackend(store, job.clock_lead)
-        timeout = RendezvousTimeout(join=timedelta(seconds=JOIN_TIMEOUT), last_call=timedelta(seconds=LAST_CALL))
-        self.rounds: _Rounds = _Rounds.from_backend(
-            JOB, store, self._backend, settings.hosts[0], settings.hosts[-1], settings.address, timeout
-        )
+        self.rounds = _Rounds.of_host(settings, store, self._backend)
         spec = WorkerSpec(
             role="default",
             local_world_size=settings.processes,
             entrypoint=sys.executable,
-            args=("-u", *settings.command),
+            args=("-u", *(word.replace("$$", "$$$$") for word in settings.command)),  # torchrun reads $$ as $
             rdzv_handler=self.rounds,
             max_restarts=10**6 if settings.is_elastic else 0,
             monitor_interval=0.5,
@@ -185,9 +199,11 @@ class HostAgent(LocalElasticAgent):
         if self._settings.is_alone:
             self._say(f"starting {script} in {self._settings.devices}")
         else:
-            for number, (address, pid) in enumerate(self._members):
-                self._say(f"host {number} is {address}: {self._job.description_of(address, pid)}")
-            self._say(f"starting {script}; rank 0 is on {worker_group.master_addr}")
+            hosts = [self._job.description_of(address, pid) for address, pid in self._members]
+            os.environ[HOST_SIZES] = json.dumps([host.processes for host in hosts])
+            for line in describe_hosts(hosts):
+                self._say(line)
+            self._say(f"starting {script}; rank 0 is on {hosts[0].name}")
         with self._lock:
             if self._backend.is_stopped:
                 raise RendezvousClosedError
@@ -222,7 +238,7 @@ class HostAgent(LocalElasticAgent):
         cause = f": {words.line}" if words.line else ""
         self._job.failures.post([self._settings.address, os.getpid(), failure, cause])
         if not self._settings.is_elastic or self.rounds.is_closed():
-            raise ScriptFailure(f"{failure}{cause}")
+            raise ScriptFailure(f"{failure}{cause}", words.moment)
         self._failures += 1
         if self._failures >= self._attempts:
-            raise ScriptFailure(f"{failure}, {self._failures} times in a row{cause}")
+            raise ScriptFailure(f"{failure}, {self._failures} times in a row{cause}", words.moment)

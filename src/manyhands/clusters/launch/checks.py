@@ -13,12 +13,14 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from manyhands.clusters.launch.addresses import interface_of
+from manyhands.clusters.launch.descriptions import HostDescription
 from manyhands.clusters.launch.fingerprint import ScriptFingerprint
 from manyhands.clusters.launch.probe import PATIENCE, MeasuredLink, Probe, needed_mtu
 from manyhands.clusters.launch.settings import HostSettings
-from manyhands.clusters.launch.store import JobStore, in_background
+from manyhands.clusters.launch.store import JobStore
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import device, firewall, network, terminal
+from manyhands.utils.system.threads import in_background
 
 LONGEST_CHECK = 4 * PATIENCE
 """seconds after which an earlier newcomer counts as gone"""
@@ -103,11 +105,10 @@ class HostChecks:
 
     def _describe_host(self) -> None:
         settings = self._settings
-        description = settings.devices
+        devices = settings.devices
         if names := device.gpu_names()[: settings.processes]:
-            description += f" ({', '.join(dict.fromkeys(names))})"
-        if self._link:
-            description += f"; {self._link}"
+            devices += f" ({', '.join(dict.fromkeys(names))})"
+        description = HostDescription(settings.name, devices, settings.processes, self._link)
         self._store.describe_host(settings.address, os.getpid(), description)
 
     # ---- as a newcomer

@@ -20,19 +20,24 @@ from torch.distributed import DistError
 from torch.distributed.elastic.rendezvous import RendezvousError
 
 from manyhands.clusters.launch import place
+from manyhands.clusters.launch.addresses import name_some
 from manyhands.clusters.launch.agent import HostAgent, ScriptFailure
 from manyhands.clusters.launch.checks import HostChecks
 from manyhands.clusters.launch.settings import HostSettings
 from manyhands.clusters.launch.slow_link import SlowLinkWatch
-from manyhands.clusters.launch.store import JobStore, Roster, in_background
+from manyhands.clusters.launch.store import JobStore, Roster
+from manyhands.clusters.launch.supervision import EndedElsewhere
 from manyhands.utils.errors import RunError
 from manyhands.utils.system import launcher, network, signals, terminal
+from manyhands.utils.system.threads import in_background
 
 NO_ANSWER = (DistError, RendezvousError, TimeoutError)
 PERIOD, SHORT_PERIOD = 0.5, 0.1
 """seconds between two looks at the store: while the script runs, and before and after that"""
 FAREWELL = 5.0
 """seconds to wait for each step of leaving"""
+FIRST_PAUSE, LONGEST_PAUSE = 15.0, 300.0
+"""seconds between two lines about the hosts that have arrived"""
 SLOW_LINK = (
     "the link between the hosts is busy most of the time. If your script uses DDP, it can send far less without a "
     "change: give launch the option --strategy auto on all machines"
@@ -41,7 +46,7 @@ SLOW_LINK = (
 
 def describe(roster: Roster, hosts: range) -> str:
     """Whom the job waits for; empty if it waits for nobody."""
-    members, missing = ", ".join(roster.members), hosts[0] - len(roster.members)
+    members, missing = name_some(roster.members), hosts[0] - len(roster.members)
     if roster.is_finished:
         return ""
     if not roster.members:
@@ -51,7 +56,7 @@ def describe(roster: Roster, hosts: range) -> str:
     if not roster.is_running:
         return f"starting in a few seconds; here so far: {members}"
     if roster.others and len(roster.members) == hosts[-1]:
-        return f"the job is full; waiting for a free place: {', '.join(roster.others)}"
+        return f"the job is full; waiting for a free place: {name_some(roster.others)}"
     if roster.others:
         return f"restarting; waiting for the script to stop on {members}"
     return ""
@@ -65,6 +70,9 @@ class JobHost:
         self._agent: HostAgent | None = None
         self._script = Future[None]()
         self._status = ""
+        self._next_arrivals, self._pause = 0.0, FIRST_PAUSE
+        if settings.supervision:  # its hosts come at once, unless one hangs
+            self._next_arrivals = time.monotonic() + 2 * FIRST_PAUSE
         self._members: tuple[str, ...] = ()
         self._link_watch: SlowLinkWatch | None = None
         self._checks: HostChecks | None = None
@@ -96,7 +104,7 @@ class JobHost:
         if self._settings.has_store:
             self._wait_for_others()
             if reason := self._store.why_ended():
-                raise RunError(reason)
+                raise EndedElsewhere(reason)
 
     def _start(self, arrival: int, folder: Path) -> None:
         if "LOGLEVEL" not in os.environ:  # torchrun's variable
@@ -141,14 +149,18 @@ class JobHost:
             roster, reason = news.result(timeout=0)
             if reason:
                 wait([self._script], FAREWELL)  # the script may know more, and say it
-                raise RunError(reason)
+                raise EndedElsewhere(reason)
             self._members = roster.members
             status = describe(roster, self._settings.hosts)
             if not self._agent:
                 if roster.is_finished:
                     return
-                self._report(status or f"the job runs on {', '.join(roster.members)}")
-            elif roster.has_this_process and roster.members and not self._settings.is_alone:
+                status = status or f"the job runs on {name_some(roster.members)}"
+            elif self._settings.is_alone or not (roster.has_this_process and roster.members):
+                continue
+            if roster.members and not roster.is_running:
+                self._report_arrivals(status)
+            else:
                 self._report(status)
         self._script.result()
 
@@ -166,7 +178,9 @@ class JobHost:
         return roster, self._store.why_ended()
 
     def _read_messages(self) -> None:
-        if warnings := self._store.warnings.take_new():
+        """A supervisor shows the output of all hosts. So only the first repeats warnings, and none repeats failures."""
+        is_supervised = bool(self._settings.supervision)
+        if (warnings := self._store.warnings.take_new()) and (self._settings.has_store or not is_supervised):
             terminal.warn(warnings, always=True)
         for address, pid, message, cause in self._store.failures.take_new():
             if (address, pid) != (self._settings.address, os.getpid()):
@@ -175,7 +189,7 @@ class JobHost:
     def _show_other_failures(self, own_error: str = "") -> None:
         while self._other_failures:
             address, message, cause = self._other_failures.pop(0)
-            if (cause or message) not in own_error:
+            if (cause or message) not in own_error and not self._settings.supervision:
                 terminal.tell(terminal.one_line(f"manyhands: on {address}, {message}{cause}"), always=True)
 
     def _wait_for_other_failures(self) -> None:
@@ -189,6 +203,13 @@ class JobHost:
         if status and status != self._status:
             self._say(status)
         self._status = status
+
+    def _report_arrivals(self, status: str) -> None:
+        """Report who is here, with ever longer pauses, so that many hosts do not take many lines."""
+        if status != self._status and time.monotonic() >= self._next_arrivals:
+            self._next_arrivals = time.monotonic() + self._pause
+            self._pause = min(3 * self._pause, LONGEST_PAUSE)
+            self._report(status)
 
     def _leave(self, failure: str) -> None:
         try:
@@ -227,5 +248,5 @@ class JobHost:
             if waited > seconds:
                 return
             if waited > 2 * FAREWELL:
-                self._report(f"keeping the store for {', '.join(roster.members + roster.others)}")
+                self._report(f"keeping the store for {name_some(roster.members + roster.others)}")
             time.sleep(SHORT_PERIOD)

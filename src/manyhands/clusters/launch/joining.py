@@ -10,10 +10,11 @@ from manyhands.clusters.launch.fingerprint import ScriptFingerprint
 from manyhands.clusters.launch.host import FAREWELL, NO_ANSWER
 from manyhands.clusters.launch.probe import PATIENCE
 from manyhands.clusters.launch.settings import HostSettings
-from manyhands.clusters.launch.store import JobStore, in_background, why_unreachable
+from manyhands.clusters.launch.store import JobStore, why_unreachable
 from manyhands.utils.config.units import format_seconds
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import firewall, terminal
+from manyhands.utils.system import device, firewall, terminal
+from manyhands.utils.system.threads import in_background
 
 T = TypeVar("T")
 
@@ -86,7 +87,7 @@ class JoinRequest:
             raise UserError(
                 f"the job at {store.where} has all its hosts: to let more join, start it with a range of --hosts"
             )
-        arrival = store.admit(settings.devices, settings.strategy)
+        arrival = store.admit(settings.strategy, has_gpus=device.gpu_count() > 0)
         if lead := abs(store.clock_lead.total_seconds()):
             store.warnings.post(
                 f"the clocks of {store.address} and {settings.address} differ by {format_seconds(lead)}. This does no "

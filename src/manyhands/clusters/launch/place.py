@@ -10,6 +10,8 @@ from manyhands.utils.errors import RunError
 
 FOLDER, PLACE = "MANYHANDS_LAUNCH_FOLDER", "MANYHANDS_LAUNCH_PLACE"
 """variables: the agent sets the first, and its process turns that into the second"""
+HOST_SIZES = "MANYHANDS_LAUNCH_HOST_SIZES"
+"""a variable with the processes of each host as JSON, in the order of their ranks; 0 where that is not known"""
 OWN_PROCESSES = "starts its own processes, so it must run only once on each host: give launch --per-host 1"
 
 

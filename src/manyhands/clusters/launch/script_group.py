@@ -15,6 +15,7 @@ from torch.distributed import distributed_c10d
 from manyhands.clusters.launch.addresses import endpoint
 from manyhands.clusters.launch.place import OWN_PROCESSES, PLACE, Place
 from manyhands.clusters.processes.notices import notify
+from manyhands.utils.system import output
 
 Rendezvous = Iterator[tuple[Store, int, int]]
 
@@ -90,7 +91,8 @@ def _rendezvous(usual: Callable[..., Rendezvous], url: str, rank: int, world: in
         return usual(url, rank, world, **options)
     if request.scheme == "tcp":
         url, rank, world = f"tcp://{endpoint(place.address, place.port)}", request.rank, request.world
-    store, rank, world = next(usual(url, rank, world, **options))
+    with output.without_host_name_warning():
+        store, rank, world = next(usual(url, rank, world, **options))
     return iter([(_take_rank(store, request, place), rank, world)])
 
 

@@ -7,6 +7,7 @@ from ipaddress import ip_address
 
 from manyhands.clusters.launch.addresses import endpoint
 from manyhands.clusters.launch.store import JOB
+from manyhands.clusters.launch.supervision import Supervision
 from manyhands.utils.system import device, network
 
 LAST_CALL = 5
@@ -33,6 +34,12 @@ class HostSettings:
     has_store: bool
     grace: int
     """seconds from SIGTERM until the script is killed"""
+    supervision: Supervision | None = None
+    """if ``--ssh`` has started this host"""
+
+    @property
+    def name(self) -> str:
+        return self.supervision.name if self.supervision else self.address
 
     @property
     def is_elastic(self) -> bool:

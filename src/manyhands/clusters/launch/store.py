@@ -6,23 +6,21 @@ import pickle
 import socket
 import threading
 import time
-from collections.abc import Callable
-from concurrent.futures import Future
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch._C._distributed_c10d import TCPStore
 from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import C10dRendezvousBackend
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc
 
 from manyhands.clusters.launch.addresses import endpoint
+from manyhands.clusters.launch.descriptions import HostDescription
 from manyhands.nodes.message import VERSION
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import network
-
-T = TypeVar("T")
 
 JOB = "manyhands"
 """torchrun's name for the job; each job has its own store"""
@@ -33,20 +31,6 @@ TOLERATED_LEAD = timedelta(seconds=3)
 """of one clock over another"""
 NAP = 0.02
 """seconds between two looks for a value"""
-
-
-def in_background(act: Callable[[], T]) -> Future[T]:
-    """Call a function in a thread that, unlike an executor's, does not keep the program from ending."""
-    outcome = Future[T]()
-
-    def run() -> None:
-        try:
-            outcome.set_result(act())
-        except BaseException as error:
-            outcome.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    return outcome
 
 
 def serve(address: str, port: int) -> TCPStore:
@@ -111,6 +95,19 @@ def _shifted(pickled: bytes, shift: timedelta) -> bytes:
     state.last_heartbeats = {node: heartbeat + shift for node, heartbeat in state.last_heartbeats.items()}
     state.deadline = state.deadline and state.deadline + shift
     return pickle.dumps(state)
+
+
+@dataclass(frozen=True, eq=False)
+class PlacedNode(_NodeDesc):
+    """An agent with a place in the order of the ranks. torchrun sorts its own by their addresses; they come last."""
+
+    place: int
+
+    def __lt__(self, other: _NodeDesc) -> bool:
+        return not isinstance(other, PlacedNode) or self.place < other.place
+
+    def __gt__(self, other: _NodeDesc) -> bool:
+        return isinstance(other, PlacedNode) and self.place > other.place
 
 
 class Mailbox:
@@ -223,10 +220,10 @@ class JobStore:
                 )
         return range(*job["hosts"])
 
-    def admit(self, devices: str, strategy: str) -> int:
+    def admit(self, strategy: str, *, has_gpus: bool) -> int:
         """Returns this host's place in the order of arrival.
 
-        Raises UserError unless it has the system, the devices and the ``--strategy`` of the first one.
+        Raises UserError unless it has the system, the kind of device and the ``--strategy`` of the first one.
         """
         system = f"{network.system_name()} with Gloo's transport {network.gloo_transport()}"
         usual = self._store.compare_set("launch/system", "", system).decode()
@@ -235,11 +232,12 @@ class JobStore:
                 f"this host has {system}, which cannot talk to the job's {usual}: use the same system on all hosts, "
                 "such as Linux in WSL or in a virtual machine"
             )
+        devices = "GPUs" if has_gpus else "CPUs"
         usual = self._store.compare_set("launch/devices", "", devices).decode()
         if devices != usual:
             raise UserError(
-                f"this host would use {devices}, but each host of the job uses {usual}: choose the same on all hosts, "
-                "with --per-host or CUDA_VISIBLE_DEVICES"
+                f"this host would train on {devices}, but the job trains on {usual}: leave this host out, or hide the "
+                "GPUs of all hosts with an empty CUDA_VISIBLE_DEVICES"
             )
         option = f"--strategy {strategy}" if strategy else "no --strategy"
         usual = self._store.compare_set("launch/strategy", "", option).decode()
@@ -247,11 +245,13 @@ class JobStore:
             raise UserError(f"this host has {option}, but the job has {usual}: give the same on all hosts")
         return self._store.add("launch/arrivals", 1)
 
-    def describe_host(self, address: str, pid: int, description: str) -> None:
-        self.write(f"description/{address}/{pid}", description)
+    def describe_host(self, address: str, pid: int, description: HostDescription) -> None:
+        self.write(f"host/{address}/{pid}", description)
 
-    def description_of(self, address: str, pid: int) -> str:
-        return self.read(f"description/{address}/{pid}") or "started by torchrun"
+    def description_of(self, address: str, pid: int) -> HostDescription:
+        if fields := self.read(f"host/{address}/{pid}"):
+            return HostDescription(*fields)
+        return HostDescription(address, "started by torchrun")
 
     def end(self, reason: str) -> None:
         """End the job on all hosts. The first reason counts."""

@@ -25,7 +25,7 @@ from manyhands.clusters.processes.notices import notify
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.nodes.message import VERSION
 from manyhands.utils.errors import OptionName, RunError, UserError
-from manyhands.utils.system import launcher, network
+from manyhands.utils.system import launcher, network, output
 
 LATE = 15
 """a process may arrive this many times the timeout after the others: it may still be downloading the data"""
@@ -145,15 +145,16 @@ def _why_unreachable(rank: int, master: str, port: int) -> str:
 def _store(master: str, port: int, hosts_store: bool) -> Store:
     try:
         only_here = _listen_at_master(master, port) if hosts_store else None
-        store = TCPStore(
-            master,
-            port,
-            is_master=hosts_store,
-            timeout=timedelta(seconds=2 * NOTICE),
-            wait_for_workers=False,
-            master_listen_fd=only_here,
-            use_libuv=network.store_has_libuv(),
-        )
+        with output.without_host_name_warning():
+            store = TCPStore(
+                master,
+                port,
+                is_master=hosts_store,
+                timeout=timedelta(seconds=2 * NOTICE),
+                wait_for_workers=False,
+                master_listen_fd=only_here,
+                use_libuv=network.store_has_libuv(),
+            )
     except (OSError, dist.DistError) as error:
         if not hosts_store:
             raise

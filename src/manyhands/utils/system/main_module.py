@@ -7,7 +7,8 @@ import runpy
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
-from importlib.machinery import SourceFileLoader, SourcelessFileLoader
+from importlib.machinery import PathFinder, SourceFileLoader, SourcelessFileLoader
+from importlib.util import find_spec
 from types import ModuleType, TracebackType
 
 
@@ -71,3 +72,11 @@ def _show_from_script(
             frames = frame.tb_next
         frame = frame.tb_next
     show(kind, error.with_traceback(frames), frames)
+
+
+def may_be_module(name: str) -> bool:
+    """Whether ``python -m`` would find the first part of this name. A look at the others would run the package."""
+    package = name.partition(".")[0]
+    if not package:
+        return False
+    return package in sys.modules or bool(PathFinder.find_spec(package, [os.getcwd()]) or find_spec(package))

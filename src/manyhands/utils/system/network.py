@@ -44,6 +44,11 @@ def addresses_of(interface: str) -> list[str]:
     return [one.address for one in found if one.family in (socket.AF_INET, socket.AF_INET6)]
 
 
+def own_addresses() -> set[str]:
+    """The IP addresses of all interfaces."""
+    return {address for name in interface_names() for address in addresses_of(name)}
+
+
 def first_address(interface: str) -> str:
     """The address at which Gloo and NCCL listen if they are given this interface; empty if it has none."""
     return next(iter(addresses_of(interface)), "")

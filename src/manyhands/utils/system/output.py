@@ -7,9 +7,12 @@ import errno
 import io
 import os
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
-from typing import Any
+from contextlib import ExitStack, contextmanager, suppress
+from typing import IO, Any
+
+NO_HOST_NAME = b"[c10d] The hostname of the client socket cannot be retrieved"
 
 
 @contextmanager
@@ -44,3 +47,28 @@ def _guarded(stream: io.TextIOWrapper, name: str) -> Iterator[None]:
     finally:
         if getattr(stream, name) is guarded:  # otherwise a library, such as wandb, has wrapped it in turn
             setattr(stream, name, method)
+
+
+@contextmanager
+def without_host_name_warning() -> Iterator[None]:
+    """In this block, drop PyTorch's warning that an address has no name. It is harmless, and comes once in a process.
+
+    C++ writes it, so all else that goes to standard error is held back until the block ends.
+    """
+    with ExitStack() as files:
+        try:
+            held = files.enter_context(tempfile.TemporaryFile())
+            usual = files.enter_context(open(os.dup(2), "wb"))
+        except OSError:  # there is no standard error, or no room for the file
+            pass
+        else:
+            files.callback(_release, held, usual)
+            os.dup2(held.fileno(), 2)
+        yield
+
+
+def _release(held: IO[bytes], usual: IO[bytes]) -> None:
+    os.dup2(usual.fileno(), 2)
+    held.seek(0)
+    with suppress(OSError):
+        os.write(2, b"".join(line for line in held if NO_HOST_NAME not in line))

@@ -16,8 +16,12 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from multiprocessing.context import ForkServerContext, SpawnContext  # Windows lacks the first
 
+    import psutil
+
 MOST_PIPES = 60
 """that Windows can wait for at once"""
+_SET_CHILD_SUBREAPER = 36
+"""from <linux/prctl.h>"""
 
 
 def starter(imported: list[str]) -> "ForkServerContext | SpawnContext":
@@ -69,6 +73,48 @@ def end_with_children(process: subprocess.Popen[bytes]) -> None:
             with suppress(psutil.Error):
                 child.terminate()
     process.terminate()
+
+
+def adopt_orphans() -> None:
+    """Keep all descendants below this process, even those whose parent ends. Only Linux can do that."""
+    if sys.platform == "linux":
+        import ctypes
+
+        ctypes.CDLL(None).prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def wait_among_orphans(child: subprocess.Popen[bytes]) -> None:
+    """Wait for the end of a child. Adopted processes that end meanwhile do not stay as zombies."""
+    while child.returncode is None:
+        pid, status = os.waitpid(-1, 0)
+        if pid == child.pid:
+            child.returncode = os.waitstatus_to_exitcode(status)
+
+
+def end_descendants(seconds: float) -> None:
+    """Ask all processes below this one to end, and kill those that are left after so many seconds."""
+    import psutil
+
+    descendants = psutil.Process().children(recursive=True)
+    for process in descendants:
+        with suppress(psutil.Error):
+            process.terminate()
+    psutil.wait_procs(descendants, seconds)
+    while killed := kill_descendants():  # one may just have started another
+        if psutil.wait_procs(killed, seconds)[1]:
+            return
+
+
+def kill_descendants() -> list["psutil.Process"]:
+    """Kill all processes below this one, as far as that is allowed, and return them."""
+    import psutil
+
+    killed = []
+    for process in psutil.Process().children(recursive=True):
+        with suppress(psutil.Error):
+            process.kill()
+            killed.append(process)
+    return killed
 
 
 def cause_of_end(code: int | None) -> str:

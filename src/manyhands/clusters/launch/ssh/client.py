@@ -1,0 +1,118 @@
+"""The system's ``ssh``: the command that starts a keeper, and what its failures mean."""
+
+import os
+import re
+import shlex
+import socket
+import subprocess
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from manyhands.clusters.launch.ssh import keeper
+from manyhands.clusters.launch.ssh.host_list import SSH_PORT, SshHost
+from manyhands.utils.system import network, shell
+
+KEEPER = ("-P", "-m", keeper.MODULE)
+"""the words after ``python``. With -P, no file in the current folder can hide a module"""
+SSH_FAILED, CANNOT_RUN = 255, (126, 127)
+"""exit statuses: of ssh itself, and of a command that cannot start"""
+
+
+class Obstacle(NamedTuple):
+    """Why a host cannot take part. Hosts with the same ``problem`` share a line."""
+
+    problem: str
+    remedy: str = ""
+
+    def __str__(self) -> str:
+        return ": ".join(filter(None, self))
+
+
+@dataclass(frozen=True, kw_only=True)
+class SshClient:
+    python: str
+    """its path on the other hosts"""
+    wait: int
+    """seconds within which the user learns that a host does not answer"""
+    timeout: int
+    """seconds of silence after which a connection counts as lost"""
+
+    def command(self, host: SshHost) -> list[str]:
+        """Return the words that start a keeper on a host. All but these few settings come from the user's files."""
+        settings = {
+            "BatchMode": "yes",
+            "ConnectTimeout": max(1, self.wait // 2),
+            "ServerAliveInterval": max(1, self.timeout // 4),
+            "ServerAliveCountMax": 3,
+            "ControlMaster": "no",  # or the user's other sessions could share this connection, and end with it
+            "ClearAllForwardings": "yes",
+            "RemoteCommand": "none",
+        }
+        options = [f"-o{name}={value}" for name, value in settings.items()]
+        variables = ["PYTHONUNBUFFERED=1"]
+        if path := os.environ.get("PYTHONPATH"):
+            variables.append(f"PYTHONPATH={path}")
+        python = shlex.quote(self.python)
+        if self.python.startswith("~/"):
+            python = f"~/{shlex.quote(self.python.removeprefix('~/'))}"
+        remote = " ".join(["exec", "env", *map(shlex.quote, variables), python, *KEEPER])
+        return ["ssh", "-T", *options, "--", host.destination, remote]
+
+    def explain(self, host: SshHost, status: int, complaints: str) -> Obstacle:
+        """Say why no keeper has answered. ``complaints``: what ssh and the host have written to standard error."""
+        last_line = (complaints.strip().splitlines() or [f"exit status {status}"])[-1]
+        if status == SSH_FAILED:
+            return _explain_ssh(host, complaints, last_line)
+        other_python = "or name another Python with --python"
+        if status in CANNOT_RUN:
+            return Obstacle(f"there is no Python at {self.python}", f"install manyhands at that path, {other_python}")
+        if missing := re.search(r"No module named '?([\w.]+)|Unknown option: -P", complaints):
+            package = missing[1] or "manyhands"
+            if package.startswith("manyhands."):
+                package = "this version of manyhands"
+            return Obstacle(f"{self.python} lacks {package}", f"install it there, {other_python}")
+        check = shell.join(["ssh", host.destination, self.python, "-m", "manyhands", "--version"])
+        return Obstacle(f"manyhands does not start ({last_line})", f"make this command work: {check}")
+
+    def explain_silence(self, host: SshHost) -> Obstacle:
+        return Obstacle(
+            "ssh gets no answer in time", f"check that '{_login(host)}' works without a question, or raise --wait"
+        )
+
+
+def _explain_ssh(host: SshHost, complaints: str, last_line: str) -> Obstacle:
+    if "Permission denied (" in complaints or "Too many authentication failures" in complaints:
+        install_key = shell.join(["ssh-copy-id", host.destination])
+        return Obstacle(
+            "ssh needs a password, or a key that the host accepts",
+            f"check the user's name, and run '{install_key}'. If your key has a passphrase, run 'ssh-add'",
+        )
+    if "IDENTIFICATION HAS CHANGED" in complaints:
+        return Obstacle("the host's key has changed", f"find out why; '{_login(host)}' shows the details")
+    if "Host key verification failed" in complaints:
+        return Obstacle("ssh does not know the host's key yet", f"run '{_login(host)}' once, and confirm the key")
+    return Obstacle(
+        f"ssh cannot connect ({last_line.rpartition(': ')[2]})",
+        f"check the name, that the machine is on and runs sshd, and that '{_login(host)}' works",
+    )
+
+
+def _login(host: SshHost) -> str:
+    return f"ssh {host.destination}"
+
+
+def leads_to_this_machine(host: SshHost) -> bool:
+    """Whether ssh would connect to this machine's own sshd. Another port or a proxy may lead anywhere."""
+    answer = subprocess.run(
+        ["ssh", "-G", "--", host.destination], stdin=subprocess.DEVNULL, capture_output=True, check=False
+    )
+    settings = dict(line.partition(" ")[::2] for line in os.fsdecode(answer.stdout).splitlines())
+    if settings.get("port") != str(SSH_PORT) or settings.keys() & {"proxyjump", "proxycommand"}:
+        return False
+    name = settings.get("hostname", "")
+    if name == socket.gethostname().lower():
+        return True
+    with suppress(OSError, ValueError):
+        return any(address in network.own_addresses() for *_, (address, *_) in socket.getaddrinfo(name, None))
+    return False

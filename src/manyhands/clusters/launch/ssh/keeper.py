@@ -1,0 +1,223 @@
+"""Runs ``launch`` on one host for a supervisor, and lets no process of it outlive the job. This imports no torch.
+
+Both talk in lines of JSON, over standard input and output. So no shell sees a path or an argument.
+
+| the supervisor sends | the keeper answers |
+|---|---|
+| the `Order` | ``checked``, or ``failed`` |
+| the files, if it copies any | ``copied``, or ``failed`` |
+| the `Start` | ``out`` and ``err`` for each line of output, the events of `Supervision`, and at last ``ended`` |
+| the end of the input, or a line `STOP`, then perhaps `KILL` | |
+"""
+
+import json
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import partial
+from importlib.util import find_spec
+from math import inf
+from typing import IO, Any, NamedTuple
+
+from manyhands import __version__
+from manyhands.clusters.launch import supervision
+from manyhands.clusters.launch.ssh import folder_copy
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import main_module, processes, signals
+
+MODULE = "manyhands.clusters.launch.ssh.keeper"
+MARK = b"manyhands-keeper "
+"""comes before each event, because a login script may print too"""
+STOP, KILL = b"stop\n", b"kill\n"
+LEAVING = 15.0
+"""seconds that ``launch`` may take to end, beyond the script's grace"""
+LEFTOVERS = 5.0
+"""seconds between SIGTERM and SIGKILL, for the processes that ``launch`` has left behind"""
+REDRAWING = 10.0
+"""seconds between two lines for a progress bar"""
+LONGEST_LINE = 1 << 20
+
+
+class Order(NamedTuple):
+    """What a host must have to take part."""
+
+    folder: str
+    """in which the script runs; for a copy, relative to that"""
+    script: str
+    is_module: bool
+    copy_name: str
+    """for the new folder; empty if the host has its own files"""
+    variables: dict[str, str]
+    grace: int
+
+
+class Start(NamedTuple):
+    arguments: list[str]
+    """of ``manyhands launch``"""
+    name: str
+    place: int
+
+
+class Keeper:
+    def __init__(self) -> None:
+        self._orders = open(0, "rb", closefd=False)  # noqa: SIM115 - Python aborts if a thread reads sys.stdin at the exit
+        self._sending = threading.Lock()
+        self._must_stop, self._must_kill = threading.Event(), threading.Event()
+
+    def run(self) -> None:
+        try:
+            with ExitStack() as unless_started:
+                order = self._prepare(unless_started)
+                start = Start(*self._read())
+                unless_started.pop_all()
+        except EOFError:
+            return
+        except UserError as error:
+            self._tell("failed", [str(error), 0.0])
+            self._tell("ended", 2)
+        else:
+            self._tell("ended", self._launch(order, start))
+
+    def _read(self) -> Any:
+        line = self._orders.readline()
+        if line == STOP or not line.endswith(b"\n"):
+            raise EOFError
+        return json.loads(line)
+
+    def _tell(self, kind: str, content: object) -> None:
+        """Send an event, or drop it if the supervisor has gone: the script may still print while it saves."""
+        rest = MARK + json.dumps([kind, content]).encode() + b"\n"
+        with self._sending, suppress(OSError):
+            while rest:
+                rest = rest[os.write(1, rest) :]
+
+    # ---- before the start
+
+    def _prepare(self, unless_started: ExitStack) -> Order:
+        """Check this host, and go to the script's folder."""
+        version, fields = self._read()
+        if version != __version__:
+            raise UserError(f"{sys.executable} has manyhands {__version__}: install {version} there, or give --python")
+        if not find_spec("torch"):
+            raise UserError(f"{sys.executable} lacks PyTorch: install it there, or name another Python with --python")
+        order = Order(*fields)
+        if not order.copy_name:
+            _enter_own_folder(order)
+        client = os.environ.get("SSH_CONNECTION", "").partition(" ")[0]
+        self._tell("checked", [client, socket.gethostname()])
+        if order.copy_name:
+            self._enter_copy(order, unless_started)
+            self._tell("copied", os.getcwd())
+        return order
+
+    def _enter_copy(self, order: Order, unless_started: ExitStack) -> None:
+        if not self._orders.peek(1):
+            raise EOFError
+        try:
+            root = folder_copy.make_new_folder(order.copy_name)
+            unless_started.callback(shutil.rmtree, root, ignore_errors=True)
+            folder_copy.receive(self._orders, root)
+            (root / order.folder).mkdir(parents=True, exist_ok=True)
+            os.chdir(root / order.folder)
+        except OSError as error:
+            raise UserError(
+                f"cannot write the copy into ~/{folder_copy.COPIES} ({error.strerror}): check that folder and the disk"
+            ) from None
+
+    # ---- the job
+
+    def _launch(self, order: Order, start: Start) -> int:
+        """Return the exit code of ``launch``, once none of its processes is left."""
+        processes.adopt_orphans()
+        for number in (signal.SIGINT, *signals.shutdown_signals()):
+            signal.signal(number, lambda *_: self._must_stop.set())
+        (events, to_events), (out, to_out), (err, to_err) = os.pipe(), os.pipe(), os.pipe()
+        variables = {
+            "PATH": os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)]),
+            "PWD": os.getcwd(),
+            **order.variables,
+            supervision.VARIABLE: json.dumps(supervision.Supervision(start.name, start.place, to_events)),
+        }
+        launch = subprocess.Popen(
+            [sys.executable, "-P", "-m", "manyhands", "launch", *start.arguments],
+            env=os.environ | variables,
+            stdin=subprocess.DEVNULL,
+            stdout=to_out,
+            stderr=to_err,
+            pass_fds=[to_events],
+        )
+        for pipe in (to_events, to_out, to_err):
+            os.close(pipe)
+        relays = [
+            _start_thread(partial(self._relay_events, os.fdopen(events, "rb"))),
+            _start_thread(partial(self._relay_output, out, "out")),
+            _start_thread(partial(self._relay_output, err, "err")),
+        ]
+        _start_thread(self._follow_orders)
+        _start_thread(partial(self._stop_when_asked, launch, order.grace))
+        processes.wait_among_orphans(launch)
+        processes.end_descendants(LEFTOVERS)
+        for relay in relays:
+            relay.join(LEFTOVERS)
+        return launch.returncode
+
+    def _follow_orders(self) -> None:
+        with suppress(OSError):
+            for line in self._orders:
+                self._must_stop.set()
+                if line == KILL:
+                    self._must_kill.set()
+        self._must_stop.set()
+
+    def _stop_when_asked(self, launch: subprocess.Popen[bytes], grace: int) -> None:
+        self._must_stop.wait()
+        if launch.returncode is None:
+            with suppress(ProcessLookupError):
+                os.kill(launch.pid, signals.TERMINATION)
+        self._must_kill.wait(grace + LEAVING)
+        processes.kill_descendants()
+
+    def _relay_events(self, events: IO[bytes]) -> None:
+        for line in events:
+            self._tell(*json.loads(line))
+
+    def _relay_output(self, pipe: int, kind: str) -> None:
+        """Send each line. Of those that a progress bar draws over each other, send only a few."""
+        drawn = -inf
+        with open(pipe, encoding="utf-8", errors="replace", newline="") as stream:
+            while line := stream.readline(LONGEST_LINE):
+                if line.endswith("\r"):
+                    if line.isspace() or time.monotonic() < drawn + REDRAWING:
+                        continue
+                    drawn = time.monotonic()
+                self._tell(kind, line.rstrip("\r\n"))
+
+
+def _enter_own_folder(order: Order) -> None:
+    try:
+        os.chdir(order.folder)
+    except OSError as error:
+        raise UserError(
+            f"cannot enter the folder {order.folder} ({error.strerror}): add --copy, or put the script there"
+        ) from None
+    if order.is_module and not main_module.may_be_module(order.script):
+        raise UserError(f"there is no module '{order.script}': install it there, or add --copy")
+    if not order.is_module and not os.path.isfile(order.script):
+        raise UserError(f"there is no script {os.path.abspath(order.script)}: add --copy, or put it there")
+
+
+def _start_thread(work: Callable[[], None]) -> threading.Thread:
+    thread = threading.Thread(target=work, daemon=True)
+    thread.start()
+    return thread
+
+
+if __name__ == "__main__":
+    Keeper().run()

@@ -1,0 +1,58 @@
+"""What a ``launch`` that ``--ssh`` has started knows of its supervisor, and what it tells it. This imports no torch."""
+
+import json
+import os
+import time
+from contextlib import suppress
+from math import inf
+from typing import NamedTuple
+
+from manyhands.utils.errors import RunError
+
+VARIABLE = "MANYHANDS_SUPERVISION"
+
+
+class TimedFailure(RunError):
+    """A failure that has begun before it was noticed. Of several hosts' failures, the earliest counts as the cause."""
+
+    def __init__(self, message: str, moment: float) -> None:
+        super().__init__(message)
+        self.moment = moment
+        """as of `time.time`"""
+
+
+class EndedElsewhere(TimedFailure):
+    """Another host has ended the job."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason, inf)
+
+
+class Supervision(NamedTuple):
+    """One host's part in a supervised job."""
+
+    name: str
+    """by which the user knows the host"""
+    place: int
+    """in the order of the ranks"""
+    pipe: int
+    """a file descriptor that leads to the supervisor"""
+
+    @classmethod
+    def claim(cls) -> "Supervision | None":
+        """Return it if a keeper has started this process. The script does not inherit it."""
+        if text := os.environ.pop(VARIABLE, ""):
+            return cls(*json.loads(text))
+        return None
+
+    def tell_store(self, address: str, port: int) -> None:
+        self._tell("store", [address, port])
+
+    def tell_failure(self, error: Exception) -> None:
+        """Send the message and its age in seconds, which does not depend on this host's clock."""
+        age = time.time() - error.moment if isinstance(error, TimedFailure) else 0.0
+        self._tell("failed", [str(error), age])
+
+    def _tell(self, kind: str, content: object) -> None:
+        with suppress(OSError):  # the keeper is gone
+            os.write(self.pipe, json.dumps([kind, content]).encode() + b"\n")

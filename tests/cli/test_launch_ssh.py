@@ -1,0 +1,153 @@
+"""``manyhands launch --ssh``, with a real sshd on each of several emulated hosts."""
+
+import json
+import re
+import shlex
+import shutil
+import signal
+import sys
+
+import pytest
+
+from launches import terminals_in
+from manyhands.clusters.emulated_hosts.hosts import Hosts
+from ssh_room import SSHD, Room
+from waiting import until
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.linux,
+    pytest.mark.namespaces,
+    pytest.mark.skipif(not (SSHD and shutil.which("ssh")), reason="needs openssh-server"),
+]
+
+PATIENT = "--wait 300"
+DDP = """
+import os, torch
+
+torch.distributed.init_process_group("gloo")
+rank = torch.distributed.get_rank()
+torch.manual_seed(0)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1, bias=False))
+model(torch.tensor([[rank + 1.0]])).sum().backward()
+os.write(1, f"rank {rank} has {model.module.weight.grad.item()}\\n".encode())
+"""
+STUBBORN = """
+import os, signal, subprocess, sys, time
+
+def save(*_):
+    print("saving")
+    open(f"saved-{os.environ['RANK']}", "w").close()
+    if "--stay" not in sys.argv:
+        sys.exit()
+
+subprocess.run("trap '' TERM; setsid sleep 1000 &", shell=True)
+signal.signal(signal.SIGTERM, save)
+print("running")
+while not os.path.exists("done"):
+    if os.path.exists(f"fail-{os.environ['RANK']}"):
+        sys.exit("no data")
+    time.sleep(0.05)
+"""
+
+
+@pytest.fixture
+def room(emulation, tmp_path):
+    with Hosts(4, 1e9 / 8, cpus=1) as hosts:
+        room = Room(hosts, tmp_path)
+        yield room
+        room.close()
+
+
+@pytest.fixture
+def start(room):
+    with terminals_in(room.work) as start:
+        yield lambda words, script=STUBBORN, variables="": start(room.command(words, variables), script)
+
+
+def test_unequal_hosts_of_a_file_train_in_its_order(room, start):
+    (room.folder / "hosts").write_text("# the room\nlab2 slots=2\nhere\nroot@lab1\n")
+    words = f"--ssh {room.folder}/hosts {PATIENT} --strategy auto --out run train.py"
+    job = start(words, DDP, variables="GLOO_SOCKET_IFNAME=lo")
+    job.ends(0)
+    ranks = sorted(re.findall(r"\[(\w+)\] rank (\d) has 2.5\n", job.output), key=lambda match: match[1])
+    assert ranks == [("here", "0"), ("lab2", "1"), ("lab2", "2"), ("lab1", "3")], job.output
+    assert job.output.count("host 1 is lab2: 2 processes without a GPU") == 1
+    assert "ignoring your GLOO_SOCKET_IFNAME=lo" in job.output
+    assert not re.search("c10d|Welcome|--join", job.output), job.output
+    assert (job.folder / "run" / "run.json").exists()
+    assert until(lambda: not room.processes())
+
+
+def test_a_copy_is_new_and_all_words_stay_text(room, start):
+    arguments = ["a b", "$(touch hit)", "`touch hit`", "'; touch hit #", '"', "$$", "*", "~", "é\n!", "", "--ssh"]
+    script = "import json, os, sys\nprint(json.dumps([sys.argv[1:], os.environ['NOTE'], os.listdir()]))"
+    job = start(f"--ssh lab3 {PATIENT} --copy --env NOTE train.py {shlex.join(arguments)}", script, "NOTE='$x y'")
+    job.ends(0)
+    told, note, files = json.loads(job.shows(r"\[lab3\] (\[.*)"))
+    assert (told, note) == (arguments, "$x y")
+    assert "train.py" in files
+    (copy,) = (room.home(3) / "manyhands-jobs").iterdir()
+    assert f"lab3 works in {copy}" in job.output
+    assert not list(room.folder.rglob("hit"))
+
+
+def test_each_host_that_cannot_take_part_is_named_with_its_remedy(room, start):
+    job = start(f"--ssh lab1,off,no-sshd,unknown,locked,lab3 {PATIENT} train.py")
+    job.ends(2)
+    for line in (
+        r"off: ssh cannot connect \(No route to host\).*'ssh off' works",
+        r"no-sshd: ssh cannot connect \(Connection refused\)",
+        "unknown: ssh does not know the host's key yet: run 'ssh unknown'",
+        "locked: ssh needs a password.*ssh-copy-id locked",
+        "lab3: cannot enter the folder .* add --copy",
+    ):
+        job.shows(f"manyhands: error: {line}")
+    assert job.output.count("error") == 5
+
+    start("--ssh silent --wait 1 train.py").ends(2, "silent: ssh gets no answer in time")
+    start(f"--ssh lab1,lab2 {PATIENT} --python 'a b;c' train.py").ends(2, "lab1, lab2: there is no Python at a b;c")
+    (room.home(1) / "bare").write_text(f'#!/bin/sh\nexec {sys.executable} -I -S "$@"')
+    (room.home(1) / "bare").chmod(0o755)
+    start(f"--ssh lab1 {PATIENT} --python '~/bare' train.py").ends(2, "lab1: ~/bare lacks manyhands: install it there")
+    (room.work / "alone.py").touch()
+    start(f"--ssh lab3,lab1 {PATIENT} --copy --strategy atuo ../alone.py").ends(2, "atuo")
+    assert until(lambda: not room.processes())
+    assert not list(room.folder.glob("home*/manyhands-jobs/*"))
+
+
+@pytest.mark.parametrize("ending", ["ctrl-c", "two ctrl-c", "failure", "kill"])
+def test_no_process_stays(ending, room, start):
+    job = start(f"--ssh lab1 {PATIENT} --grace 9999 train.py {'--stay' if ending == 'two ctrl-c' else ''}")
+    job.shows("running", times=2)
+    if ending == "failure":
+        job.allow("fail-1")
+        job.ends(2, "error: lab1: train.py has stopped at rank 1 (exit status 1): no data")
+        assert job.output.count("error") == 1
+    elif ending == "kill":
+        job.process.kill()
+    else:
+        job.process.send_signal(signal.SIGINT)
+        job.shows("saving", times=2)
+        if ending == "two ctrl-c":
+            job.process.send_signal(signal.SIGINT)
+        job.ends(130, "interrupted")
+    assert until(lambda: not room.processes())
+    assert (job.folder / "saved-0").exists()
+    assert (job.folder / "saved-1").exists() == (ending != "failure")
+
+
+def test_the_end_of_one_job_spares_another_and_a_range_of_hosts_outlives_one(room, start):
+    spared = start(f"--ssh lab1,lab2 --hosts 2:3 {PATIENT} train.py")
+    ended = start(f"--ssh lab1 {PATIENT} train.py")
+    ended.shows("running", times=2)
+    spared.shows(r"\[lab2\] running")
+    spared.shows(r"\[lab1\] running")
+    ended.process.terminate()
+    ended.ends(143)
+    (lab2,) = (one for one in room.processes() if "--join" in one.cmdline() and "home2" in one.environ()["HOME"])
+    lab2.terminate()
+    spared.shows("the job goes on without lab2")
+    spared.allow("done")
+    spared.ends(0)
+    assert until(lambda: not room.processes())
