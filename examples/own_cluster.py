@@ -111,23 +111,23 @@ class AsyncioNode(Node):
     async def _gradient(self, batch: Batch) -> Tensor:
         with self._computing():
             gradient, loss = self.room.learner.gradient(self.weights, batch, self.rank)
-        self.note_loss(loss, len(batch), batch.number)
+        self.meter.note_loss(loss, len(batch), batch.number)
         return gradient
 
     async def _train(self, batches: Sequence[Batch], objective: Objective, contrast: Contrast | None) -> bool:
         with self._computing():
             losses = self.room.learner.train(
-                self.weights, batches, self.rank, self.optimizer, self.lr, self.decay_mask, objective, contrast
+                self.weights, batches, self.rank, self.optimizer, self.lr, self.setup.decay_mask, objective, contrast
             )
         for batch, loss in zip(batches, losses, strict=False):
-            self.note_loss(loss, len(batch), batch.number)
+            self.meter.note_loss(loss, len(batch), batch.number)
         return True
 
     async def _load(self, batch: Batch) -> Tensors:
         return self.room.learner.loader.tensors(batch, self.place)
 
     async def _end_round(self) -> None:
-        if self.evaluates_after(self.completed):
+        if self.timeline.evaluates_after(self.completed):
             if await self.room.barrier.wait() == 0:
                 await self.room.end_round()
             await self.room.barrier.wait()

@@ -85,6 +85,11 @@ def members(kind: type) -> set[str]:
     return {name for name in [*dir(kind), *declared] if not name.startswith("_")}
 
 
+def offers(kind: type, member: str) -> bool:
+    """Whether a class has a member, perhaps as an old one that ``dir()`` does not list."""
+    return member in members(kind) or any(member in vars(base) for base in kind.__mro__)
+
+
 def registered(registry: Any) -> list[str]:
     names = getattr(registry, "members", registry)
     is_registry = isinstance(names, Mapping) and all(isinstance(one, type) for one in names.values())

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import manyhands
-from public_surface import FILE, PACKAGES, call, find, members, options, read, registered, routes
+from public_surface import FILE, PACKAGES, call, find, offers, options, read, registered, routes
 
 PINNED = read()
 COMMANDS = [key for key in PINNED if key.startswith("manyhands ")]
@@ -38,7 +38,7 @@ def test_names(module: str) -> None:
                 assert item[1:-1] in registered(found), f"{key} has lost {item}"
                 continue
             member, _, parameters = item.removeprefix(".").partition("(")
-            assert not member or member in members(found), f"{key} has lost {member}"
+            assert not member or offers(found, member), f"{key} has lost {member}"
             if parameters and not _is_removed(found, member):
                 assert _takes(found, member, parameters.removesuffix(")")), f"{key} no longer takes {item}"
 

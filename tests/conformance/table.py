@@ -141,7 +141,7 @@ def batches(specification: Specification, task: Task) -> Iterator[list[np.ndarra
     make = Runtime(experiment).make_nodes(Runtime(experiment).make_learner())
     nodes = [make(rank) for rank in experiment.workers]
     while True:
-        yield [node.next_batch().indices for node in nodes if node.sampler is not None]
+        yield [node.next_batch().indices for node in nodes if node.batch_source.sampler is not None]
 
 
 def plain_sgd(

@@ -23,7 +23,7 @@ class Travelling(Strategy):
 
     async def worker(self, node: Node) -> None:
         async for batch in node.batches():
-            if batch.step % 3 == 0 and node.mean_started:
+            if batch.step % 3 == 0 and node.storage.pending_mean:
                 FOUND[node.rank].append((await node.finish_mean())[1])
             if batch.step % 3 == 0:
                 await node.start_mean(torch.arange(11.0) * 2**node.rank + batch.step, self.steps)

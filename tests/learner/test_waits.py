@@ -13,7 +13,7 @@ from manyhands import lab
 from manyhands.learner.learner import Learner
 from manyhands.learner.loss import Contrast, CrossEntropy, Objective
 from manyhands.learner.precision import Precision
-from manyhands.nodes.node import READ_TOGETHER
+from manyhands.nodes.meter import READ_TOGETHER
 from manyhands.optim.optimizers import LAMB, LARS, OPTIMIZERS, SGD, AdamW, Optimizer, decay_mask
 from manyhands.plugins.zoo.models import build
 from manyhands.strategies import Single
@@ -136,10 +136,10 @@ def test_steps_of_a_node_do_not_wait() -> None:
         for _ in range(steps):
             batch = node.next_batch()
             gradient, loss = learner.gradient(node.weights, batch, 0)
-            node.note_loss(loss, len(batch), batch.number)
+            node.meter.note_loss(loss, len(batch), batch.number)
             node.step(gradient)
         assert node.account.samples == 8 * steps
-        node.read_losses()
+        node.meter.read_losses()
         assert node.account.loss_samples == 8 * steps
 
     assert not waits(take)
@@ -152,9 +152,11 @@ def test_a_diverged_run_stops_when_its_losses_are_read(asked: bool) -> None:
     with emulated_gpu() as gpu:
         node = runtime.make_nodes(runtime.make_learner())(0)
         for step in range(READ_TOGETHER - 1):
-            node.note_loss(torch.tensor(float("nan") if step >= 7 else 1.0, device="cuda"), 8, step)
+            node.meter.note_loss(torch.tensor(float("nan") if step >= 7 else 1.0, device="cuda"), 8, step)
         assert node.account.loss_sum == 0
         before = gpu.waits.total()
         with pytest.raises(RunError, match="the loss is nan at step 7 of worker 0"):
-            node.read_losses() if asked else node.note_loss(torch.tensor(1.0, device="cuda"), 8, READ_TOGETHER)
+            node.meter.read_losses() if asked else node.meter.note_loss(
+                torch.tensor(1.0, device="cuda"), 8, READ_TOGETHER
+            )
         assert gpu.waits.total() <= before + 2

@@ -4,6 +4,7 @@ import json
 import re
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -143,8 +144,8 @@ def test_each_worker_has_its_faults_in_order() -> None:
 
 class Worker(Faulty):
     def __init__(self, *faults: Fault, rank: int = 1, seed: int = 5) -> None:
-        self.rank, self.seed, self.faults = rank, seed, faults
-        self.sampler = Sampler(np.arange(6), 2, seed, rank)
+        self.rank, self.seed, self.setup = rank, seed, SimpleNamespace(faults=faults)
+        self.batch_source = SimpleNamespace(sampler=Sampler(np.arange(6), 2, seed, rank))
 
 
 REPLY = torch.tensor([1.0, -2.0, 0.5]), torch.tensor([4.0])
@@ -171,7 +172,7 @@ def test_gaussian_noise_is_new_each_time_and_the_seeds_own() -> None:
     worker, zeros = Worker(Gaussian(1.0, std=2)), (torch.zeros(10_000),)
     first = worker.corrupt(zeros)[0]
     assert torch.equal(first, worker.corrupt(zeros)[0])  # nothing was trained in between
-    worker.sampler.next_batch()
+    worker.batch_source.sampler.next_batch()
     others = [
         worker.corrupt(zeros)[0],
         Worker(Gaussian(1.0, std=2), rank=2).corrupt(zeros)[0],

@@ -15,9 +15,17 @@ from torch import Tensor
 
 from manyhands.clusters.processes.node import ProcessNode
 from manyhands.clusters.simulated.node import SimulatedNode
+from manyhands.nodes.batch_source import BatchSource
+from manyhands.nodes.cluster_calls import ClusterCalls
+from manyhands.nodes.compressor import Compressor
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.message import NOTHING, Message
+from manyhands.nodes.meter import WorkMeter
 from manyhands.nodes.node import Node
+from manyhands.nodes.node_setup import NodeSetup
+from manyhands.nodes.storage import Storage
+from manyhands.nodes.timeline import Timeline
+from manyhands.nodes.weighting import Weighting
 from manyhands.optim.optimizers import SGD
 from manyhands.optim.schedule import Cosine, TrainingPlan
 from manyhands.tasks.sampler import Sampler
@@ -47,22 +55,29 @@ class Asked(Node):
         return False
 
 
-def make_node(rank: int = 0, workers: int = 3, servers: int = 1, optimizer: SGD | None = None) -> Asked:
+def make_node(
+    rank: int = 0, workers: int = 3, servers: int = 1, optimizer: SGD | None = None, kind: type[Asked] = Asked
+) -> Asked:
     """A node of a model with four parameters and two buffers, in a plan of three epochs of two steps."""
     works = rank < workers
-    return Asked(
+    plan = TrainingPlan(total=3, steps_per_epoch=2, lr=0.5, schedule=Cosine())
+    timeline = Timeline(plan=plan)
+    meter = WorkMeter(rank=rank, timeline=timeline)
+    storage = Storage(meter=meter, layout=Layout(parameters=4, buffers=2), initial_weights=torch.arange(6.0))
+    return kind(
         rank=rank,
         role="worker" if works else "server",
         workers=range(workers),
         servers=range(workers, workers + servers),
-        layout=Layout(parameters=4, buffers=2),
-        plan=TrainingPlan(total=3, steps_per_epoch=2, lr=0.5, schedule=Cosine()),
         seed=0,
         optimizer=optimizer or SGD(),
-        decay_mask=None,
-        samples_per_worker=[5] * workers,
-        sampler=Sampler(np.arange(5), 2, 0, rank) if works else None,
-        initial_weights=torch.arange(6.0),
+        setup=NodeSetup(samples_per_worker=[5] * workers),
+        timeline=timeline,
+        batch_source=BatchSource(timeline=timeline, sampler=Sampler(np.arange(5), 2, 0, rank) if works else None),
+        storage=storage,
+        compressor=Compressor(storage=storage, meter=meter, rank=rank, workers=range(workers), seed=0),
+        weighting=Weighting(storage=storage),
+        meter=meter,
     )
 
 
@@ -77,7 +92,7 @@ def carry_out(coroutine: Coroutine[Any, Any, Any]) -> Any:
 
 @pytest.mark.parametrize("kind", [SimulatedNode, ProcessNode])
 def test_each_cluster_does_what_a_node_leaves_to_it(kind: type[Node]) -> None:
-    methods = {name: own for name, own in vars(Node).items() if isfunction(own)}
+    methods = {name: own for name, own in vars(ClusterCalls).items() if isfunction(own)}
     left = {
         name for name, method in methods.items() if {"NotImplementedError", "missing"} & {*method.__code__.co_names}
     }
@@ -105,20 +120,20 @@ def test_setting_the_weights_copies_into_the_vector_that_the_model_looks_at() ->
 
 def test_a_client_forgets_weights_that_are_not_its_own() -> None:
     client, server = make_node(0), make_node(3)
-    client.keeps_weights, client.evaluates_after = False, lambda completed: completed % 2 == 0
+    client.storage.keeps_weights, client.timeline.evaluates_after = False, lambda completed: completed % 2 == 0
     for node in (client, server):
         node.weights = torch.ones(6)
-    client.forget(2)
+    client.storage.forget(2)
     assert client.weights.tolist() == [1] * 6, "an evaluation is to look at them"
-    client.forget(3)
-    server.forget(3)
-    server.forget()
-    assert client._weights is None
+    client.storage.forget(3)
+    server.storage.forget(3)
+    server.storage.forget()
+    assert not client.storage.holds_weights
     assert server.weights.tolist() == [1] * 6
     client.weights = torch.arange(12.0)[::2]
     assert client.weights.tolist() == [0, 2, 4, 6, 8, 10]
     assert client.weights.is_contiguous()
-    client.forget()
+    client.storage.forget()
     assert client.weights.tolist() == [0, 1, 2, 3, 4, 5], "those that all begin with"
 
 
@@ -127,7 +142,7 @@ def test_a_step_moves_the_parameters_and_no_buffers() -> None:
     for expected in ([-0.5, 0.5, 1.5, 2.5, 4, 5], [-1.45, -0.45, 0.55, 1.55, 4, 5]):
         node.step(torch.ones(4))
         assert node.weights.tolist() == pytest.approx(expected)
-    assert node.optimizer_state["momentum"].tolist() == pytest.approx([1.9] * 4)
+    assert node.storage.optimizer_state["momentum"].tolist() == pytest.approx([1.9] * 4)
 
 
 def test_vector_arithmetic_is_put_on_the_account() -> None:
@@ -240,13 +255,13 @@ def test_waiting_for_a_message_that_will_not_come_is_an_error() -> None:
 @pytest.mark.parametrize("loss", [float("nan"), float("inf"), -float("inf")])
 def test_a_loss_that_is_no_number_ends_the_run_and_names_step_and_worker(loss: float) -> None:
     with pytest.raises(RunError, match=rf"the loss is {loss} at step 7 of worker 2: .*--lr \(now 0.5\)"):
-        make_node(2).note_loss(loss, 8, step=7)
+        make_node(2).meter.note_loss(loss, 8, step=7)
 
 
 def test_losses_add_up_by_samples() -> None:
     node = make_node()
-    node.note_loss(1.0, 8, step=0)
-    node.note_loss(4.0, 4, step=1)
+    node.meter.note_loss(1.0, 8, step=0)
+    node.meter.note_loss(4.0, 4, step=1)
     assert (node.account.samples, node.account.loss_sum / node.account.loss_samples) == (12, 2.0)
 
 
@@ -262,12 +277,12 @@ def test_what_is_kept_makes_a_node_whole_again() -> None:
     node.state["control"] = torch.tensor([3.0])
     node.completed, node.progress = 1, 0.3
     node.account.ledger.compute, node.account.ledger.bytes_sent = 5, 7
-    node.note_loss(1.0, 2, step=0)
+    node.meter.note_loss(1.0, 2, step=0)
     copy.restore(node.saved_numbers(), node.saved_tensors())
     assert states(copy) == states(node)
     node.state["control"].zero_()
     assert copy.state["control"] == 3
-    node.keeps_weights = False
+    node.storage.keeps_weights = False
     assert set(node.saved_tensors()) == {"state/control", "optimizer/momentum"}
 
 
@@ -294,10 +309,9 @@ def test_a_whole_batch_is_a_pass() -> None:
 
 
 def test_how_far_steps_go_depends_on_the_optimiser_and_what_pulls() -> None:
-    assert make_node().reach(4) == 4
-    assert make_node(optimizer=SGD(momentum=0.5)).reach(2) == 1 + 1.5
-    node = make_node()
-    assert node.reach(2, pull=0.2) == pytest.approx(1 + (1 - node.lr * 0.2))
+    assert SGD().reach(4, 0.0) == 4
+    assert SGD(momentum=0.5).reach(2, 0.0) == 1 + 1.5
+    assert SGD().reach(2, 0.1) == pytest.approx(1 + (1 - 0.1))
 
 
 @pytest.mark.parametrize(("job", "keeps", "expected"), [(3, True, 0.0), (3, False, 1.0), (NOTHING, True, 1.0)])
@@ -305,7 +319,7 @@ def test_a_node_whose_steps_are_halted_has_the_weights_of_before_if_they_are_its
     job: int, keeps: bool, expected: float
 ) -> None:
     node = make_node()
-    node.job, node.keeps_weights = job, keeps
+    node.timeline.job, node.storage.keeps_weights = job, keeps
     node.weights = torch.zeros(6)
     assert carry_out(node.train([])) is False
     assert node.weights.tolist() == [expected] * 6

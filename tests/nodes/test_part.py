@@ -32,9 +32,9 @@ def nodes(strategy: str) -> list[Node]:
 @pytest.mark.slow
 def test_a_batch_has_as_many_parts_as_samples_at_most() -> None:
     (node, _), batch = nodes("pipeline"), Batch(np.arange(5), number=0)
-    assert [len(part) for part in node.micro_batches(batch, 2)] == [3, 2]
-    assert [len(part) for part in node.micro_batches(batch, 8)] == [1] * 5
-    assert [len(part) for part in node.micro_batches(batch)] == [5]
+    assert [len(part) for part in node.model_part.micro_batches(batch, 2)] == [3, 2]
+    assert [len(part) for part in node.model_part.micro_batches(batch, 8)] == [1] * 5
+    assert [len(part) for part in node.model_part.micro_batches(batch)] == [5]
 
 
 @pytest.mark.parametrize("strategy", ["pipeline", "tensor-parallel", "zero"])
@@ -48,8 +48,8 @@ def test_the_gradient_of_the_whole_model_is_clipped(strategy: str) -> None:
         return torch.tensor([51.0])
 
     for node in both:
-        node.add_up = MethodType(add_up, node)  # type: ignore[method-assign]
-        clipped = answer(node.clip(torch.ones_like(node.parameters)))
+        node.model_part.add_up = MethodType(add_up, node)  # type: ignore[method-assign]
+        clipped = answer(node.model_part.clip(torch.ones_like(node.parameters)))
         torch.testing.assert_close(clipped, torch.full_like(clipped, 51**-0.5))
     assert float(sum(squares)) == pytest.approx(30 + 21)
 

@@ -48,7 +48,7 @@ class OwnSteps(Strategy):
 
     async def worker(self, node):
         async for _ in node.epochs():
-            for _ in range(node.steps_per_epoch):
+            for _ in range(node.plan.steps_per_epoch):
                 gradient = await node.gradient(node.next_batch())
                 node.parameters.sub_(node.lr * gradient)
             node.weights = await node.all_reduce(node.weights)

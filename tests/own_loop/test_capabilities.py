@@ -13,7 +13,7 @@ from torch.testing import assert_close
 
 from hosts import on_hosts, own_rank
 from manyhands import Capabilities, RunError, Strategy, UserError, advise, distribute, own_loop
-from manyhands.nodes.node import without_residuals
+from manyhands.nodes.storage import without_residuals
 from manyhands.own_loop.suitability import Usage, check_usage, obstacle
 from manyhands.strategies import STRATEGIES, AllReduce, DiLoCo, Gossip, elementwise, parse_strategy
 from manyhands.strategies.capabilities import capabilities_of
@@ -216,7 +216,7 @@ def test_a_loop_over_chunks_with_takes_outer_steps_equals_outer_update():
                 if self.ends_period(node, batch):
                     anchor = self.anchor(node)
                     async for place, progress in node.mean_in_chunks(anchor, minus=node.parameters):
-                        if node.takes_outer_steps:
+                        if node.storage.takes_outer_steps:
                             self.outer_step(anchor[place], progress, velocity[place])
                         node.parameters[place] = anchor[place]
 

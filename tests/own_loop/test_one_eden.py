@@ -21,7 +21,7 @@ import manyhands
 from ddp_scripts import IMPORTED, assert_same_bits, listening, wrap
 from hosts import on_hosts, own_rank
 from manyhands.clusters.processes import coded_mean
-from manyhands.nodes.node import CODED_STEPS
+from manyhands.nodes.compressor import CODED_STEPS
 from manyhands.own_loop import choosing
 from manyhands.strategies import parse_strategy
 from manyhands.strategies.auto import CHOICES, COMPRESSED

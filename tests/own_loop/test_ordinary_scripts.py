@@ -62,7 +62,7 @@ class ByEpochs(Strategy):
 
     async def worker(self, node):
         async for _ in node.epochs():
-            for _ in range(node.steps_per_epoch):
+            for _ in range(node.plan.steps_per_epoch):
                 await node.learn(node.next_batch())
             node.weights = await node.all_reduce(node.weights)
 

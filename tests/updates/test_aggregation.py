@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from itertools import combinations
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -14,7 +15,7 @@ from scipy.optimize import minimize
 from torch import Tensor
 
 from manyhands.clusters.simulated.meta_tensors import as_meta
-from manyhands.nodes.node import Node
+from manyhands.nodes.weighting import Weighting
 from manyhands.updates import aggregation
 from manyhands.updates.aggregation import AGGREGATIONS, Aggregation, GeometricMedian, TrimmedMean
 from manyhands.utils.errors import UserError
@@ -32,7 +33,9 @@ class Server:
     """What an aggregation needs of a node."""
 
     vector_bytes = 0
-    average = Node.average
+
+    def average(self, tensors: Any, weights: Any = None) -> Any:
+        return Weighting(storage=SimpleNamespace(meter=self)).average(tensors, weights)
 
 
 def combine(text: str | Aggregation, vectors: Sequence[Tensor], samples: Sequence[float] | None = None) -> Tensor:

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,7 +13,7 @@ from torch import Tensor, nn
 from manyhands import RunView, Specification, Task, lab
 from manyhands.learner.lora import Lora
 from manyhands.nodes.faults import FAULTS
-from manyhands.nodes.node import Node
+from manyhands.nodes.weighting import Weighting
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 from manyhands.updates.aggregation import AGGREGATIONS
@@ -108,7 +109,8 @@ def test_attacks_are_on_updates(fault: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("aggregation", ["krum:1", "multi-krum:1,3", "geometric-median"])
 def test_a_robust_aggregation_compares_updates_and_takes_the_statistics_of_the_same_clients(aggregation: str) -> None:
     class Server:
-        vector_bytes, seed, average = 0, 0, Node.average
+        vector_bytes, seed = 0, 0
+        average = Weighting(storage=SimpleNamespace(meter=SimpleNamespace(vector_bytes=0))).average
 
     # The attacker has the most usual statistic.
     replies = [[torch.tensor(pair)] for pair in ([1.0, 1e6], [1.0, 2e6], [1.0, 3e6], [1.0, 9e6], [-50.0, 2.5e6])]

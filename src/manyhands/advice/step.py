@@ -263,16 +263,16 @@ class _TimedNode(Node):
     async def _train(self, batches: Sequence[Batch], objective: Objective, contrast: Contrast | None) -> bool:
         """The task's own update includes its optimizer, so a sum of vectors shows the speed of the memory."""
         self.learner.train(
-            self.weights, batches, self.rank, self.optimizer, self.lr, self.decay_mask, objective, contrast
+            self.weights, batches, self.rank, self.optimizer, self.lr, self.setup.decay_mask, objective, contrast
         )
         self._computed = self.clock()
-        self.vector_bytes += 3 * torch.add(self.weights, self.initial_weights).nbytes
+        self.meter.vector_bytes += 3 * torch.add(self.weights, self.initial_weights).nbytes
         return True
 
     def time(self, size: int, budget: Budget, seconds: float = SECONDS) -> _Times:
         """The means of some steps, without the first one. A training has slow steps too, which medians would hide."""
-        assert self.sampler
-        self.sampler.batch_size = size = min(size, len(self.sampler.samples))
+        assert self.batch_source.sampler
+        self.batch_source.sampler.batch_size = size = min(size, len(self.batch_source.sampler.samples))
         self._time_one()
         begun, start, steps = budget.spent, self.clock(), [self._time_one()]
         while len(steps) < MOST_STEPS and self.clock() < start + seconds:
@@ -280,11 +280,11 @@ class _TimedNode(Node):
         steps = sorted(steps, key=sum)[: max(2, len(steps) - 1)]  # the slowest may have met the garbage collector
         gradient, optimizer = (max(1e-7, fmean(part)) for part in zip(*steps, strict=True))
         cost = (gradient + optimizer) * (budget.spent - begun) / (self.clock() - start)
-        return _Times(size, gradient, optimizer, cost, self.vector_bytes, self.matrix_flops)
+        return _Times(size, gradient, optimizer, cost, self.meter.vector_bytes, self.meter.matrix_flops)
 
     def _time_one(self) -> tuple[float, float]:
         self.weights.copy_(self.initial_weights)  # a model that has diverged computes at another speed
-        self.vector_bytes = self.matrix_flops = 0
+        self.meter.vector_bytes = self.meter.matrix_flops = 0
         start = self.clock()
         with suppress(StopIteration):  # it never waits
             self.learn(self.next_batch()).send(None)

@@ -151,7 +151,7 @@ class LibraryRun:
         if all(have_changed) and not self.worker.weights.is_sharded:
             remedy = "the model gets the mean of these, but callbacks have seen one worker's"
             for tensor in compress(self.worker.weights.tensors(), differs):
-                dist.all_reduce(total := tensor.detach().double().contiguous() * node.mean_factor)
+                dist.all_reduce(total := tensor.detach().double().contiguous() * node.weighting.factor)
                 tensor.detach().copy_(total / node.grid.world)
         self.warn(
             "a callback has replaced the workers' mean at the end of the training with weights that differ between "
@@ -189,7 +189,7 @@ class LibraryRun:
 
     def note_equal_batches(self, loader: str) -> None:
         """This ``loader`` of the library gives all ranks equally many samples, whatever their ``weight``s."""
-        if self.worker.node.mean_factor != 1:
+        if self.worker.node.weighting.factor != 1:
             self.worker.warn(
                 f"`weight` changes only the workers' mean, and not their batches, because {loader} divides the samples "
                 f"equally: {GIVE_LOADERS}"

@@ -12,7 +12,7 @@ from manyhands.utils.system.tensors import to_device
 
 @dataclass(eq=False)
 class PendingSwap:
-    """Each worker has sent a message for a ``part`` of the parameters after this ``step``; see `Node.post`."""
+    """Each worker has sent a message for a ``part`` of the parameters after this ``step``."""
 
     step: int
     part: slice

@@ -6,8 +6,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands.nodes.node import SHARED_WEIGHTS, Node
+from manyhands.nodes.node import Node
+from manyhands.nodes.pending_swap import PendingSwap
 from manyhands.nodes.shared_statistics import SharedStatistics
+from manyhands.nodes.storage import SHARED_WEIGHTS
 from manyhands.updates.chunks import chunks, views_of, within
 from manyhands.updates.compiled import compiled
 from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
@@ -29,14 +31,14 @@ class _Message(NamedTuple):
 class ProgressStream:
     """A worker's *progress* is the difference of its own weights from the shared ones. It includes all that is unsent.
 
-    All workers make the same calls, so they have the same `Node.shared_weights` after each. A worker multiplies
+    All workers make the same calls, so they have the same `Storage.shared_weights` after each. A worker multiplies
     what it sends by a ``rate``, also in its own weights. The node holds all lasting state.
     """
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._shared = node.kept(SHARED_WEIGHTS, node.initial_weights, role="anchor")
-        self._own, self._statistics = node.exact_parameters(), SharedStatistics(node, self._shared)
+        self._own, self._statistics = node.storage.exact_parameters(), SharedStatistics(node, self._shared)
 
     def part(self, number: int, count: int) -> slice:
         """One of ``count`` nearly equal slices of the parameters. They have whole blocks, so some may be empty."""
@@ -54,17 +56,17 @@ class ProgressStream:
             self._share_own_weights()
             return
         arrived = None
-        while node.posted and node.posted[0].step <= merge_until:
+        while node.storage.posted and node.storage.posted[0].step <= merge_until:
             if arrived:
                 self._update(part, arrived, None)
-            oldest, arrived = node.posted[0].part, await self._receive()
+            oldest, arrived = node.storage.posted[0].part, await self._receive()
             if oldest != part:
                 self._update(oldest, arrived, None)
                 arrived = None
         message, code = self._begin_message(part, with_statistics=with_statistics)
-        unmerged = [self._read(swap.own, part).code for swap in node.posted if swap.part == part]
+        unmerged = [self._read(swap.own, part).code for swap in node.storage.posted if swap.part == part]
         self._update(part, arrived, LeavingCode(code, unmerged, rate))
-        await node.post(step, part, message)
+        node.storage.posted.append(PendingSwap(step, part, message, await node._start_swap(message)))
 
     async def flush(self, rate: float) -> None:
         """Exchange all parts once more, and go on from the shared weights. What their signs lack is dropped."""
@@ -75,19 +77,19 @@ class ProgressStream:
         for chunk in chunks(size, self._shared):
             self._own[chunk] = self._shared[chunk]
         if node.layout.buffers:
-            node.sliced_weights[size:] = self._shared[size:]
+            node.storage.sliced_weights[size:] = self._shared[size:]
 
     async def _exchange_now(self, part: slice, rate: float) -> None:
         """Send a part and the statistics, and merge all that is under way."""
         await self.exchange(0, part, rate=rate, merge_until=inf, with_statistics=True)
-        if self._node.posted:
+        if self._node.storage.posted:
             self._update(part, await self._receive(), None)
 
     def _share_own_weights(self) -> None:
         """Keep the shared weights of a single worker up to date, because others may join it."""
-        self._node.posted.clear()
+        self._node.storage.posted.clear()
         for chunk in chunks(len(self._shared), self._shared):
-            self._shared[chunk] = self._node.sliced_weights[chunk]
+            self._shared[chunk] = self._node.storage.sliced_weights[chunk]
 
     # ---- messages
 
@@ -99,7 +101,7 @@ class ProgressStream:
         length = 4 * floats + statistics.report_bytes + code_bytes(part.stop - part.start)
         message = self._shared.new_empty(length, dtype=torch.uint8)
         numbers, changes, code = self._read(message, part)
-        numbers.fill_(node.mean_factor / len(node.workers))
+        numbers.fill_(node.weighting.factor / len(node.workers))
         if values is not None:
             numbers[1:] = values
         if statistics.report_bytes:
@@ -108,9 +110,9 @@ class ProgressStream:
 
     async def _receive(self) -> ArrivedCodes | None:
         """Wait for the oldest messages, merge their statistics, and return their codes. A dry run has none."""
-        node, swap = self._node, self._node.posted[0]
+        node, swap = self._node, self._node.storage.posted[0]
         messages = [self._read(message, swap.part) for message in await swap.result()]
-        del node.posted[0]
+        del node.storage.posted[0]
         node.vector_bytes += 16 * (swap.part.stop - swap.part.start)
         if self._shared.is_meta:
             return None
@@ -131,7 +133,7 @@ class ProgressStream:
     def _update(self, part: slice, arrived: ArrivedCodes | None, leaving: LeavingCode | None) -> None:
         """Call `exchange_progress` where the weights are, or else on a copy of one chunk after the other."""
         size, shared = part.stop - part.start, self._shared
-        with self._node.coding(8 * size if leaving else 0):
+        with self._node.meter.coding(8 * size if leaving else 0):
             if shared.is_meta or not size:
                 return
             if shared.is_cpu and compiled().has_kernels() and (views := views_of(self._own, part)):

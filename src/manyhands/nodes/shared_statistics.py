@@ -47,7 +47,7 @@ class SharedStatistics:
 
     def changes(self) -> Tensor:
         """Which pieces differ from the shared ones, uint8 [report_bytes]."""
-        return _in_pieces(self._node.sliced_weights[self._place] != self._shared).any(1).to(torch.uint8)
+        return _in_pieces(self._node.storage.sliced_weights[self._place] != self._shared).any(1).to(torch.uint8)
 
     def note_changes(self, reports: Sequence[Tensor]) -> None:
         """Take the `changes` of all workers. These pieces are in the next `values`."""
@@ -66,7 +66,7 @@ class SharedStatistics:
             self._find_travelling()
         if self.report_bytes:
             self._shared_at_sending = self._shared[self._travelling].clone()
-        return self._node.sliced_weights[self._place][self._travelling].clone()
+        return self._node.storage.sliced_weights[self._place][self._travelling].clone()
 
     def merge(self, sent: Tensor, values: Sequence[Tensor], shares: Sequence[float]) -> None:
         """Take the `values` of all workers. If they are equal, their mean has the same bits.
@@ -84,9 +84,9 @@ class SharedStatistics:
         merged = mean if before is None else mean.where((present - before).nan_to_num() == 0, present + (mean - before))
         self._shared[self._travelling] = merged
         if self.report_bytes:
-            own = self._node.sliced_weights[self._place]
+            own = self._node.storage.sliced_weights[self._place]
             own[self._travelling] += (mean - sent).where(self._is_corrected, 0)
-            self._node.sliced_weights[self._place] = own
+            self._node.storage.sliced_weights[self._place] = own
 
 
 def _in_pieces(flags: Tensor) -> Tensor:

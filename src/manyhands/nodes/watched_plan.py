@@ -53,11 +53,11 @@ class WatchedProgress:
 
     def __get__(self, node: Any, kind: type) -> float:
         if node is None:
-            return 0.0  # the default of the field
+            return 0.0
         if isinstance(node.plan, WatchedPlan):
             node.plan.note_reader(sys._getframe(1))
-        progress: float = node._progress
+        progress: float = node.timeline.progress
         return progress
 
     def __set__(self, node: Any, progress: float) -> None:
-        node._progress = progress
+        node.timeline.progress = progress

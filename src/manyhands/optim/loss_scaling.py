@@ -59,3 +59,10 @@ def skipped(gradient: Tensor) -> Tensor:
 
 def is_skipped(gradient: Tensor) -> bool:
     return not gradient.is_meta and without_gradient(gradient, [gradient.shape])[0]
+
+
+def if_finite(scaler: LossScaler | None, gradient: Tensor, total: Tensor | None = None) -> Tensor:
+    """Return the gradient, or a `skipped` one if a scaler rejects its sum, or a ``total`` of such sums."""
+    if scaler is None or scaler.accepts(gradient.sum() if total is None else total):
+        return gradient
+    return skipped(gradient)

@@ -110,7 +110,7 @@ class StrategyChooser:
         self._shares, self._intervals = shares, mean.intervals
         self.optimizer_kind = optimizer_kind
         """replace it if the step has only a stand-in for the script's optimizer"""
-        self._offloads = self._node.offloads
+        self._offloads = self._node.storage.offloads
         """whether the script has asked for that"""
         self._gradient_bytes = self._bytes_of(self._weights.parameters)
         self.bucket_bytes = coded_bucket_bytes(sum(parameter.nbytes for parameter in self._weights.parameters))
@@ -438,7 +438,7 @@ class StrategyChooser:
         offloads = self._offloads or bool(self.choice and self.choice.offload)
         if text == LOCAL_STEPS:
             capabilities, offloads = replace(capabilities, initial_weights="anchor"), True
-        if (text, offloads) != (self._running, self._node.offloads):
+        if (text, offloads) != (self._running, self._node.storage.offloads):
             self._step.change_strategy(strategy, capabilities, offloads=offloads)
         self._running = text
         if self._logger:

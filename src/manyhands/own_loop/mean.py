@@ -67,7 +67,7 @@ class WorkersMean:
         node, weights = self._node, self._weights
         if node.grid.world == 1:
             return 0.0
-        kept, differ = None if shared == "ignore" else node.shared_weights, node.grid.differ_between_workers
+        kept, differ = None if shared == "ignore" else node.storage.shared_weights, node.grid.differ_between_workers
         kept_sum = None if kept is None else checksum_of_all([kept])
         told = self._job.gather("run.averaged()", (*weights.checksums(), kept_sum, bool(self._parameters)))
         parameter_sums, statistics_sums, kept_sums, have_last = map(list, zip(*told, strict=True))
@@ -132,7 +132,7 @@ class WorkersMean:
         vector, distance = self._weights.flat(), 0.0
         for piece in vector.pieces(place):
             own = vector[piece]
-            total = (to_float64(own) if in_float64 else own) * self._node.mean_factor
+            total = (to_float64(own) if in_float64 else own) * self._node.weighting.factor
             self._weights.ranks.add_up(total, ranks)
             vector[piece] = mean = total.div_(len(ranks)).to(own)
             distance += float(own.sub_(mean).square_().sum())

@@ -70,7 +70,7 @@ class ReplicaGuard:
         node, chooser = self._node, self.chooser
         if self._is_exact or not is_coded(node):
             return
-        has_wrong_mean = isinstance(node.compression, Uncompressed)
+        has_wrong_mean = isinstance(node.compressor.compression, Uncompressed)
         may_choose_streaming = bool(chooser and not chooser.choice)  # for ranks that have resumed from different files
         is_due = node.done >= FIRST_STEP and is_look(node.done) and not may_choose_streaming
         if has_wrong_mean:
@@ -90,8 +90,8 @@ class ReplicaGuard:
         self._is_exact = True
         if self.chooser:
             self.chooser.stay_exact(reason)
-        elif bits_in_buckets(self._node.compression):
-            self._node.compression = Uncompressed()
+        elif bits_in_buckets(self._node.compressor.compression):
+            self._node.compressor.compression = Uncompressed()
 
     def _say(self, line: str) -> None:
         if self._job.place.local_rank == 0:

@@ -18,8 +18,14 @@ from manyhands.clusters.processes.account import Stopwatch
 from manyhands.clusters.processes.notices import notify
 from manyhands.learner.parallel.empty_weights import absent
 from manyhands.learner.safety_net import IS_PLAIN
+from manyhands.nodes.batch_source import BatchSource
+from manyhands.nodes.compressor import Compressor
 from manyhands.nodes.ledger import Ledger, NodeAccount
+from manyhands.nodes.meter import WorkMeter
+from manyhands.nodes.node_setup import NodeSetup
+from manyhands.nodes.timeline import Timeline
 from manyhands.nodes.trace import NodeTrace, limit_for
+from manyhands.nodes.weighting import Weighting
 from manyhands.optim.optimizers import FromTask
 from manyhands.optim.schedule import TrainingPlan
 from manyhands.own_loop import admission, checks, grid_checks
@@ -33,6 +39,7 @@ from manyhands.own_loop.safety import all_stay_plain, is_coded
 from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.steps.shards import is_sharded
 from manyhands.own_loop.steps.weights import SharedWeights
+from manyhands.own_loop.steps.storage import ScriptStorage
 from manyhands.own_loop.suitability import Length, Usage, check_usage
 from manyhands.own_loop.watchers.optimizer_kind import is_adaptive
 from manyhands.own_loop.watchers.second_copies import why_replicas_must_be_equal
@@ -229,7 +236,9 @@ def _doubts_about_period(node: ScriptNode) -> Iterator[str]:
             f"the workers exchange nothing before the last of their {node.plan.steps:,} steps: give a shorter period, "
             f"as in '{node.strategy.name}:period={min(50, node.plan.steps // 2)}'"
         )
-    elif len(node.workers) > 1 and (warning := short_run_warning(node.strategy, node.plan.steps, node.steps_per_epoch)):
+    elif len(node.workers) > 1 and (
+        warning := short_run_warning(node.strategy, node.plan.steps, node.plan.steps_per_epoch)
+    ):
         yield warning
 
 
@@ -299,9 +308,28 @@ def make_node(
     grid = weights.ranks.grid
     rank, workers, seed = grid.rank, grid.column, int(options.seed)
     ledger = Ledger(measured_why="the script may use the network, too")
+    account, timeline = NodeAccount(ledger=ledger, trace=NodeTrace(limit_for(len(workers)))), Timeline(plan=plan)
+    meter = WorkMeter(rank=rank, timeline=timeline, account=account, may_diverge=True)
+    storage = ScriptStorage(
+        model=weights,
+        capabilities=capabilities_of(strategy),
+        meter=meter,
+        layout=weights.layout,
+        initial_weights=absent(torch.empty(len(weights.part), dtype=torch.float32, device="meta"), weights.device),
+        offloads=options.offload,
+    )
+    compressor = Compressor(
+        storage=storage,
+        meter=meter,
+        rank=rank,
+        workers=workers,
+        seed=seed,
+        compression=strategy.compression,
+        is_lead=rank == workers[0],
+    )
+    sampler = Sampler(np.arange(1), 1, seed, rank)  # it only numbers the batches, whose samples the script has
     return ScriptNode(
         strategy=strategy,
-        capabilities=capabilities_of(strategy),
         hints=options.hints,
         grid=grid,
         has_epochs=options.length == "epochs",
@@ -312,22 +340,19 @@ def make_node(
         workers=workers,
         servers=range(0),
         coordinators=workers,
-        layout=weights.layout,
-        initial_weights=absent(torch.empty(len(weights.part), dtype=torch.float32, device="meta"), weights.device),
         shared=weights,
         batch_size=int(options.batch_size or 0),
         read_rate=partial(checks.rate_of, optimizer),
         on_turn=job.watch,
-        offloads=options.offload,
-        mean_factor=mean_factor,
-        plan=plan,
         seed=seed,
         optimizer=FromTask(),
-        compression=strategy.compression,
-        sampler=Sampler(np.arange(1), 1, seed, rank),  # it only numbers the batches, whose samples the script has
-        samples_per_worker=[plan.steps_per_epoch] * grid.world,
-        decay_mask=None,
-        account=NodeAccount(ledger=ledger, trace=NodeTrace(limit_for(len(workers)))),
+        setup=NodeSetup(samples_per_worker=[plan.steps_per_epoch] * grid.world),
+        timeline=timeline,
+        batch_source=BatchSource(timeline=timeline, sampler=sampler),
+        storage=storage,
+        compressor=compressor,
+        weighting=Weighting(storage=storage, factor=mean_factor),
+        meter=meter,
     )
 
 

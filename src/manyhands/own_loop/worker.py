@@ -245,7 +245,7 @@ class Worker:
 
     def _meet(self, call: str, value: Any) -> list[Any]:
         """Wait for the other ranks, and return the ``value`` of each. The wait counts as training time."""
-        self.node.read_losses()
+        self.node.meter.read_losses()
         is_timed = self.clock.is_running
         if is_timed:
             self.node.timer.lap("compute", "between steps")
@@ -325,7 +325,7 @@ class Worker:
             self._scores |= scores
         elif scores and self._logger and not self._ending:
             # Other ranks may not be here. If all do the same, they have sent as much as this one.
-            self.node.read_losses()
+            self.node.meter.read_losses()
             estimates = {"samples": round(account.samples * self._all_samples_per_own)}
             if self.node.strategy.symmetric or len(self.node.workers) == 1:
                 estimates["bytes"] = self.estimate_bytes()
@@ -378,7 +378,7 @@ class Worker:
         self.end_if_saved()
         self.own_weights_watcher.warn_if_noticed()
         with self._meeting_for_mean("run.finish()") as has_loaded:
-            if self.node.posted:
+            if self.node.storage.posted:
                 self.node.await_mean()
             self._record(self._average("end", has_loaded), traced=True)
             if self.node.rank == 0 and not self.may_end_early and 0 < self.done < self._planned_steps < ENDLESS:

@@ -46,7 +46,9 @@ class AllReduce(Strategy):
                 before = node.parameters.clone()
                 await node.learn(batch)
                 node.parameters.copy_(before + await adasum(node, node.parameters - before))
-            elif node.own_update and node.everybody == 1:  # the task's own update gives no gradient to average
+            elif (
+                node.setup.own_update and node.setup.everybody == 1
+            ):  # the task's own update gives no gradient to average
                 await node.learn(batch)
             else:
                 node.step(await node.mean_gradient(batch, self.collective))

@@ -53,7 +53,7 @@ class ApeX(Impala):
             memory.note(replayed, replayed.errors(now, goals))
             replayed.targets[:, 1], replayed.targets[:, 2] = goals, 0.0  # instead of rewards and what follows them
             batch = [tensor.view(*samples, *tensor.shape[1:]) for tensor in (replayed.states, replayed.targets)]
-            node.step(await node.gradient(node.batch_of(batch, number)))
+            node.step(await node.gradient(node.batch_source.batch_of(batch, number)))
 
     def check_task(self, task: "Task") -> None:
         assert task.acting

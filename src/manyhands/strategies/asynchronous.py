@@ -116,7 +116,7 @@ class Asynchronous(Federated):
                 node.count(replies=bool(message.tensors), dropped=not message.tensors)
                 if message.tensors:
                     staleness = version - start_version
-                    node.count_staleness(staleness)
+                    node.meter.count_staleness(staleness)
                     updates.append(ClientUpdate(message.source, self.decode(node, message), start, staleness))
                 if updates and (len(updates) == self.updates_per_step or not (to_start or running)):
                     self.merge(node, sorted(updates, key=lambda update: update.client))

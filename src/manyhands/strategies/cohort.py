@@ -106,7 +106,11 @@ class _Available(Cohort):
     def _present(self, node: "Node", now: float) -> list[int]:
         """The available clients without those that have crashed."""
         available = self.available(node, now)
-        return available if len(node.workers) == node.everybody else [one for one in available if one in node.workers]
+        return (
+            available
+            if len(node.workers) == node.setup.everybody
+            else [one for one in available if one in node.workers]
+        )
 
     async def choose(self, node: "Node", size: int, number: int) -> list[int]:
         note_effect("cohort")
@@ -152,10 +156,10 @@ class Available(_Available):
             )
 
     def available(self, node: "Node", now: float) -> list[int]:
-        return self.trace.first(node.everybody).available(now)
+        return self.trace.first(node.setup.everybody).available(now)
 
     def wait(self, node: "Node", now: float) -> float:
-        return self.trace.first(node.everybody).wait(now)
+        return self.trace.first(node.setup.everybody).wait(now)
 
     def leaves(self, node: "Node", clients: Sequence[int], now: float) -> dict[int, float]:
         return {client: end for client in clients if (end := self.trace.end(client, now)) < inf}
@@ -190,7 +194,7 @@ class Diurnal(_Available):
 
     def _positions(self, node: "Node", now: float) -> NDArray[np.float64]:
         """How much of each client's own period has passed, 0 to 1 [workers]."""
-        phases = seeds.stream(node.seed, "availability").random(node.everybody)
+        phases = seeds.stream(node.seed, "availability").random(node.setup.everybody)
         return (now / self.period + phases) % 1.0
 
 

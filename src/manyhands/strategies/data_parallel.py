@@ -52,17 +52,17 @@ class DataParallel(Strategy):
             gradients = [await node.gradient(own := replace(batch, tensors=slices[node.rank]))]
             replies = await node.gather(busy[1:])
             gradients += [node.decompress(payload, node.layout.parameters) for payload, *_ in replies]
-            if node.sums:
+            if node.weighting.sums:
                 node.step(node.average(gradients) * len(busy))
-            elif node.weigh_batch:
-                weights = [node.loss_weight(own), *(weight for _, weight in replies)]
-                node.step(node.average(node.by_weight(gradients, weights)))
+            elif node.weighting.is_uneven:
+                weights = [node.weighting.loss_weight(own), *(weight for _, weight in replies)]
+                node.step(node.average(node.weighting.by_weight(gradients, weights)))
             else:
                 node.step(node.average(gradients, [len(slices[rank][-1]) for rank in busy]))
 
     async def replica(self, node: "Node") -> None:
         async for message in node.incoming(node.coordinators[0]):
             node.weights, *samples = message
-            gradient = await node.gradient(batch := node.batch_of(samples, message.tag))
-            weight = [node.loss_weight(batch)] if node.weigh_batch else []
+            gradient = await node.gradient(batch := node.batch_source.batch_of(samples, message.tag))
+            weight = [node.weighting.loss_weight(batch)] if node.weighting.is_uneven else []
             await node.send(message.source, node.compress(gradient), *weight)

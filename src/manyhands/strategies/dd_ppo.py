@@ -34,7 +34,7 @@ class DDPPO(Strategy):
     async def worker(self, node: "Node") -> None:
         enough = ceil(self.preempt * len(node.workers))
         async for step in node.steps():
-            node.job = step  # the number by which others can stop this worker
+            node.timeline.job = step  # the number by which others can stop this worker
             if await node.act() and await node.next_number(step, len(node.workers)) == enough - 1:
                 await node.halt([worker for worker in node.workers if worker != node.rank], step)
             node.step(await node.mean_gradient(node.next_batch(step)))

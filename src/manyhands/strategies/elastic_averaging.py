@@ -46,7 +46,7 @@ class ElasticAveraging(Strategy):
                     batch = node.next_batch(number // len(node.workers))
                     exchanges = batch.number % self.period == 0
                     if exchanges:
-                        await node.send(node.server, node.encode(node.weights))
+                        await node.send(node.server, node.compressor.encode(node.weights))
                     step = await node.prepare_step(batch)
                     if exchanges:
                         (difference,) = await node.receive(node.server)
@@ -69,7 +69,7 @@ class ElasticAveraging(Strategy):
                 message = await node.receive_any()
                 if message.tensors:
                     weights = node.decompress(message.tensors[0], len(node.weights))
-                    difference = node.encode(weights - node.weights)
+                    difference = node.compressor.encode(weights - node.weights)
                     node.weights += node.decompress(difference, len(node.weights)) * alpha
                     node.reached()
                     await node.send(message.source, difference)

@@ -67,10 +67,10 @@ def warn_of_own_loop(strategy: "Federated", node: "Node", has_kept_optimizer: bo
     for name, fits in _local_hooks(kind).items():
         if not fits:
             node.warn(f"{_how_to_define(kind, name)}, or the run does not call it; if only your code does, rename it")
-    has_drawn = node.sampler is not None and node.sampler.drawn > 0
+    has_drawn = node.batch_source.sampler is not None and node.batch_source.sampler.drawn > 0
     differences = {
         "keep their optimizer's state, such as momentum, between rounds": has_kept_optimizer,
-        "count the samples of a batch again for each gradient": node.repeats_batches,
+        "count the samples of a batch again for each gradient": node.meter.repeats_batches,
         "count no epochs and too little time, and no deadline stops them": has_drawn and not node.account.samples,
     }
     for difference, applies in differences.items():

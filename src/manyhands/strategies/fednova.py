@@ -36,7 +36,7 @@ class FedNova(Federated):
         node.weights, batches = weights, self.batches(node)
         if not await node.train(batches, pull=self.mu, anchor=weights[:size]):
             return ()
-        change, distance = node.weights - weights, node.reach(len(batches), self.mu)
+        change, distance = node.weights - weights, node.optimizer.reach(len(batches), node.lr * self.mu)
         change[:size] /= distance or 1  # but not batch statistics
         return change, change.new_full((1,), distance)
 

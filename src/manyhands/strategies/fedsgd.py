@@ -34,20 +34,20 @@ class FedSGD(Federated):
         gradient = await node.gradient(batch := node.whole_batch())
         reply = node.weights - weights
         reply[: len(gradient)] = gradient
-        if not node.global_mean:
+        if not node.weighting.global_mean:
             return (reply,)
         # The server weighs replies by their samples, so these are per sample.
         samples = node.samples_of(node.rank)
-        weight = (reply.new_ones(1) if node.sums else node.loss_weight(batch)) / samples
+        weight = (reply.new_ones(1) if node.weighting.sums else node.weighting.loss_weight(batch)) / samples
         reply[: len(gradient)] *= weight
-        return reply, weight / self.cohort_size(len(node.workers)) if node.sums else weight
+        return reply, weight / self.cohort_size(len(node.workers)) if node.weighting.sums else weight
 
     def reply_sizes(self, node: "Node") -> tuple[int, ...]:
-        return super().reply_sizes(node) + (1,) * node.global_mean
+        return super().reply_sizes(node) + (1,) * node.weighting.global_mean
 
     def update(self, node: "Node", mean: Tensors, clients: Sequence[int]) -> None:
         reply, size = mean[0], node.layout.parameters
-        node.step(node.relative(reply[:size], mean[1]) if node.global_mean else reply[:size])
+        node.step(node.weighting.relative(reply[:size], mean[1]) if node.weighting.global_mean else reply[:size])
         node.buffers.add_(reply[size:])
 
     def __post_init__(self) -> None:

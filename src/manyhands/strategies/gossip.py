@@ -1,4 +1,5 @@
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import product
 from typing import TYPE_CHECKING, Literal
@@ -92,7 +93,7 @@ class Gossip(Decentralised):
             else:
                 await node.broadcast(receivers, own := self.outgoing(node))
                 await node.ask(sources)  # their weights travel while it computes
-                with node.statistics_aside() as put_aside:
+                with statistics_aside(node) as put_aside:
                     step = await node.prepare_step(batch)
                     put_aside()  # like the step, a counter's change comes after the mean, which would dilute it
                     node.weights = self.combine(node, mixing, own, await node.gather(sources))
@@ -169,3 +170,24 @@ class Gossip(Decentralised):
                 f"gossip cannot use compression with {self.topology}, because its neighbours change from step to step: "
                 "use a fixed topology"
             )
+
+
+@contextmanager
+def statistics_aside(node: "Node") -> Iterator[Callable[[], None]]:
+    """Yield a function that undoes the changes of the statistics since the block began; its end adds them again.
+
+    Those of norm layers stay as they are: running means only become slower if they are diluted.
+    """
+    layout = node.layout
+    if not (places := layout.own_statistics):
+        yield lambda: None
+        return
+    before = layout.take(node.weights, places)
+    change = before * 0
+
+    def put_aside() -> None:
+        change.add_(layout.take(node.weights, places) - before)
+        layout.put(node.weights, places, before)
+
+    yield put_aside
+    layout.put(node.weights, places, layout.take(node.weights, places) + change)

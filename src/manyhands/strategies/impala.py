@@ -34,16 +34,16 @@ class Impala(Strategy):
             await node.send(node.server, *await node.load(node.next_batch()), tag=message.tag)
 
     async def server(self, node: "Node") -> None:
-        updates = node.steps_per_epoch * len(node.workers)
+        updates = node.plan.steps_per_epoch * len(node.workers)
         version, to_start = node.completed * updates, (node.plan.total - node.completed) * updates
         async for epoch in node.epochs():
             if to_start == (node.plan.total - epoch) * updates:  # nobody has started yet
                 await node.broadcast(node.workers[:to_start], node.weights, tag=version)
                 to_start -= len(node.workers)
             for number in range(updates):
-                node.advance(number / updates)
+                node.timeline.advance(number / updates)
                 message = await node.receive_any()
-                node.count_staleness(version - message.tag)
+                node.meter.count_staleness(version - message.tag)
                 await self.learn(node, message.tensors, version)
                 node.reached((number + 1) / updates)
                 version += 1
@@ -53,7 +53,7 @@ class Impala(Strategy):
 
     async def learn(self, node: "Node", experience: "Tensors", version: int) -> None:
         """Take a step with what an actor has sent."""
-        node.step(await node.gradient(node.batch_of(experience, version)))
+        node.step(await node.gradient(node.batch_source.batch_of(experience, version)))
 
     def delay(self, workers: int) -> float:
         return workers - 1

@@ -42,7 +42,7 @@ class Periodic(Strategy):
 
     def length(self, node: "Node") -> int:
         """Steps of a period."""
-        return node.steps_per_epoch if self.period == "epoch" else self.period
+        return node.plan.steps_per_epoch if self.period == "epoch" else self.period
 
     async def average(self, node: "Node", stream: str = "update") -> "Tensor":
         """The mean of all workers' weights. With compression, workers send how their parameters have changed."""
@@ -63,7 +63,7 @@ class Periodic(Strategy):
         """Average batch statistics, if the model has any."""
         if node.layout.buffers:
             statistics = slice(node.layout.parameters, None)
-            node.sliced_weights[statistics] = await node.all_reduce(node.sliced_weights[statistics])
+            node.storage.sliced_weights[statistics] = await node.all_reduce(node.storage.sliced_weights[statistics])
 
     def anchor(self, node: "Node") -> "Tensor":
         """The weights that all workers shared last, float32 [P]; before the first average, the initial weights."""
@@ -110,16 +110,17 @@ class LocalSGD(Periodic):
             await node.learn(batch)
             if not self.ends_period(node, batch):
                 continue
-            if node.works_in_chunks:
+            if node.storage.works_in_chunks:
                 await self._adopt_average_in_chunks(node)
             else:
                 self.adopt(node, await self.average(node))
 
     async def _adopt_average_in_chunks(self, node: "Node") -> None:
         if isinstance(self.compression, Uncompressed):
-            await node.average_in_place(node.sliced_weights)
+            async for place, mean in node.mean_in_chunks(weights := node.storage.sliced_weights):
+                weights[place] = mean
             return
-        anchor, parameters = self.anchor(node), node.sliced_parameters
+        anchor, parameters = self.anchor(node), node.storage.sliced_parameters
         async for place, change in node.mean_in_chunks(parameters, minus=anchor[: len(parameters)]):
             with on_device(anchor[place], change) as weights:
                 parameters[place] = weights.add_(change)

@@ -40,7 +40,7 @@ class NoLoCo(Periodic):
             if self.ends_period(node, batch):
                 weights = node.weights
                 if (partner := self.partner(node, batch.step)) is not None:
-                    await node.send(partner, node.encode(weights))
+                    await node.send(partner, node.compressor.encode(weights))
                     (theirs,) = await node.receive(partner)
                     weights = node.average([weights, node.decompress(theirs, len(weights))])
                 anchor = self.anchor(node)

@@ -55,29 +55,34 @@ class Pipeline(DividedModel):
         return Mesh(data=workers // stages, pipeline=stages)
 
     async def gradient(self, node: "Node", batch: "Batch") -> "Tensor":
-        total, parts = node.collect(), node.micro_batches(batch, self.micro_batches * node.accumulated)
-        stages = node.groups["pipeline"]
+        total, parts = (
+            node.model_part.collect(),
+            node.model_part.micro_batches(batch, self.micro_batches * node.setup.accumulated),
+        )
+        stages = node.setup.groups["pipeline"]
         stage = stages.index(node.rank)
         before, after = stages[stage - 1], stages[(stage + 1) % len(stages)]
-        last = len(stages) * len(node.chunks) - 1
+        last = len(stages) * len(node.model_part.chunks) - 1
         of: Of = "inputs" if self.schedule.splits_backward else "all"
         mail = Mail(node, Counter())
-        mail.coming[before] += len(parts) * (len(node.chunks) - (stage == 0))
-        mail.coming[after] += len(parts) * (len(node.chunks) - (stage == len(stages) - 1))
+        mail.coming[before] += len(parts) * (len(node.model_part.chunks) - (stage == 0))
+        mail.coming[after] += len(parts) * (len(node.model_part.chunks) - (stage == len(stages) - 1))
         for source in {before, after} - {node.rank}:
             await mail.ask(source)
         for kind, number, own in self.schedule.moves(stage, len(stages), len(parts)):
-            part, chunk, place = parts[number], node.chunks[own], own * len(stages) + stage
+            part, chunk, place = parts[number], node.model_part.chunks[own], own * len(stages) + stage
             if kind == "F":
                 if place:
                     inputs = await mail.take(before, "F", number, place)
                 else:
-                    inputs, _ = await node.inputs_and_targets(part)
+                    inputs, _ = await node.model_part.inputs_and_targets(part)
                 outputs = await forward(node, chunk, part, inputs)
                 if place < last:
                     await mail.send(after, outputs, "F", number, place + 1)
                 else:
-                    gradient = node.compare(part, outputs, (await node.inputs_and_targets(part))[1], batch)
+                    gradient = node.model_part.compare(
+                        part, outputs, (await node.model_part.inputs_and_targets(part))[1], batch
+                    )
                     mail.keep(gradient, "B", number, place)
             elif kind == "B":
                 gradient = await mail.take(after, "B", number, place)
@@ -86,16 +91,16 @@ class Pipeline(DividedModel):
                     await mail.send(before, passed, "B", number, place - 1)
             else:
                 await backward(node, chunk, part, None, "weights")
-        await node.add_up_norms(dict(enumerate(node.by_chunk(total))))
+        await node.model_part.add_up_norms(dict(enumerate(node.model_part.by_chunk(total))))
         await add_tied(node, total)
-        return total.mul_(await correction(node, total)) if node.weighing else total
+        return total.mul_(await correction(node, total)) if node.model_part.weighing else total
 
 
 async def add_tied(node: "Node", gradient: "Tensor") -> None:
     """Add up the gradients of tied weights over the workers that have a copy of them, so the copies stay equal."""
-    stages = node.groups["pipeline"]
-    for place, holders in node.ties:
-        ranks, own = [stages[holder] for holder in holders], node.rounded(gradient[place])
+    stages = node.setup.groups["pipeline"]
+    for place, holders in node.model_part.ties:
+        ranks, own = [stages[holder] for holder in holders], node.compressor.rounded(gradient[place])
         for rank in ranks:
             if rank != node.rank:
                 await node.send(rank, own)
@@ -105,10 +110,10 @@ async def add_tied(node: "Node", gradient: "Tensor") -> None:
 
 async def correction(node: "Node", like: "Tensor") -> "Tensor":
     """`Node.correction` as a tensor [1]. The last worker knows it, and tells the others."""
-    *others, last = node.groups["pipeline"]
+    *others, last = node.setup.groups["pipeline"]
     if node.rank != last:
         return (await node.receive(last)).tensors[0]
-    factor = like.new_full((1,), node.correction)
+    factor = like.new_full((1,), node.model_part.correction)
     await node.broadcast(others, factor)
     return factor
 
@@ -141,7 +146,7 @@ class Mail:
         if to == self.node.rank:
             self.keep(tensor, kind, number, place)
         else:
-            sent = self.node.rounded(tensor)
+            sent = self.node.compressor.rounded(tensor)
             own_type = () if sent is tensor else (tensor.new_empty(0),)
             await self.node.send(to, sent, *own_type, tag=tag(kind, number, place))
 

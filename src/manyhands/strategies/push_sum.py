@@ -10,6 +10,8 @@ from manyhands.strategies.topology import OnePeerExponential, Topology
 from manyhands.utils.config.keywords import OrText
 
 if TYPE_CHECKING:
+    from torch import Tensor
+
     from manyhands.nodes.node import Node
 
 
@@ -34,12 +36,12 @@ class PushSum(Decentralised):
 
     async def worker(self, node: "Node") -> None:
         workers, place, size = node.workers, node.place, len(node.workers)
-        mass = node.kept("mass", node.number(1.0))  # w in the paper; node.weights are z = x / w
+        mass = node.kept("mass", number(1.0))  # w in the paper; node.weights are z = x / w
         async for batch in node.batches():
             await node.learn(batch, 1 / float(mass))
             neighbours = [workers[j] for j in self.topology.neighbours(place, size, batch.step)]
             share = float(mass) / (1 + len(neighbours))
-            await node.broadcast(neighbours, node.encode(node.weights * share), node.number(share))
+            await node.broadcast(neighbours, node.compressor.encode(node.weights * share), number(share))
             parts, masses = [node.weights], [share]
             for source in self.topology.sources(place, size, batch.step):
                 payload, theirs = await node.receive(workers[source])
@@ -55,3 +57,10 @@ class PushSum(Decentralised):
     def __post_init__(self) -> None:
         super().__post_init__()
         self.require_accurate_compression("the shares of all workers must add up to the whole weights")
+
+
+def number(value: float) -> "Tensor":
+    """Return a single number as a tensor, float64 [1], to be sent or kept."""
+    import torch
+
+    return torch.tensor([value], dtype=torch.float64, device="cpu")

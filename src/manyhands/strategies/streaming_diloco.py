@@ -43,10 +43,12 @@ class StreamingDiLoCo(OuterNesterov):
             await node.learn(batch)
             step = batch.step + 1
             leaving = self.due(node, step)
-            if node.mean_started and (leaving or self.due(node, step - overlap)):
+            if node.storage.pending_mean and (leaving or self.due(node, step - overlap)):
                 await self.merge(node)
             if leaving and not node.plan.ends_before(step + overlap):
-                await node.start_mean(self.anchor(node)[leaving] - node.sliced_parameters[leaving], overlap, leaving)
+                await node.start_mean(
+                    self.anchor(node)[leaving] - node.storage.sliced_parameters[leaving], overlap, leaving
+                )
                 if not overlap:
                     await self.merge(node)
 
@@ -63,8 +65,8 @@ class StreamingDiLoCo(OuterNesterov):
         fragment, mean = await node.finish_mean()
         anchor, velocity = self.anchor(node)[fragment], node.kept("velocity", node.zeros, role="other")[fragment]
         self.outer_step(anchor, mean, velocity)
-        own = node.sliced_parameters[fragment]
-        node.sliced_parameters[fragment] = own.lerp_(anchor, 1 - self.own_share if self.overlap else 1.0)
+        own = node.storage.sliced_parameters[fragment]
+        node.storage.sliced_parameters[fragment] = own.lerp_(anchor, 1 - self.own_share if self.overlap else 1.0)
         if fragment.start == 0:
             await self.average_statistics(node)
 

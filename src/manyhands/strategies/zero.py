@@ -55,17 +55,19 @@ class Zero(DividedModel):
     async def worker(self, node: "Node") -> None:
         gradient = self.at_the_end if self.stage == 1 else self.block_by_block
         async for batch in node.batches():
-            node.step(await node.clip(await gradient(node, batch)))
-            for block in range(len(node.chunks)):
-                node.free_weights(block)  # they are out of date
+            node.step(await node.model_part.clip(await gradient(node, batch)))
+            for block in range(len(node.model_part.chunks)):
+                node.model_part.free_weights(block)  # they are out of date
 
     async def at_the_end(self, node: "Node", batch: "Batch") -> "Tensor":
         """The mean gradient for this worker's share of the weights, from the whole gradient."""
-        own = node.no_gradient(len(node.parameters))
-        for block in range(len(node.chunks)):
-            await node.gather_weights(block)
-        for block, gradient in enumerate(node.by_chunk(await node.weighted(await node.part_gradient(batch), batch))):
-            own[node.share(block)] = await node.reduce_scatter(on_wire(node, gradient))
+        own = node.model_part.no_gradient(len(node.parameters))
+        for block in range(len(node.model_part.chunks)):
+            await node.model_part.gather_weights(block)
+        for block, gradient in enumerate(
+            node.model_part.by_chunk(await node.weighted(await node.model_part.gradient(batch), batch))
+        ):
+            own[node.model_part.share(block)] = await node.reduce_scatter(on_wire(node, gradient))
         return own
 
     async def block_by_block(self, node: "Node", batch: "Batch") -> "Tensor":
@@ -73,41 +75,43 @@ class Zero(DividedModel):
 
         No worker ever has all gradients or, in stage 3, all weights.
         """
-        means, parts = Means(node, self.overlap), node.micro_batches(batch)
-        if node.weighing:  # gradients cannot be weighed after they are averaged
-            for part in parts if node.global_mean else parts[1:]:
-                await node.weigh(part, partial(self.outputs, node))
-            batch.weight = node.weighing.total if node.global_mean and node.weigh_batch else None
-        factor = await node.weighted(node.parameters.new_ones(1), batch) if node.global_mean else None
+        means, parts = Means(node, self.overlap), node.model_part.micro_batches(batch)
+        if node.model_part.weighing:  # gradients cannot be weighed after they are averaged
+            for part in parts if node.weighting.global_mean else parts[1:]:
+                await node.model_part.weigh(part, partial(self.outputs, node))
+            batch.weight = (
+                node.model_part.weighing.total if node.weighting.global_mean and node.weighting.is_uneven else None
+            )
+        factor = await node.weighted(node.parameters.new_ones(1), batch) if node.weighting.global_mean else None
         for part in parts:
             values, targets = await self.outputs(node, part)
-            gradient: Tensor | None = node.compare(part, values, targets, batch)
-            for block in reversed(range(len(node.chunks))):
+            gradient: Tensor | None = node.model_part.compare(part, values, targets, batch)
+            for block in reversed(range(len(node.model_part.chunks))):
                 await self.gather(node, block, then=block - 1)
-                whole = node.collect(block, means.travelling)
-                gradient = await backward(node, node.chunks[block], part, gradient)
-                await node.add_up_norms({block: whole})
+                whole = node.model_part.collect(block, means.travelling)
+                gradient = await backward(node, node.model_part.chunks[block], part, gradient)
+                await node.model_part.add_up_norms({block: whole})
                 await means.add(block, whole if factor is None else whole.mul_(factor))
                 del whole  # the next block needs its memory
                 if self.stage == 3:
-                    node.free_weights(block)
+                    node.model_part.free_weights(block)
             await means.wait()
         return means.own
 
     async def gather(self, node: "Node", block: int, then: int) -> None:
         """Get the weights of a block. With ``overlap``, also start to fetch the next block's weights."""
-        await node.gather_weights(block)
-        if self.overlap and 0 <= then < len(node.chunks):
-            await node.prefetch_weights(then)
+        await node.model_part.gather_weights(block)
+        if self.overlap and 0 <= then < len(node.model_part.chunks):
+            await node.model_part.prefetch_weights(then)
 
     async def outputs(self, node: "Node", part: "Batch") -> "tuple[Tensor, Tensor]":
         """The forward pass of a micro-batch: the outputs of the model, and the targets."""
-        values, targets = await node.inputs_and_targets(part)
-        for block, chunk in enumerate(node.chunks):
+        values, targets = await node.model_part.inputs_and_targets(part)
+        for block, chunk in enumerate(node.model_part.chunks):
             await self.gather(node, block, then=block + 1)
             values = await forward(node, chunk, part, values)
             if self.stage == 3:
-                node.free_weights(block)
+                node.model_part.free_weights(block)
         return values, targets
 
 
@@ -116,7 +120,7 @@ class Means:
 
     def __init__(self, node: "Node", overlap: bool) -> None:
         self.node, self.overlap = node, overlap
-        self.own = node.no_gradient(len(node.parameters))
+        self.own = node.model_part.no_gradient(len(node.parameters))
         self.travelling = 0
         """bytes of the gradient that is on its way"""
         self._started: tuple[int, Started[Tensor]] | None = None
@@ -126,16 +130,16 @@ class Means:
         sent = on_wire(self.node, gradient)
         if self.overlap:
             await self.wait()
-            self._started, self.travelling = (block, await self.node.start_reduce_scatter(sent)), sent.nbytes
+            self._started, self.travelling = (block, await self.node.model_part.start_reduce_scatter(sent)), sent.nbytes
         else:
-            self.own[self.node.share(block)] += await self.node.reduce_scatter(sent)
+            self.own[self.node.model_part.share(block)] += await self.node.reduce_scatter(sent)
 
     async def wait(self) -> None:
         if self._started:
             (block, result), self._started, self.travelling = self._started, None, 0
-            self.own[self.node.share(block)] += await result()
+            self.own[self.node.model_part.share(block)] += await result()
 
 
 def on_wire(node: "Node", gradient: "Tensor") -> "Tensor":
     """A gradient as it travels to the other workers, if there are any."""
-    return node.rounded(gradient) if len(node.workers) > 1 else gradient
+    return node.compressor.rounded(gradient) if len(node.workers) > 1 else gradient

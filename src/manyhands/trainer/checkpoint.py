@@ -41,7 +41,7 @@ class Checkpoint:
         """Give a node its state. Its ledger then ends at the time of the checkpoint."""
         if node.rank in self.nodes:
             node.restore(self.nodes[node.rank], self.tensors_of(node.rank))
-        node.restored = True
+        node.timeline.restored = True
         node.account.ledger.fill(self.now)
 
     def tensors_of(self, rank: int) -> Mapping[str, Tensor]:

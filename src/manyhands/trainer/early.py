@@ -121,7 +121,7 @@ class Snapshot(NamedTuple):
 
     @classmethod
     def of(cls, node: Node, step: int, now: int) -> Self:
-        node.read_losses()
+        node.meter.read_losses()
         account = node.account
         return cls(step, now, account.samples, account.ledger.bytes_sent, account.loss_sum, account.loss_samples)
 

@@ -268,7 +268,7 @@ class Evaluator:
         meant = (
             self._strategy.steps_locally and not self._strategy.evaluates_while_training
         )  # there it may have begun new steps
-        return bool(node.account.loss_samples) and node.holds_weights and meant
+        return bool(node.account.loss_samples) and node.storage.holds_weights and meant
 
     def at_site(self, learner: Learner, weights: Tensor, data: Data, rank: int) -> Evaluation:
         """The evaluation of a site's samples, whose outputs may not leave it. What they do not define is NaN."""

@@ -17,7 +17,8 @@ from torch import Tensor
 
 from manyhands.learner.mesh import Mesh, Ranks
 from manyhands.nodes.faults import Crash, When
-from manyhands.nodes.node import without_residuals
+from manyhands.nodes.node import Node
+from manyhands.nodes.storage import without_residuals
 from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import UserError
@@ -292,3 +293,9 @@ def _readmitted(checkpoint: Checkpoint, peers: dict[int, int]) -> Checkpoint:
         for name, tensor in without_residuals(theirs, checkpoint.tensors_of(peer)).items():
             tensors[f"{rank}/{name}"] = tensor
     return replace(checkpoint, nodes=nodes, tensors=tensors)
+
+
+async def stay_away(node: Node) -> None:
+    """Do nothing, in place of the strategy. A worker runs this from its crash until its return."""
+    async for _ in node.incoming(node.coordinators[0]):
+        pass

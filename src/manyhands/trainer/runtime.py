@@ -2,9 +2,9 @@
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, cached_property, partial
-from typing import Any, TypeVar, overload
+from typing import Any, Literal, TypeVar, overload
 
 import torch
 from torch import Tensor
@@ -12,7 +12,7 @@ from torch import Tensor
 from manyhands.learner.fallback import Fallbacks
 from manyhands.learner.learner import Learner
 from manyhands.learner.loss import OwnLoss, loss_of
-from manyhands.learner.mesh import Ranks
+from manyhands.learner.mesh import Axis, Ranks
 from manyhands.learner.own_update import UpdatingLearner
 from manyhands.learner.parallel.empty_weights import EmptyWeights
 from manyhands.learner.parallel.paged_learner import PagedLearner
@@ -25,12 +25,20 @@ from manyhands.learner.parallel.traced_stage import PipelineStage, ZeroStage
 from manyhands.learner.private_learner import PrivateLearner
 from manyhands.learner.reader import BatchReader, holds_open_files
 from manyhands.learner.step import TaskStep
+from manyhands.nodes.batch_source import BatchSource
+from manyhands.nodes.compressor import Compressor
 from manyhands.nodes.duties import Duties
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.ledger import NodeAccount
-from manyhands.nodes.node import Node
+from manyhands.nodes.meter import WorkMeter
+from manyhands.nodes.model_part import ModelPart
+from manyhands.nodes.node import Node, Role
+from manyhands.nodes.node_setup import NodeSetup
+from manyhands.nodes.storage import Storage
+from manyhands.nodes.timeline import Timeline
 from manyhands.nodes.trace import NodeTrace, limit_for
 from manyhands.nodes.watched_plan import WatchedPlan
+from manyhands.nodes.weighting import Weighting
 from manyhands.optim.optimizers import decay_mask
 from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.next_token import next_token_of_shares
@@ -201,69 +209,90 @@ class Runtime:
         weights, but cannot send or compute.
         """
         experiment, spec = self.experiment, self.experiment.specification
-        common = self._common_fields(learner)
-        effects: Counter[str] = Counter()
+        layout, initial_weights = Layout.of(learner.module), learner.initial_weights
+        if learner.home != learner.device:
+            initial_weights = initial_weights.new_empty(0, device=learner.device)
+        plan = WatchedPlan.of(experiment.plan) if runs_own_code(spec.strategy) else experiment.plan
+        weigh_batch = learner.weigh if learner.traits.weighs and not record_privacy(spec) else None
+        fit = learner.traits.loss_fit
+        warn = cache(lambda warning: terminal.warn([warning]))  # each warning once
+        common, effects = self._common_setup(learner), Counter[str]()
 
         def make(rank: int) -> Node:
-            is_worker = rank < spec.size
-            node = kind(
-                **common,
+            role: Role = "worker" if rank < spec.size else "server"
+            workers, setup = self._peers(rank), self._setup_of(rank, role, common, effects)
+            timeline = Timeline(plan=plan, evaluates_after=spec.evaluates_after)
+            account = NodeAccount(trace=NodeTrace(limit_for(spec.nodes)))
+            meter = WorkMeter(rank=rank, timeline=timeline, account=account, weigh_batch=weigh_batch, loss_fit=fit)
+            storage = Storage(
+                meter=meter,
+                layout=layout,
+                initial_weights=initial_weights,
+                shard=self._shard(rank, layout),
+                keeps_weights=rank in experiment.coordinators or spec.strategy.workers_keep_weights,
+                keeps_weights_if_read=setup.has_own_code,
+                scales_loss=spec.precision == "fp16",
+                activations=self.activations if role == "worker" else 0,
+            )
+            compressor = Compressor(
+                storage=storage,
+                meter=meter,
                 rank=rank,
-                role="worker" if is_worker else "server",
-                workers=self._peers(rank),
+                workers=workers,
+                seed=experiment.training_seed,
+                compression=spec.strategy.compression,
+                wire=torch.bfloat16 if spec.wire == "bf16" else None,
+                is_lead=rank == experiment.coordinators[0],
+                learner=setup.tester,
+            )
+            reads_ahead = max(1, self._readers) if learner.loader.reader else 0
+            node = kind(
+                rank=rank,
+                role=role,
+                workers=workers,
                 servers=experiment.servers,
                 coordinators=experiment.coordinators,
-                faults=experiment.faults.get(rank, ()),
-                sampler=self.sampler_of(rank),
-                shard=self._shard(rank, common["layout"]),
-                keeps_weights=rank in experiment.coordinators or spec.strategy.workers_keep_weights,
-                reads_ahead=max(1, self._readers) if learner.loader.reader else 0,
-                activations=self.activations if is_worker else 0,
-                account=NodeAccount(trace=NodeTrace(limit_for(spec.nodes))),
+                seed=experiment.training_seed,
+                optimizer=experiment.optimizer,
+                warn=warn,
+                setup=setup,
+                timeline=timeline,
+                batch_source=BatchSource(timeline=timeline, sampler=self.sampler_of(rank), reads_ahead=reads_ahead),
+                storage=storage,
+                compressor=compressor,
+                weighting=Weighting(storage=storage, global_mean=spec.loss_mean == "global", sums=learner.traits.sums),
+                meter=meter,
             )
-            if experiment.synced_norms:
-                make_learner = partial(self._learner, PausingLearner)
-                node.synced = SyncedGradient(make_learner, list(experiment.synced_norms.values()))
             self._give_part(node, learner)
-            if node.has_own_code:
-                duties = [duty for duty in duties_of(spec, node.faults) if duty.role == node.role]
-                node.duties = Duties(spec.strategy.name, duties, effects) if duties else None
             return node
 
         return make
 
-    def _common_fields(self, learner: Learner) -> dict[str, Any]:
-        """The fields of `Node` that are the same for all ranks."""
-        experiment, spec = self.experiment, self.experiment.specification
-        samples = experiment.split.sizes
+    def _common_setup(self, learner: Learner) -> NodeSetup:
+        """Return the part of a node's setup that is the same for all ranks."""
+        experiment, spec, samples = self.experiment, self.experiment.specification, self.experiment.split.sizes
         needs_mask = spec.chosen_optimizer.needs_decay_mask and not experiment.placement.divided
-        initial_weights = learner.initial_weights
-        if learner.home != learner.device:
-            initial_weights = initial_weights.new_empty(0, device=learner.device)
-        return {
-            "layout": Layout.of(learner.module),
-            "initial_weights": initial_weights,
-            "plan": WatchedPlan.of(experiment.plan) if runs_own_code(spec.strategy) else experiment.plan,
-            "seed": experiment.training_seed,
-            "accumulated": min(experiment.placement.accumulated, *filter(None, samples)),
-            "optimizer": experiment.optimizer,
-            "compression": spec.strategy.compression,
-            "wire": torch.bfloat16 if spec.wire == "bf16" else None,
-            "samples_per_worker": samples,
-            "decay_mask": decay_mask(learner.module).to(learner.device) if needs_mask else None,
-            "scales_loss": spec.precision == "fp16",
-            "uses_all": learner.traits.known,
-            "own_update": self._own_update(),
-            "has_own_code": not is_of_package(type(spec.strategy)),
-            "tester": None if experiment.placement.divided else learner,
-            "warn": cache(lambda warning: terminal.warn([warning])),  # each warning once
-            "global_mean": spec.loss_mean == "global",
-            "sums": learner.traits.sums,
-            "weigh_batch": learner.weigh if learner.traits.weighs and not record_privacy(spec) else None,
-            "evaluates_after": spec.evaluates_after,
-        }
+        return NodeSetup(
+            samples_per_worker=samples,
+            accumulated=min(experiment.placement.accumulated, *filter(None, samples)),
+            decay_mask=decay_mask(learner.module).to(learner.device) if needs_mask else None,
+            uses_all=learner.traits.known,
+            own_update=self._own_update(),
+            tester=None if experiment.placement.divided else learner,
+            has_own_code=not is_of_package(type(spec.strategy)),
+        )
 
-    def _own_update(self) -> str:
+    def _setup_of(self, rank: int, role: Role, common: NodeSetup, effects: Counter[str]) -> NodeSetup:
+        experiment, spec = self.experiment, self.experiment.specification
+        setup = replace(common, faults=experiment.faults.get(rank, ()))
+        if experiment.synced_norms:
+            make_learner = partial(self._learner, PausingLearner)
+            setup.synced = SyncedGradient(make_learner, list(experiment.synced_norms.values()))
+        if setup.has_own_code and (duties := [duty for duty in duties_of(spec, setup.faults) if duty.role == role]):
+            setup.duties = Duties(spec.strategy.name, duties, effects)
+        return setup
+
+    def _own_update(self) -> Literal["", "task", "strategy"]:
         """Whose code takes the steps: "task" or "strategy"; empty if the optimizer does."""
         if self.experiment.task.update:
             return "task"
@@ -282,13 +311,27 @@ class Runtime:
         divided = experiment.placement.divided
         if not (divided and (parallel_plan := experiment.placement.parallel_plan)):
             return
-        node.groups = dict(experiment.mesh.groups_of(node.rank))
+        groups: dict[Axis, Ranks] = dict(experiment.mesh.groups_of(node.rank))
         if parallel_plan.shared_by > 1:
-            node.groups["model"] = experiment.workers
-        node.part_gradient = partial(divided.gradient, node)
-        node.ties = parallel_plan.ties(node.rank)
-        node.recomputed_bytes = self.recomputation.largest if self.recomputation else 0
-        node.hold(*self._part(node, learner, parallel_plan))
+            groups["model"] = experiment.workers
+        node.setup.groups = groups
+        node.model_part = ModelPart(
+            cluster=node,
+            storage=node.storage,
+            meter=node.meter,
+            compressor=node.compressor,
+            optimizer=node.optimizer,
+            rank=node.rank,
+            workers=node.workers,
+            groups=groups,
+            seed=experiment.training_seed,
+            accumulated=node.setup.accumulated,
+            sums=node.weighting.sums,
+            gradient=partial(divided.gradient, node),
+            ties=parallel_plan.ties(node.rank),
+            recomputed_bytes=self.recomputation.largest if self.recomputation else 0,
+        )
+        node.model_part.hold(*self._part(node, learner, parallel_plan))
 
     def _part(self, node: Node, learner: Learner, parallel_plan: ParallelPlan) -> tuple[Stage, Tensor]:
         """A node's part of the model, and the weights with which it begins."""
@@ -320,16 +363,16 @@ class Runtime:
             step=step,
             traits=learner.traits,
             model=learner.module,
-            place=node.groups["pipeline"].index(node.rank),
+            place=node.setup.groups["pipeline"].index(node.rank),
             late=bool(divided and divided.schedule.splits_backward),
             sharing=(node.place, len(node.workers)) if parallel_plan.shared_by > 1 else (0, 1),
             one_at_a_time=parallel_plan.one_at_a_time,
         )
         stage.frozen.keep(empty_weights.frozen)
         if node.optimizer.needs_decay_mask:
-            node.decay_mask = stage.decay_mask()
+            node.setup.decay_mask = stage.decay_mask()
         if node.optimizer.clip_norm and (counted := parallel_plan.counted(node.rank)) is not None:
-            node.counted = counted.to(self.device)
+            node.model_part.counted = counted.to(self.device)
         return stage, places.take(learner.initial_weights, self.device)
 
     def sampler_of(self, rank: int) -> Sampler | None:
@@ -359,14 +402,14 @@ class Runtime:
 
         Servers do not share batch statistics; the first server adds them. The first worker adds all shared weights.
         """
-        if (shared := node.shared_weights) is not None:
+        if (shared := node.storage.shared_weights) is not None:
             return shared.clone() if node.rank == node.coordinators[0] else torch.zeros_like(shared)
         if parallel_plan := self.experiment.placement.parallel_plan:
             return parallel_plan.contribution(node.rank, node.weights)
         if not self.experiment.specification.strategy.sharded:
             return node.weights / len(node.coordinators)
         part = torch.zeros_like(node.weights)
-        part[: node.layout.parameters][node.shard] = node.parameters
+        part[: node.layout.parameters][node.storage.shard] = node.parameters
         if node.rank == node.coordinators[0]:
             part[node.layout.parameters :] = node.buffers
         return part

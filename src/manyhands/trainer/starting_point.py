@@ -15,6 +15,7 @@ from manyhands.tasks.task import Task
 from manyhands.trainer.preparation import prepare
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
+from manyhands.updates.replay import draw_places
 
 
 class StartingPoint:
@@ -49,9 +50,9 @@ class StartingPoint:
         each environment.
         """
         node = self._node(worker)
-        if acted is not None and isinstance(node.sampler, TurnSampler):
-            node.sampler.taken = acted
-            node.sampler.actor.act(self._copy(), node.sampler.drawn, range(acted))
+        if acted is not None and isinstance(node.batch_source.sampler, TurnSampler):
+            node.batch_source.sampler.taken = acted
+            node.batch_source.sampler.actor.act(self._copy(), node.batch_source.sampler.drawn, range(acted))
         return self._load(node.next_batch(None if drawn is None else drawn // self.workers), worker)
 
     def one_pass(self, worker: int) -> list[Any]:
@@ -75,8 +76,8 @@ class StartingPoint:
         return node.choose(node.workers, size, *purpose, shares=shares)
 
     def draw(self, size: int, shares: Tensor, *purpose: str | int) -> Tensor:
-        """A random choice of ``size`` places in proportion to their shares, as `Node.draw` makes it."""
-        return self._node(0).draw(size, shares, *purpose)
+        """Draw ``size`` places in proportion to their ``shares``, as the replay buffer of a run does."""
+        return draw_places(self._node(0).seed, size, shares, *purpose)
 
     def _load(self, batch: Batch, worker: int) -> Any:
         if batch.actor:

@@ -367,17 +367,17 @@ class RunWriter:
 
         over = self.end_round(coordinators[0].completed, now, weights, reports, cluster, compute)
         for node in coordinators:
-            node.over = over
+            node.timeline.over = over
         for node in nodes:
             node.account.begin_row()
             if not self._strategy.evaluates_while_training:  # there, clients are still training
-                node.forget()
+                node.storage.forget()
 
     def reports_of(self, nodes: Sequence[Node], now: int) -> list[NodeReport]:
         """The account and state of each node. Workers that do not pause start anew, so their rollouts are left out."""
         reports, untouched = [], Ledger(waiting=now)
         for node in nodes:
-            node.read_losses()
+            node.meter.read_losses()
             tensors = node.saved_tensors()
             if self._strategy.evaluates_while_training:
                 tensors = {name: tensor for name, tensor in tensors.items() if not name.startswith("actor/")}
@@ -396,10 +396,10 @@ def _differ(on_cpu: Tensor, weights: Tensor) -> bool:
 
 def _has_begun(node: Node) -> bool:
     """Whether a node has a state of its own. A checkpoint of thousands of clients skips those that have none."""
-    drawn = node.sampler is not None and node.sampler.passes
+    drawn = node.batch_source.sampler is not None and node.batch_source.sampler.passes
     account = node.account
     return bool(
-        node.keeps_weights
+        node.storage.keeps_weights
         or account.samples
         or node.progress
         or drawn

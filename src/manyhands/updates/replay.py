@@ -5,6 +5,8 @@ This is the prioritised replay of Schaul et al. 2016, https://arxiv.org/abs/1511
 
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from manyhands.utils import seeds
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -30,7 +32,17 @@ class Keeper(Protocol):
 
     def kept(self, name: str, initial: "Tensor | None" = None) -> "Tensor": ...
 
-    def draw(self, size: int, shares: "Tensor", *purpose: int | str) -> "Tensor": ...
+    @property
+    def seed(self) -> int: ...
+
+
+def draw_places(seed: int, size: int, shares: "Tensor", *purpose: int | str) -> "Tensor":
+    """Draw ``size`` places with replacement, each in proportion to its share [n]."""
+    import torch
+
+    limits = shares.cpu().double().cumsum(0)
+    drawn = torch.from_numpy(seeds.stream(seed, *purpose).random(size)) * limits[-1]
+    return torch.searchsorted(limits, drawn, right=True).clamp(max=len(shares) - 1)
 
 
 class Replayed(NamedTuple):
@@ -84,7 +96,7 @@ class Memory:
         """Choose steps, each in proportion to the power ``alpha`` of its error. ``number``: of this choice."""
         errors = self._targets[: int(self._stored), -1]
         shares = (errors + SMALLEST).cpu().double() ** alpha
-        chosen = self._node.draw(count, shares, "replay", number)
+        chosen = draw_places(self._node.seed, count, shares, "replay", number)
         weights = (shares[chosen] / shares.sum()) ** -beta
         places = chosen.to(errors.device)
         targets = self._targets[places]

@@ -68,7 +68,7 @@ def test_laps_and_pauses_add_up_to_the_wall_clock(hands: Hands) -> None:
     account.lap("waiting", "for 1")
     with account.paused():
         hands.now += 70
-    account.node.arithmetic = "compression"
+    account.node.meter.arithmetic = "compression"
     hands.now += 2
     account.arithmetic()
     ledger = account.node.account.ledger

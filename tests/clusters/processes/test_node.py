@@ -17,7 +17,7 @@ from manyhands.clusters.processes.account import Stopwatch
 from manyhands.clusters.processes.node import ProcessNode
 from manyhands.clusters.processes.wire import Kind, MessageHeader
 from manyhands.learner.loss import Objective
-from manyhands.nodes.node import Node
+from manyhands.nodes.cluster_calls import ClusterCalls
 from manyhands.strategies import LocalSGD
 from manyhands.trainer.cluster import Processes
 from manyhands.trainer.runtime import Runtime
@@ -99,7 +99,7 @@ def carry_out(call: Any) -> None:
 
 
 def test_the_table_has_every_call_that_a_cluster_must_implement() -> None:
-    methods = {name: method for name, method in vars(Node).items() if isfunction(method)}
+    methods = {name: method for name, method in vars(ClusterCalls).items() if isfunction(method)}
     assert {name for name, own in methods.items() if "NotImplementedError" in own.__code__.co_names} <= CALLS.keys()
 
 

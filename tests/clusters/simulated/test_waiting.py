@@ -116,7 +116,7 @@ class Halting(Scripted):
 
     async def worker_1(self, node: Node) -> None:
         await node.sleep(0.002)
-        before, node.job = node.weights.clone(), 5
+        before, node.timeline.job = node.weights.clone(), 5
         done = await node.train(node.local_batches(1))
         self.seen.append((done, await node.now(), node.account.samples, bool(node.weights.equal(before))))
         await node.send(0, tag=int(done))
@@ -164,7 +164,7 @@ def test_another_job_is_not_meant(tmp_path: Path) -> None:
 
         async def worker_1(self, node: Node) -> None:
             for job in (5, 6, 7):
-                node.job = job
+                node.timeline.job = job
                 self.seen.append(await node.train(node.local_batches(1)))
 
     simulate(Other(), tmp_path / "run", cluster=clockwork(tmp_path))
@@ -196,9 +196,9 @@ def test_halted_batches_do_not_change_the_state_of_the_device(uneven: dict[str, 
 
             async def worker_1(self, node: Node) -> None:
                 given = node.local_batches(1)
-                node.job = 0
+                node.timeline.job = 0
                 await node.train(given[:batches])
-                node.job = 1
+                node.timeline.job = 1
                 await node.train(given)
                 self.seen.append(await node.now())
 

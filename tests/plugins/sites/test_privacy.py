@@ -25,6 +25,7 @@ from federation import (
 from torch import Tensor, nn
 
 from manyhands import RunView, Specification, Task, lab
+from manyhands.nodes.node_setup import NodeSetup
 from manyhands.plugins.sites.messages import Done, Packet
 from manyhands.plugins.sites.privacy import RELEASES, PrivacyBudget, SecretPrivacy, enforcing
 from manyhands.report.findings.summary import guarantee
@@ -124,7 +125,7 @@ def test_cohorts_are_secret_and_have_the_rate_of_the_accountant(tmp_path: Path) 
     @dataclass
     class Server:
         workers = range(20_000)
-        duties = None
+        setup = NodeSetup(samples_per_worker=())
         seed = 0
 
     def cohort() -> list[int]:

@@ -8,6 +8,7 @@ may override it; then today's member must lead to it, and ``super()`` back again
 import sys
 from collections.abc import Callable
 from functools import partial, reduce, wraps
+from importlib import import_module
 from types import FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
@@ -26,26 +27,37 @@ _LOOK_AT_EVERYTHING = ("inspect", "pydoc", "rlcompleter", "unittest.mock")
 
 
 class OldMembers:
-    """What a class had in earlier releases. ``path``: of the class today, without ``manyhands.``."""
+    """What a class had in earlier releases. ``path``: of the class today, without ``manyhands.``.
 
-    def __init__(self, path: str) -> None:
+    With ``listed=False``, ``dir()`` and editors do not show the old members.
+    """
+
+    def __init__(self, path: str, *, listed: bool = True) -> None:
+        self._is_listed = listed
         module, _, self._class_name = path.rpartition(".")
         self._members: list[_Member] = []
         self._signatures: list[tuple[str, str, Function]] = []
         self._keywords: dict[str, dict[str, str]] = {}
-        self._bridges: list[_Bridge | _Around] = []
+        self._bridges: list[_Bridge | _Around | _PartBridge] = []
         after_import(module)(self._attach)
 
-    def renamed(self, **new_names: str) -> None:
-        """Attributes, properties and methods that differ only in name. A new name can be a path: ``account.ledger``."""
+    def renamed(self, *, use: str = "", **new_names: str) -> None:
+        """Attributes, properties and methods that differ only in name. A new name can be a path: ``account.ledger``.
+
+        ``use``: what the warning recommends, if the members have become internal.
+        """
         for old, new in new_names.items():
-            self._members.append(_Renamed(old, new, new))
+            self._members.append(_Renamed(old, use or new, new))
             if "." not in new:
                 self._bridges.append(_Bridge(new, (old,), partial(_forward, old)))
 
-    def hidden(self, *, use: str, **new_names: str) -> None:
-        """Like `renamed`, for members that have become internal. The warning recommends ``use`` instead."""
-        self._members += [_Renamed(old, use, new) for old, new in new_names.items()]
+    def moved(self, part: str, kind: str, names: str, **new_names: str) -> None:
+        """Members that the attribute ``part`` has now, which is of the class ``kind``. The ``names`` are the same."""
+        members = [
+            _Moved(old, part, new, kind) for old, new in ({name: name for name in names.split()} | new_names).items()
+        ]
+        self._members += members
+        self._bridges.append(_PartBridge(part, members))
 
     def method(self, name: str, *, use: str) -> Callable[[F], F]:
         """Decorates an old method. If subclasses could override it, it needs a `bridge`."""
@@ -99,12 +111,17 @@ class OldMembers:
 
     def _attach(self, module: ModuleType) -> None:
         owner = getattr(module, self._class_name)
+        home = owner if self._is_listed else _unlisted_base(owner)
         for member in self._members:
             assert member.name not in vars(owner), f"{owner.__name__}.{member.name} is in use again"
             member.owner = owner
-            setattr(owner, member.name, member)
+            setattr(home, member.name, member)
         for name, use, old in self._signatures:
-            setattr(owner, name, with_old_signature(getattr(owner, name), old, f"{owner.__name__}.{name}", use))
+            either = with_old_signature(getattr(owner, name), old, f"{owner.__name__}.{name}", use)
+            if isinstance(method := vars(home).get(name), _Method):
+                method.function = either
+            else:
+                setattr(owner, name, either)
         self._take_old_keywords(owner)
         own = vars(owner).get("__init_subclass__")
 
@@ -130,6 +147,19 @@ class OldMembers:
                 raise UserError(f"{kind.__name__}.{member.name} is no longer called: {member.use}")
         for bridge in self._bridges:
             bridge.add_to(kind)
+
+
+class _WithoutBases(type):
+    """Makes a class whose bases ``dir()`` does not find. The search for an attribute does not ask this."""
+
+    __bases__ = property(lambda kind: ())
+
+
+def _unlisted_base(owner: Any) -> type:
+    """Give a class another base, and return it. Unlike ``__getattr__``, it serves ``super()``, and costs no time."""
+    base = type(f"Old{owner.__name__}", (), {"__module__": __name__})
+    owner.__bases__ += (_WithoutBases("Unlisted", (base,), {"__module__": __name__}),)
+    return base
 
 
 def inherited(instance: Any, old: str) -> Any:
@@ -236,6 +266,32 @@ class _Renamed(_Member):
         return _function(built_in(self.owner, self.path[0]))
 
 
+class _Moved(_Renamed):
+    def __init__(self, name: str, part: str, new: str, kind: str) -> None:
+        super().__init__(name, f"{part}.{new}", f"{part}.{new}")
+        self.part, self.new, self.kind = part, new, kind
+
+    def read(self, instance: Any, kind: Any) -> Any:
+        if not (model := self.model()):
+            return self if instance is None else self._in_part(instance)
+        if not _Shape.of(model).has_self:
+            return model
+
+        @wraps(model)
+        def method(self_: Any, *args: Any, **kwargs: Any) -> Any:
+            return self._in_part(self_)(*args, **kwargs)
+
+        return method if instance is None else MethodType(method, instance)
+
+    def _in_part(self, instance: Any) -> Any:
+        return getattr(inherited(getattr(instance, self.part), self.new), self.new)
+
+    def model(self) -> Function | None:
+        module, _, name = self.kind.rpartition(".")
+        kind = getattr(import_module(f"manyhands.{module}"), name)
+        return None if self.new in kind.__dataclass_fields__ else _function(vars(kind).get(self.new))
+
+
 class _Method(_Member):
     def read(self, instance: Any, kind: Any) -> Any:
         return self.function if instance is None else MethodType(self.function, instance)
@@ -299,6 +355,37 @@ class _Around(NamedTuple):
             return around(instance, MethodType(own, instance), *args, **kwargs)
 
         setattr(kind, self.name, method)
+
+
+class _PartBridge(NamedTuple):
+    """Lets a part of an object use the members that a subclass overrides in their old place."""
+
+    part: str
+    members: list[_Moved]
+
+    def add_to(self, kind: Any) -> None:
+        members = [member for member in self.members if _is_code(vars(kind).get(member.name))]
+        if not (members := [member for member in members if _overrides(kind, member.name)]):
+            return
+        for member in members:
+            warn(f"overriding {member.name} in {kind.__name__}", member.use)
+        assign = kind.__setattr__
+
+        def assign_part(instance: Any, name: str, value: Any) -> None:
+            if name == self.part:
+                leading_back = {one.new: property(partial(_read, instance, one.name)) for one in members}
+                value.__class__ = type(kind.__name__, (type(value),), {"__module__": kind.__module__, **leading_back})
+            assign(instance, name, value)
+
+        kind.__setattr__ = assign_part
+
+
+def _is_code(member: Any) -> bool:
+    return isinstance(member, property) or _function(member) is not None
+
+
+def _read(instance: Any, name: str, part: Any) -> Any:
+    return getattr(instance, name)
 
 
 class _Forward:

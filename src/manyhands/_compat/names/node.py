@@ -1,6 +1,8 @@
 """Old members of `Node`."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from manyhands._compat.names.members import OldMembers
@@ -12,8 +14,9 @@ if TYPE_CHECKING:
     from manyhands.nodes.trace import Kind
     from manyhands.tasks.sampler import Batch
 
-node = OldMembers("nodes.node.Node")
+node = OldMembers("nodes.node.Node", listed=False)
 node.renamed(
+    add_up="_add_up",
     claim="next_shared_step",
     conductors="coordinators",
     figures="account.figures",
@@ -21,12 +24,129 @@ node.renamed(
     loss_samples="account.loss_samples",
     loss_sum="account.loss_sum",
     numbers="saved_numbers",
-    record="note_loss",
     samples="account.samples",
+    steps_per_epoch="plan.steps_per_epoch",
     tensors="saved_tensors",
     trace="account.trace",
 )
-node.hidden(use="mean_started", travelling="_pending")
+node.renamed(use="all_gather", all_combine="_all_combine", start_all_gather="_start_all_gather")
+node.renamed(
+    use="the method of model_part",
+    add_up_positions="_add_up_positions",
+    gather_positions="_gather_positions",
+    start_reduce_scatter="_start_reduce_scatter",
+)
+node.moved(
+    "setup",
+    "nodes.node_setup.NodeSetup",
+    "accumulated decay_mask duties everybody faults groups has_own_code own_update samples_per_worker synced tester "
+    "uses_all",
+)
+node.moved(
+    "timeline",
+    "nodes.timeline.Timeline",
+    "advance begun changes_at evaluates_after job marked_steps over restored steps_done take_snapshot",
+)
+node.moved("batch_source", "nodes.batch_source.BatchSource", "reads_ahead sampler")
+node.moved(
+    "storage",
+    "nodes.storage.Storage",
+    "activations exact_parameters forget holds_weights keeps_weights model_bytes note_memory offloads optimizer_state "
+    "posted scaler scales_loss shard shared_weights sliced_parameters sliced_weights spill state_device "
+    "takes_outer_steps works_in_chunks",
+    travelling="pending_mean",
+)
+node.moved("compressor", "nodes.compressor.Compressor", "compression encode rounded wire")
+node.moved(
+    "weighting", "nodes.weighting.Weighting", "by_weight global_mean loss_weight relative sums", mean_factor="factor"
+)
+node.moved(
+    "meter",
+    "nodes.meter.WorkMeter",
+    "arithmetic coding compressing compressions count_staleness lap matrix_flops note_loss read_losses "
+    "repeats_batches weigh_batch",
+    record="note_loss",
+)
+node.moved(
+    "model_part",
+    "nodes.model_part.ModelPart",
+    "add_up_norms backward blocks by_chunk chunks collect compare forward free_weights gather_weights hold "
+    "inputs_and_targets micro_batches no_gradient prefetch_weights set_aside share take_up weigh",
+    held="stage",
+    part_gradient="gradient",
+)
+
+
+def _of_the_part(name: str, default: object, self: "Node") -> Any:
+    """Return an attribute of the node's part of the model, or the ``default`` if it has all of the model."""
+    return getattr(self.model_part, name) if self.setup.groups else default
+
+
+for _name, _default in {
+    "correction": 1.0,
+    "counted": None,
+    "recomputed_bytes": 0,
+    "ties": (),
+    "weighing": None,
+}.items():
+    node.attribute(_name, use=f"model_part.{_name}")(partial(_of_the_part, _name, _default))
+
+
+@node.method("clip", use="model_part.clip")
+async def _clip(self: "Node", gradient: "Tensor") -> "Tensor":
+    return await self.model_part.clip(gradient) if self.setup.groups else gradient
+
+
+@node.attribute("mean_started", use="storage.pending_mean")
+def _mean_started(self: "Node") -> bool:
+    return self.storage.pending_mean is not None
+
+
+@node.method("average_in_place", use="mean_in_chunks")
+async def _average_in_place(self: "Node", vector: Any) -> None:
+    async for place, mean in self.mean_in_chunks(vector):
+        vector[place] = mean
+
+
+@node.method("post", use="broadcast and gather")
+async def _post(self: "Node", step: int, part: slice, message: "Tensor") -> None:
+    swap = _find("nodes.pending_swap:PendingSwap")(step, part, message, await self._start_swap(message))
+    self.storage.posted.append(swap)
+
+
+@node.method("reach", use="optimizer.reach(steps, lr * pull)")
+def _reach(self: "Node", steps: int, pull: float = 0.0) -> float:
+    return self.optimizer.reach(steps, self.lr * pull)
+
+
+@node.method("draw", use="choose")
+def _draw(self: "Node", size: int, shares: "Tensor", *purpose: int | str) -> Any:
+    return _find("updates.replay:draw_places")(self.seed, size, shares, *purpose)
+
+
+@node.method("number", use="torch.tensor([value], dtype=torch.float64)")
+def _number(self: "Node", value: float) -> Any:
+    return _find("strategies.push_sum:number")(value)
+
+
+@node.method("shards", use="layout.shard")
+def _shards(self: "Node", vector: "Tensor") -> Any:
+    return _find("strategies.parameter_server:shards")(self, vector)
+
+
+@node.method("statistics_aside", use="manyhands.strategies.gossip.statistics_aside(node)")
+def _statistics_aside(self: "Node") -> Any:
+    return _find("strategies.gossip:statistics_aside")(self)
+
+
+@node.method("stay_away", use="manyhands.trainer.membership.stay_away(node)")
+async def _stay_away(self: "Node") -> None:
+    await _find("trainer.membership:stay_away")(self)
+
+
+def _find(path: str) -> Any:
+    module, _, name = path.partition(":")
+    return getattr(import_module(f"manyhands.{module}"), name)
 
 
 @node.method("book", use="account.book")
@@ -39,15 +159,20 @@ def _collapses(self: Any) -> bool:
     return bool(hasattr(self, "loop") and self.loop.collapses)
 
 
-@node.attribute("compression_bytes", use="the context node.compressing")
+@node.attribute("compression_bytes", use="the context meter.compressing")
 def _compression_bytes(self: "Node") -> int:
     """The part of ``vector_bytes`` that compression has moved: none, since its time is measured separately."""
     return 0
 
 
-@node.signature("batch_of", use="batch_of((inputs, targets), number)")
-def _batch_of(self: "Node", inputs: "Tensor", targets: "Tensor", number: int) -> "Batch":
-    return self.batch_of((inputs, targets), number)
+@node.method("batch_of", use="batch_source.batch_of")
+def _batch_of(self: "Node", tensors: "Sequence[Tensor]", number: int) -> "Batch":
+    return self.batch_source.batch_of(tensors, number)
+
+
+@node.signature("batch_of", use="batch_source.batch_of((inputs, targets), number)")
+def _batch_of_pair(self: "Node", inputs: "Tensor", targets: "Tensor", number: int) -> "Batch":
+    return self.batch_source.batch_of((inputs, targets), number)
 
 
 @node.signature("mix", use="broadcast, gather and average")

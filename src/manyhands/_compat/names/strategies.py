@@ -307,12 +307,14 @@ async def _pull_latest(self: Any, node: "Node", server: int) -> Any:
 
 @parameter_server.method("pull_all", use="pull(node, first)")
 async def _pull_all(self: Any, node: "Node", first: "Message") -> list[int]:
+    from manyhands.strategies.parameter_server import shards
+
     node.buffers = first.tensors[1]
     messages = [first]
     for server in node.servers[1:]:
         pulling = self.pull(node, server, first.tag) if self.consistency.waits else self.pull_latest(node, server)
         messages.append(await pulling)
-    for part, message in zip(node.shards(node.parameters), messages, strict=True):
+    for part, message in zip(shards(node, node.parameters), messages, strict=True):
         part.copy_(message.tensors[0])
     return [message.tag for message in messages]
 

@@ -73,7 +73,7 @@ def time_steps(place: ProcessRank, runtime: Runtime, sizes: Sequence[int], block
             if repeat >= 0:
                 for name, seconds in measured.items():
                     result[name].append(seconds)
-    state = sum(tensor.nbytes for tensor in node.optimizer_state.values())
+    state = sum(tensor.nbytes for tensor in node.storage.optimizer_state.values())
     return [result | {"state_bytes": state} for result in results]
 
 
@@ -104,8 +104,8 @@ def _now(call: Coroutine[Any, Any, T]) -> T:
 
 
 def _batches(node: ProcessNode, size: int) -> Callable[[], Batch]:
-    assert node.sampler is not None
-    node.sampler.batch_size = min(size, len(node.sampler.samples))
+    assert node.batch_source.sampler is not None
+    node.batch_source.sampler.batch_size = min(size, len(node.batch_source.sampler.samples))
     node.plan = replace(node.plan, last_batch=None)  # all batches have this size
     return node.next_batch
 

@@ -65,7 +65,7 @@ class CodedMean:
 
         ``on_arrival`` may be called from any thread.
         """
-        coder = self._node._gradient_coder()
+        coder = self._node.compressor.gradient_coder()
         assert coder
         coder = replace(coder, shapes=self._shapes, masked=self._masked)
         numbers = [self._numbers[parameter] for parameter in parameters if self._local(parameter).numel()]

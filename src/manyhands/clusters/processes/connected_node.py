@@ -124,7 +124,9 @@ class ConnectedNode(Node):
         return number if number < limit else None
 
     async def all_reduce(self, tensor: Tensor, collective: Collective = NATIVE) -> Tensor:
-        return await self._even_mean(tensor if self.mean_factor == 1 else tensor * self.mean_factor, collective)
+        return await self._even_mean(
+            tensor if self.weighting.factor == 1 else tensor * self.weighting.factor, collective
+        )
 
     async def _even_mean(self, tensor: Tensor, collective: Collective) -> Tensor:
         if not isinstance(collective, Native):
@@ -158,8 +160,8 @@ class ConnectedNode(Node):
         on_processor = vector.is_cpu and self.initial_weights.is_cpu
         return workers > 1 and on_processor and vector.dim() == 1 and size > part_length(size, workers)
 
-    async def add_up(self, tensor: Tensor, axis: Axis) -> Tensor:
-        ranks = self.groups[axis]
+    async def _add_up(self, tensor: Tensor, axis: Axis) -> Tensor:
+        ranks = self.setup.groups[axis]
         if len(ranks) == 1:
             return tensor
         total = tensor.clone(memory_format=torch.contiguous_format)
@@ -177,30 +179,30 @@ class ConnectedNode(Node):
     async def all_gather(self, tensor: Tensor, sizes: Sequence[int] | None = None) -> list[Tensor]:
         count = len(self.workers)
         gathered = self._exchange(tensor.flatten(), sizes or [tensor.numel()] * count, ALL_GATHER)
-        if not (sizes and self.groups):  # a strategy may change its tensor; `gather_weights` makes its own copy
+        if not (sizes and self.setup.groups):  # a strategy may change its tensor; `gather_weights` makes its own copy
             gathered[self.place] = gathered[self.place].clone()
         return gathered if sizes else [each.view(tensor.shape) for each in gathered]
 
-    async def add_up_positions(self, tensor: Tensor) -> Tensor:
-        ranks = self.groups["tensor"]
+    async def _add_up_positions(self, tensor: Tensor) -> Tensor:
+        ranks = self.setup.groups["tensor"]
         parts = tensor.chunk(len(ranks), dim=1)
         sizes = [part.numel() for part in parts]
         first, *others = self._exchange(torch.stack(parts).flatten(), sizes, REDUCE_SCATTER, ranks)
         return sum(others, first).view(parts[0].shape)
 
-    async def gather_positions(self, tensor: Tensor) -> Tensor:
-        ranks = self.groups["tensor"]
+    async def _gather_positions(self, tensor: Tensor) -> Tensor:
+        ranks = self.setup.groups["tensor"]
         parts = self._exchange(tensor.flatten(), [tensor.numel()] * len(ranks), ALL_GATHER, ranks)
         return torch.cat([part.view(tensor.shape) for part in parts], dim=1)
 
-    async def start_all_gather(self, tensor: Tensor, sizes: Sequence[int]) -> Started[list[Tensor]]:
+    async def _start_all_gather(self, tensor: Tensor, sizes: Sequence[int]) -> Started[list[Tensor]]:
         if len(self.workers) == 1:
-            return await super().start_all_gather(tensor, sizes)
+            return await super()._start_all_gather(tensor, sizes)
         return self._in_background(tensor, sizes, ALL_GATHER, "all-gather")
 
-    async def start_reduce_scatter(self, vector: Tensor) -> Started[Tensor]:
+    async def _start_reduce_scatter(self, vector: Tensor) -> Started[Tensor]:
         if len(self.workers) == 1:
-            return await super().start_reduce_scatter(vector)
+            return await super()._start_reduce_scatter(vector)
         parts = vector.tensor_split(len(self.workers))
         received = self._in_background(vector, [len(parts[self.place])] * len(parts), REDUCE_SCATTER, "reduce-scatter")
 

@@ -23,7 +23,8 @@ from manyhands.clusters.processes.wire import expecting, future_sum, in_thread
 from manyhands.learner.learner import Learner
 from manyhands.learner.mesh import Ranks
 from manyhands.nodes.collectives import ALL_GATHER, NATIVE, HalfRing, Native
-from manyhands.nodes.node import CODED_STEPS, Node
+from manyhands.nodes.compressor import CODED_STEPS
+from manyhands.nodes.node import Node
 from manyhands.tasks.profile import Feature
 from manyhands.tasks.sampler import Batch
 from manyhands.updates.compression import next_count
@@ -91,7 +92,7 @@ class GradientHook:
     @property
     def is_coded(self) -> bool:
         """Whether the node's compression is eden. All ranks must change that between the same two passes."""
-        return bool(bits_in_buckets(self.node.compression))
+        return bool(bits_in_buckets(self.node.compressor.compression))
 
     def attach(self, parallel: DistributedDataParallel, parameters: Sequence[Tensor]) -> None:
         """Take over the averaging of its buckets, which hold these parameters."""
@@ -122,8 +123,8 @@ class GradientHook:
         if self.replacement:
             return self.replacement(bucket)
         gradient, on_arrival = bucket.buffer(), self._begin_transfer()
-        factor = self.node.mean_factor if self.timer else 1.0
-        if scaler := self.node.scaler:  # before the mean, because workers may have different scales
+        factor = self.node.weighting.factor if self.timer else 1.0
+        if scaler := self.node.storage.scaler:  # before the mean, because workers may have different scales
             gradient.div_(scaler.scale)
         if not self.is_coded:
             return self._exact_mean(gradient, factor, on_arrival)
@@ -174,7 +175,7 @@ class GradientHook:
 
     def _exact_mean(self, exact: Tensor, factor: float, on_arrival: Callable[[], None]) -> Future[Tensor]:
         group, ranks = self.groups.everybody, self.groups.ranks_per_host
-        buffer = self.node.rounded(exact).div_(dist.get_world_size(group) / factor)
+        buffer = self.node.compressor.rounded(exact).div_(dist.get_world_size(group) / factor)
         if self.is_counting and buffer.is_sparse:
             count_gathered(self.node, sparse_bytes(buffer))
         elif self.is_counting:
@@ -223,7 +224,7 @@ class DdpGradient:
         with expecting(), waiting(group=self.group):  # it computes too, but cannot end before all have begun
             loss = self.learner.autograd(batch, node.rank, self.module)
         self._hook.book()
-        node.note_loss(loss, len(batch), batch.number)
+        node.meter.note_loss(loss, len(batch), batch.number)
         return self.gradient
 
     def _wrap(self, batch: Batch) -> DistributedDataParallel:

@@ -59,7 +59,7 @@ class Holding:
 
         All coordinators call this together.
         """
-        shared = self.node.shared_weights
+        shared = self.node.storage.shared_weights
         weights = self.runtime.contribution(self.node) if shared is None else shared.clone()
         if self.group and shared is None:
             add_up(weights, self.group)
@@ -71,14 +71,14 @@ class Holding:
 
     def snapshot(self) -> Tensor:
         """What the node keeps of its weights to have them evaluated later."""
-        if (shared := self.node.shared_weights) is not None:
+        if (shared := self.node.storage.shared_weights) is not None:
             return self._scratch.copy(shared)
         is_sharded = self.runtime.experiment.specification.strategy.sharded
         return self._scratch.copy(self.runtime.contribution(self.node) if is_sharded else self.node.weights)
 
     def contribution(self, snapshot: Tensor) -> Tensor | None:
         """What it adds to the weights of the run at that time. All coordinators call this together."""
-        if self.node.shared_weights is not None:
+        if self.node.storage.shared_weights is not None:
             return snapshot if self.node.rank == self.node.coordinators[0] else None
         if not self.runtime.experiment.specification.strategy.sharded:
             for (piece,) in windows(snapshot):
@@ -101,7 +101,7 @@ class DividedHolding(Holding):
 
     def drop_gradient(self) -> None:
         super().drop_gradient()
-        self.node.held.release()
+        self.node.model_part.stage.release()
 
     def assemble(self, *, wanted: bool = True) -> tuple[Tensor, float]:
         return self._mean(self.node.weights, wanted)

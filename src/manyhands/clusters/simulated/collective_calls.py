@@ -17,8 +17,9 @@ from manyhands.clusters.simulated.local_steps import Pending
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.learner.mesh import Ranks
 from manyhands.nodes.collectives import ALL_GATHER, Collective, Native, sum_of_parts
+from manyhands.nodes.compressor import CODED_STEPS
 from manyhands.nodes.ledger import Ledger
-from manyhands.nodes.node import CODED_STEPS, Node
+from manyhands.nodes.node import Node
 from manyhands.tasks.sampler import Batch
 from manyhands.updates.chunks import chunks
 from manyhands.updates.compression import next_count
@@ -70,10 +71,10 @@ class Arrival:
             return self.brings.tensor
         gradient, loss = self.brings.pending.result()
         if loss is not None:
-            self.node.note_loss(loss, len(self.brings.batch), self.brings.batch.number)
+            self.node.meter.note_loss(loss, len(self.brings.batch), self.brings.batch.number)
         if self.brings.coder:
             return self.brings.coder.encode(gradient, next_count(self.node.state, CODED_STEPS))
-        return self.node.rounded(gradient) if len(self.node.workers) > 1 else gradient
+        return self.node.compressor.rounded(gradient) if len(self.node.workers) > 1 else gradient
 
 
 @dataclass(eq=False, slots=True)
@@ -242,7 +243,7 @@ class CollectiveCalls:
             sizes = [len(self._workers) * size for size in message_sizes(self._buckets, brings.coder)]
             return ALL_GATHER, 1, list(map(Parcel, sizes, readies))
         sizes = [size // 4 for size, _ in self._buckets]
-        return Native(), (node.wire or node.initial_weights).itemsize, list(map(Parcel, sizes, readies))
+        return Native(), (node.compressor.wire or node.initial_weights).itemsize, list(map(Parcel, sizes, readies))
 
     def _ready(self, arrival: Arrival, share: float) -> int:
         """When this share of a worker's backward pass is done (ns)."""

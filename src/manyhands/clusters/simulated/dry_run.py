@@ -145,15 +145,15 @@ def dry_loop(
         return lambda rank: without_values(make(rank))
 
     def without_values(node: Node) -> Node:
-        node.duties = None
-        if not node.groups:
+        node.setup.duties = None
+        if not node.setup.groups:
             node.initial_weights = weights
         if not traced:
             node.account.trace = untraced
         if node.initial_weights.dtype != torch.float32:  # then the optimizer has exact weights of its own
             exact = node.parameters.float()
-            node.optimizer_state = {"weights": exact, **node.optimizer.init(exact)}
-            node.note_memory(node.optimizer_state)
+            node.storage.optimizer_state = {"weights": exact, **node.optimizer.init(exact)}
+            node.storage.note_memory(node.storage.optimizer_state)
         return node
 
     computing = _NoComputing(weights[: learner.parameters], example, learner.module)
@@ -188,7 +188,7 @@ def dry_run(
         all_ledgers = ledgers().values() if one_for_all else [node.account.ledger for node in loop.nodes]
         rows.append(EndOfRound(completed, loop.clock.now / 1e9, sum([ledger.bytes_sent for ledger in all_ledgers])))
         for rank in experiment.coordinators:
-            loop.nodes[rank].over = completed == ends
+            loop.nodes[rank].timeline.over = completed == ends
 
     def ledgers() -> dict[int, Ledger]:
         if one_for_all:
@@ -208,7 +208,7 @@ def dry_run(
     follow(lambda: loop.nodes[experiment.coordinators[0]].progress)
     for rank in experiment.coordinators:
         node = loop.nodes[rank]
-        node.marked_steps, node.take_snapshot = steps, partial(note_step, node)
+        node.timeline.marked_steps, node.timeline.take_snapshot = steps, partial(note_step, node)
     loop.run()
     return DryRun(
         seconds=loop.clock.now / 1e9,

@@ -107,7 +107,7 @@ class LocalSteps:
         done = batches[: len(steps.ends)]
         losses = pending.result() if pending else []
         for batch, loss in zip(done, losses, strict=False):
-            node.note_loss(loss, len(batch), batch.number)
+            node.meter.note_loss(loss, len(batch), batch.number)
         if not losses:  # in a dry run
             node.account.samples += sum([len(batch) for batch in done])
         return len(done) == len(batches)
@@ -126,8 +126,8 @@ class LocalSteps:
 
     def _plan(self, node: Node, start: int, nominals: Sequence[int]) -> _UnderWay:
         """When each step ends, as far as is known at the start."""
-        rank, devices, can_halt = node.rank, self._devices, node.job != NOTHING
-        steps = _UnderWay(node, node.job, start, ends=[], marks=[devices.mark(rank)] if can_halt else [])
+        rank, devices, can_halt = node.rank, self._devices, node.timeline.job != NOTHING
+        steps = _UnderWay(node, node.timeline.job, start, ends=[], marks=[devices.mark(rank)] if can_halt else [])
         end = start
         for nominal in nominals:
             end += devices.duration_ns(rank, nominal, end)

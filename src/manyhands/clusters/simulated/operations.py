@@ -117,9 +117,9 @@ class RecordingNode(SimulatedNode):
         loop = await self._cluster()
         whole, last = loop.nominal(len(batch))
         more = loop.overlap_ns(last)
-        behind, width = (last + more) * loop.backward_share, (self.wire or self.weights).itemsize
+        behind, width = (last + more) * loop.backward_share, (self.compressor.wire or self.weights).itemsize
         sizes, how = [size // 4 * width for size, _ in loop.buckets], "native"
-        if coder := self._gradient_coder():
+        if coder := self.compressor.gradient_coder():
             sizes, how = [len(self.workers) * size for size in message_sizes(loop.buckets, coder)], "half"
             more, behind = more + self._coding_ns(), behind + self._coding_ns()
         buckets = [[size, floor(behind * (1 - done))] for size, (_, done) in zip(sizes, loop.buckets, strict=True)]
@@ -131,7 +131,7 @@ class RecordingNode(SimulatedNode):
     ) -> Tensor | None:
         start = (await self._cluster()).clock.now
         result = await super()._pass(kind, layer, part, compute, half)
-        self._note("compute", self.loop.clock.now - start, self.held.name_of(kind, layer, part.part))
+        self._note("compute", self.loop.clock.now - start, self.model_part.stage.name_of(kind, layer, part.part))
         return result
 
     async def _train(self, batches: Sequence[Batch], objective: Objective, contrast: Contrast | None) -> bool:
@@ -179,8 +179,8 @@ class RecordingNode(SimulatedNode):
         self._note_half(max([each.nbytes for each in tensors]))
         return tensors
 
-    async def all_combine(self, tensor: Tensor, combine: Callable[[Sequence[Tensor]], Tensor]) -> Tensor:
-        result = await super().all_combine(tensor, combine)
+    async def _all_combine(self, tensor: Tensor, combine: Callable[[Sequence[Tensor]], Tensor]) -> Tensor:
+        result = await super()._all_combine(tensor, combine)
         self._note_half(tensor.nbytes)
         return result
 
@@ -198,19 +198,19 @@ class RecordingNode(SimulatedNode):
         """The bytes and the lead of each part in which so many bytes travel."""
         return [list(part) for part in zip(equal_parts(size, len(self._leads)), self._leads, strict=True)]
 
-    async def add_up(self, tensor: Tensor, axis: Axis) -> Tensor:
-        if len(self.groups[axis]) > 1:
+    async def _add_up(self, tensor: Tensor, axis: Axis) -> Tensor:
+        if len(self.setup.groups[axis]) > 1:
             await self._cluster()
             self._note("mean", 0, [[tensor.nbytes, 0]], "native")
-        return await super().add_up(tensor, axis)
+        return await super()._add_up(tensor, axis)
 
-    async def add_up_positions(self, tensor: Tensor) -> Tensor:
-        own = await super().add_up_positions(tensor)
+    async def _add_up_positions(self, tensor: Tensor) -> Tensor:
+        own = await super()._add_up_positions(tensor)
         self._note("mean", 0, [[tensor.nbytes, 0]], "half")
         return own
 
-    async def gather_positions(self, tensor: Tensor) -> Tensor:
-        whole = await super().gather_positions(tensor)
+    async def _gather_positions(self, tensor: Tensor) -> Tensor:
+        whole = await super()._gather_positions(tensor)
         self._note("mean", 0, [[whole.nbytes, 0]], "half")
         return whole
 
@@ -219,7 +219,7 @@ class RecordingNode(SimulatedNode):
 
     async def _end_round(self) -> None:
         await self._cluster()
-        if self.evaluates_after(self.completed):
+        if self.timeline.evaluates_after(self.completed):
             self._note("end")
         await super()._end_round()
 
@@ -355,7 +355,7 @@ class _DryRuns:
         try:
             loop.run()
         finally:  # a run that fails also decides what is written
-            self.have_read_seed |= any(node.has_read_seed for node in recording)
+            self.have_read_seed |= any(node.has_read_seed or not node.compressor.is_exact for node in recording)
         return [node.operations for node in recording]
 
 

@@ -177,12 +177,12 @@ class DryRuntime(Runtime):
             step=learner.step,
             traits=replace(learner.traits, known=True),  # nothing will change that needs to be watched
             model=parallel_plan.skeleton,
-            place=node.groups["pipeline"].index(node.rank),
+            place=node.setup.groups["pipeline"].index(node.rank),
             sharing=(node.place, len(node.workers)) if parallel_plan.shared_by > 1 else (0, 1),
             one_at_a_time=parallel_plan.one_at_a_time,
         )
         if node.optimizer.needs_decay_mask:
-            node.decay_mask = stage.decay_mask()
+            node.setup.decay_mask = stage.decay_mask()
         stage.width = self.experiment.numbers.itemsize
         if known:
             stage.learn_from(known)

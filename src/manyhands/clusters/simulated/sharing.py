@@ -104,7 +104,9 @@ class Replica:
 
     def equals(self, node: Node) -> bool:
         """Whether a node has the same bits."""
-        return same_bits(node.weights, self.weights) and same_tensors(node.optimizer_state, self.optimizer_state)
+        return same_bits(node.weights, self.weights) and same_tensors(
+            node.storage.optimizer_state, self.optimizer_state
+        )
 
     def is_new_step(self, number: int, gradient: Tensor, lr: float) -> bool:
         """Whether the worker that asks for the step with this number, from 1, has to take it."""

@@ -115,7 +115,7 @@ class Balancer(LoaderCallbacks):
     def _weigh(self, worker: Worker | None, gradients: tuple[Tensor | None]) -> tuple[Tensor] | None:
         factor = self._tracker.part.factor if self._tracker.part else 1.0
         if worker and worker.node.capabilities.has_shared_weights:  # the mean of the hosts has its own factor
-            factor = factor / worker.node.mean_factor if worker.node.grid.ranks_per_worker > 1 else 1.0
+            factor = factor / worker.node.weighting.factor if worker.node.grid.ranks_per_worker > 1 else 1.0
         return None if factor == 1 or gradients[0] is None else (gradients[0] * factor,)
 
     def give_up(self, reason: str) -> None:
@@ -211,10 +211,10 @@ class Balancer(LoaderCallbacks):
     def _tell_share(self, worker: Worker) -> None:
         """Streaming SGD, ``auto`` and the status line need the share of this host."""
         node = worker.node
-        node.mean_factor = 1.0
+        node.weighting.factor = 1.0
         if self._tracker.epoch and self._tracker.part and (shares := self._tracker.part.shares):
             sizes = divide(len(shares) * self._tracker.epoch.batch_size, shares)
-            node.mean_factor = node.grid.workers * sum(sizes[rank] for rank in node.grid.row) / sum(sizes)
+            node.weighting.factor = node.grid.workers * sum(sizes[rank] for rank in node.grid.row) / sum(sizes)
 
     def _book_step(self, leader: Worker, step: int, part: Part | None, _: Timestamp) -> None:
         """Note the seconds per sample, without the other models' exchanges, which the leader books as computing."""

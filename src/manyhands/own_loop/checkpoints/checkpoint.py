@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from manyhands.learner.state import checksum
-from manyhands.nodes.node import without_residuals
+from manyhands.nodes.storage import without_residuals
 from manyhands.nodes.trace import NodeTrace
 from manyhands.own_loop.checkpoints.generators import as_generator, global_generators
 from manyhands.own_loop.checkpoints.replicas import State
@@ -25,7 +25,7 @@ from manyhands.utils.system.tensors import same_bits
 def state_of(worker: Worker) -> State:
     """A worker's state, with the very tensors that it trains with."""
     node = worker.node
-    completed, begun = divmod(worker.done, node.steps_per_epoch)
+    completed, begun = divmod(worker.done, node.plan.steps_per_epoch)
     sampler = {"passes": worker.done, "offset": 1, "drawn": worker.done}
     state = worker.state_dict() | {
         "numbers": node.saved_numbers() | {"completed": completed, "begun": begun, "sampler": sampler},
@@ -113,7 +113,7 @@ def regrouped(worker: Worker, state: Mapping[str, Any], *, is_copy: bool) -> Sta
     saved = without_residuals(state["numbers"], state["kept"]) if is_copy else state["kept"]
     kept = {name.removeprefix("state/"): tensor for name, tensor in saved.items()}
     by_rank = {rank: kept if rank == node.rank else {} for rank in node.workers}
-    node.strategy.regroup(by_rank, node.workers, node.samples_per_worker)
+    node.strategy.regroup(by_rank, node.workers, node.setup.samples_per_worker)
     return {**state, "kept": {f"state/{name}": tensor for name, tensor in by_rank[node.rank].items()}}
 
 

@@ -86,7 +86,7 @@ class DropInChooser(StrategyChooser):
     def _report(self) -> dict[str, Any]:
         return super()._report() | {
             "why_not_streaming": self.facts.why_not_streaming,
-            "share": self._node.mean_factor,
+            "share": self._node.weighting.factor,
             "updates": self.facts.updates,
             "progress": self._sample() - self._first_sample if self.facts.has_resumed else None,
         }

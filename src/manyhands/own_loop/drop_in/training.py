@@ -247,7 +247,7 @@ class DropInTraining(LoopHooks):
 
     def step_aside(self, reason: str) -> None:
         """Leave the model to PyTorch."""
-        self._node.compression = Uncompressed()
+        self._node.compressor.compression = Uncompressed()
         if self.worker.is_running and self._has_saved_bytes:
             inform_on_host(f"the compression ends here, because {reason}")
         elif self.worker.is_running and self._node.done:

@@ -221,7 +221,7 @@ class WeightPair:
 
     @property
     def _shared(self) -> Tensor:
-        shared = self._worker.node.shared_weights
+        shared = self._worker.node.storage.shared_weights
         assert shared is not None
         return shared
 

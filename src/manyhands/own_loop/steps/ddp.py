@@ -13,7 +13,7 @@ from manyhands.clusters.processes.code_exchange import HostGroups
 from manyhands.clusters.processes.coded_mean import CodedMean
 from manyhands.clusters.processes.ddp import GradientHook, count_gathered, data_parallel
 from manyhands.clusters.processes.heartbeat import waiting
-from manyhands.nodes.node import CODED_STEPS
+from manyhands.nodes.compressor import CODED_STEPS
 from manyhands.own_loop.steps.flat import VectorWindow
 from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.steps.weights import SharedWeights
@@ -199,7 +199,7 @@ class GradientMean:
     def begin(self, *, is_last: bool, over_workers: bool) -> None:
         """Begin a backward pass. Only the last one of a step is averaged, but DDP must know what the others use."""
         weights, over_workers = self._weights, over_workers and len(self._node.workers) > 1
-        can_reach_workers = weights.is_whole or (weights.is_divided and bool(self._node._gradient_coder()))
+        can_reach_workers = weights.is_whole or (weights.is_divided and bool(self._node.compressor.gradient_coder()))
         in_ddp = over_workers and can_reach_workers
         if (weights.is_divided or in_ddp) and not (self._ddp and self._ddp.is_over_workers == in_ddp):
             self._ddp = None  # first, so that its hooks are gone
@@ -223,7 +223,7 @@ class GradientMean:
             self._node.timer.lap("compute", "gradient")
             with self._weights.changing_gradient() as gradient:
                 part = VectorWindow(gradient, self._weights.own_parameters)
-                if self._node._gradient_coder():
+                if self._node.compressor.gradient_coder():
                     part[:] = self._coded_mean_of_shards(part[:])
                 else:
                     self._node.average_now(part)
@@ -234,7 +234,7 @@ class GradientMean:
         with waiting(group=group):
             mean = self._of_shards = self._of_shards or CodedMean(node, parameters, HostGroups(group), local)
             step = next_count(node.state, CODED_STEPS)
-            count_gathered(node, mean.start(gradient, parameters, step, node.mean_factor))
+            count_gathered(node, mean.start(gradient, parameters, step, node.weighting.factor))
             mean.end_pass()()
         node.timer.lap("exposed", "gradient")
         return gradient

@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequenc
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import product
-from math import isfinite
 from queue import SimpleQueue
 from typing import Any, Literal, NamedTuple, TypeVar, cast
 
@@ -14,16 +13,19 @@ import torch
 from torch import Tensor
 
 from manyhands.clusters.processes.connected_node import ConnectedNode
+from manyhands.learner.loss import Contrast, Objective
 from manyhands.learner.parallel.empty_weights import absent
 from manyhands.nodes.collectives import NATIVE, Collective
+from manyhands.nodes.compressor import CODED_STEPS
 from manyhands.nodes.message import Tensors
-from manyhands.nodes.node import CODED_STEPS, SHARED_WEIGHTS, StateRole
+from manyhands.nodes.shortcut import Shortcut
+from manyhands.nodes.storage import StateRole
 from manyhands.own_loop.checks import ENDLESS
 from manyhands.own_loop.grid import RankGrid
 from manyhands.own_loop.hints import Hints
-from manyhands.own_loop.steps.compensated import CompensatedVector
-from manyhands.own_loop.steps.flat import PIECE, VectorWindow
+from manyhands.own_loop.steps.flat import PIECE
 from manyhands.own_loop.steps.step_start import StepStart
+from manyhands.own_loop.steps.storage import ROUNDING_ERRORS, ScriptStorage
 from manyhands.own_loop.steps.weights import SharedWeights
 from manyhands.own_loop.suitability import LOCAL_SGD
 from manyhands.strategies import Strategy
@@ -40,8 +42,6 @@ UNSETTLED = 10_000
 """the most steps whose collective operations a timer keeps until the ranks meet"""
 SAMPLES = np.zeros(1, dtype=np.int64)
 """of each batch, whose real samples only the script has"""
-ROUNDING_ERRORS = "rounding errors"
-"""the name of those that `ScriptNode.exact_parameters` keeps"""
 UNREAD = torch.empty(0, dtype=torch.float32, device="cpu")
 """in the place of a gradient that stays in the model, because the strategy only passes it on to its step"""
 
@@ -73,7 +73,8 @@ class ScriptNode(ConnectedNode):
     """
 
     strategy: Strategy
-    capabilities: Capabilities
+    storage: ScriptStorage
+    capabilities = Shortcut[Capabilities]("storage.capabilities")
     hints: Hints
     grid: RankGrid
     """its `workers` are the ranks of its column"""
@@ -89,8 +90,7 @@ class ScriptNode(ConnectedNode):
     """is called when the strategy has changed the weights"""
     on_extension: Callable[[], None] = lambda: None
     """is called when the script begins a step after its planned ones"""
-    first_weights: Tensor | None = None
-    """the values of `initial_weights`, for as long as the strategy needs them"""
+    first_weights = Shortcut[Tensor | None]("storage.first_weights")
     has_epochs: bool
     """if not, the plan has a single one"""
     request: ScriptRequest = field(init=False)
@@ -118,7 +118,7 @@ class ScriptNode(ConnectedNode):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self.keeps_weights, self.part, self._script_thread = False, self.shared.part, threading.current_thread()
+        self.part, self._script_thread = self.shared.part, threading.current_thread()
         self.last_step = self.plan.steps
         self.reserve_first_weights()
         self._launch()
@@ -155,9 +155,9 @@ class ScriptNode(ConnectedNode):
     def end_step(self, loss: Tensor | None) -> bool:
         """Count a step, and let the strategy finish it. Returns whether the strategy has changed the weights."""
         if loss is not None:
-            self.account.unread.append((loss.reshape(()), self.mean_factor, self.done))
+            self.account.unread.append((loss.reshape(()), self.weighting.factor, self.done))
             if len(self.account.unread) == UNREAD_LOSSES:
-                self.read_losses()
+                self.meter.read_losses()
         self.account.samples += self.batch_size
         self.done, self.state_before_exchange = self.done + 1, None
         has_exchanged = self.request.kind == "step" and self.take_turn("step")
@@ -187,7 +187,7 @@ class ScriptNode(ConnectedNode):
         self.request, self._has_turn = request, False
         if self.start.is_open:
             self.start.close(self, self.part)
-        if work == "step" and self.posted and self.grid.ranks_per_worker > 1:
+        if work == "step" and self.storage.posted and self.grid.ranks_per_worker > 1:
             self.part.has_written = True  # the slice may be empty here, but not at the worker's other ranks
         may_have_changed = self.part.is_used or self.grid.ranks_per_worker > 1
         has_changed = may_have_changed and self._publish_weights()
@@ -227,7 +227,7 @@ class ScriptNode(ConnectedNode):
         self.done, self.state_before_exchange = numbers["sampler"]["drawn"], None
         if self.done > self.last_step:
             self._drop_last_step()
-        self.completed, self.begun = divmod(self.done, self.steps_per_epoch)
+        self.completed, self.timeline.begun = divmod(self.done, self.plan.steps_per_epoch)
         self._launch()
 
     def change_strategy(self, strategy: Strategy, capabilities: Capabilities, *, offloads: bool) -> None:
@@ -240,12 +240,12 @@ class ScriptNode(ConnectedNode):
         first_weights, coded_steps = self.first_weights, self.state.get(CODED_STEPS)
         self.cancel()
         self.free()
-        self.strategy, self.capabilities, self.compression = strategy, capabilities, strategy.compression
-        self.offloads = offloads
-        if coded_steps is not None and self._gradient_coder():  # so that no rotation comes again
+        self.strategy, self.capabilities, self.compressor.compression = strategy, capabilities, strategy.compression
+        self.storage.offloads = offloads
+        if coded_steps is not None and self.compressor.gradient_coder():  # so that no rotation comes again
             self.state[CODED_STEPS] = coded_steps
         if first_weights is not None and capabilities.initial_weights != "unused":
-            self.first_weights = first_weights.to(self.state_device)
+            self.first_weights = first_weights.to(self.storage.state_device)
         self.reserve_first_weights()
         self._launch()
 
@@ -254,7 +254,7 @@ class ScriptNode(ConnectedNode):
         if self.capabilities.initial_weights == "unused":
             return
         if self.first_weights is None:
-            self.first_weights = torch.zeros(len(self.part), dtype=torch.float32, device=self.state_device)
+            self.first_weights = torch.zeros(len(self.part), dtype=torch.float32, device=self.storage.state_device)
         if self.capabilities.initial_weights == "kept":
             self.initial_weights = self.first_weights
 
@@ -269,7 +269,7 @@ class ScriptNode(ConnectedNode):
     def free(self) -> None:
         """Forget all that the strategy keeps."""
         self.state.clear()
-        self.posted.clear()
+        self.storage.posted.clear()
         self.roles.clear()
         self.first_weights, self.initial_weights = None, absent(self.initial_weights)
 
@@ -278,9 +278,9 @@ class ScriptNode(ConnectedNode):
 
         What is `posted` is dropped, since it may be about the earlier weights. Its progress travels again later.
         """
-        if self.posted:
+        if self.storage.posted:
             self.await_mean()
-            self.posted.clear()
+            self.storage.posted.clear()
         if (errors := self.state.get(ROUNDING_ERRORS)) is not None:
             for place in places:
                 errors[place] = 0
@@ -304,11 +304,15 @@ class ScriptNode(ConnectedNode):
     @property
     def has_sent(self) -> bool:
         """Whether messages of an unfinished step or mean may be on their way."""
-        return self.start.has_sent or bool(self.posted) or bool(self._pending and self._pending.has_left)
+        return (
+            self.start.has_sent
+            or bool(self.storage.posted)
+            or bool(self.storage.pending_mean and self.storage.pending_mean.has_left)
+        )
 
     def await_mean(self) -> None:
         """Wait for a mean that travels while the script computes, if there is one."""
-        self._complete(self._finish_pending())
+        self._complete(self.storage.await_messages())
 
     def finish_sharing(self) -> None:
         """Let a strategy with shared weights update these, and give them to the model. All ranks must call this."""
@@ -318,7 +322,12 @@ class ScriptNode(ConnectedNode):
 
     def average_now(self, vector: Sliced) -> None:
         """Replace a vector by its mean over all workers, without a turn of the strategy."""
-        self._complete(self.average_in_place(vector))
+
+        async def average() -> None:
+            async for place, mean in self.mean_in_chunks(vector):
+                vector[place] = mean
+
+        self._complete(average())
 
     def _complete(self, coroutine: Coroutine[Any, Any, T]) -> T:
         try:
@@ -327,10 +336,6 @@ class ScriptNode(ConnectedNode):
             result: T = end.value
             return result
         raise UserError(f"{self.strategy.name} awaits something that is not a call of its node")
-
-    def _add_loss(self, loss: float, samples: float, step: int) -> None:
-        if isfinite(loss):
-            super()._add_loss(loss, samples, step)
 
     def interrupt(self, error: Exception) -> None:
         """Let `take_turn` raise this error, and leave the strategy in its wait. Any thread may call this."""
@@ -371,14 +376,14 @@ class ScriptNode(ConnectedNode):
 
     async def steps(self) -> AsyncIterator[int]:
         """Yield the number of each step, and again if the script has dropped it. Nobody waits after an epoch."""
-        self.account.ledger.hold("weights", self.model_bytes)
+        self.account.ledger.hold("weights", self.storage.model_bytes)
         planned, per_epoch = self.plan.steps, self.plan.steps_per_epoch
         acts_early = self.capabilities.acts_before_gradient
         while self.done < self.last_step:
-            self.completed, self.begun = divmod(self.done, per_epoch)
+            self.completed, self.timeline.begun = divmod(self.done, per_epoch)
             self.progress = min(1.0, self.done / planned)
-            if self._pending:
-                await self._pending.step()
+            if self.storage.pending_mean:
+                await self.storage.pending_mean.step()
             if acts_early:
                 self.start.open(self)
             yield self.done
@@ -389,9 +394,9 @@ class ScriptNode(ConnectedNode):
 
     def next_batch(self, step: int | None = None) -> Batch:
         """Return a batch that has only its numbers, because the script reads the samples."""
-        assert self.sampler
-        number, per_epoch = self.sampler.drawn, self.plan.steps_per_epoch
-        self.sampler.drawn += 1
+        assert self.batch_source.sampler
+        number, per_epoch = self.batch_source.sampler.drawn, self.plan.steps_per_epoch
+        self.batch_source.sampler.drawn += 1
         step = number if step is None else step
         place = step % per_epoch
         return Batch(SAMPLES, number, step, place + 1 == per_epoch, epoch=self.completed, place=place, places=per_epoch)
@@ -400,55 +405,16 @@ class ScriptNode(ConnectedNode):
         if not self.has_epochs:
             raise UserError(f"{self.strategy.name} loops over epochs: {self.hints.give_epochs}")
         self.loops_over_epochs = True
-        self.account.ledger.hold("weights", self.model_bytes)
-        while self.completed * self.steps_per_epoch < self.last_step:
+        self.account.ledger.hold("weights", self.storage.model_bytes)
+        while self.completed * self.plan.steps_per_epoch < self.last_step:
             if self.capabilities.acts_before_gradient:
                 self.start.open(self)
             yield self.completed
             self.start.clear()
-            await self._finish_pending()
+            await self.storage.await_messages()
             self.completed += 1
             self.progress = min(1.0, self.completed / self.plan.total)
             await self._end_round()
-
-    @property
-    def weights(self) -> Tensor:
-        return self.part.whole()
-
-    @weights.setter
-    def weights(self, value: Tensor) -> None:
-        self.part.whole().copy_(value)
-
-    @property
-    def sliced_weights(self) -> Sliced:
-        return self.part
-
-    @property
-    def sliced_parameters(self) -> Sliced:
-        return VectorWindow(self.part, slice(0, self.layout.parameters))
-
-    def exact_parameters(self) -> Sliced:
-        if all(parameter.itemsize >= 4 for parameter in self.shared.parameters):
-            return self.sliced_parameters
-        errors = self.kept(ROUNDING_ERRORS, self.zeros[:1].to(torch.int8).expand_as(self.zeros), role="other")
-        self.state[ROUNDING_ERRORS] = errors = errors.to(self.zeros.device)  # a checkpoint gives them to the host
-        return CompensatedVector(self.sliced_parameters, errors)
-
-    @property
-    def shared_weights(self) -> Tensor | None:
-        """Until the strategy has begun, they are the `first_weights`."""
-        return self.state.get(SHARED_WEIGHTS, self.first_weights) if self.capabilities.has_shared_weights else None
-
-    @property
-    def works_in_chunks(self) -> bool:
-        return self.capabilities.works_in_chunks
-
-    @property
-    def model_bytes(self) -> int:
-        return self.zeros.itemsize * (len(self.part) + self.layout.frozen)
-
-    def note_memory(self, optimizer: Mapping[str, Tensor] | None = None) -> None:
-        self.account.ledger.hold("gradients", self.zeros.nbytes)
 
     async def send(self, to: int, *tensors: Tensor, tag: int = 0) -> None:
         if to not in self.workers:
@@ -476,7 +442,7 @@ class ScriptNode(ConnectedNode):
 
     def _new_state(self, name: str, initial: Tensor) -> Tensor:
         if initial is not self.initial_weights or self.capabilities.initial_weights == "kept":
-            return initial.to(self.state_device if self.offloads else initial.device, copy=True)
+            return initial.to(self.storage.state_device if self.storage.offloads else initial.device, copy=True)
         anchor, self.first_weights = self.first_weights, None
         if anchor is None:
             raise UserError(
@@ -515,14 +481,14 @@ class ScriptNode(ConnectedNode):
         self._ask(ScriptRequest("step", gradient=gradient, scale=scale))
 
     async def _end_round(self) -> None:
-        if self.completed * self.steps_per_epoch < self.last_step:
+        if self.completed * self.plan.steps_per_epoch < self.last_step:
             self._ask(ScriptRequest("start"))
 
     # A step that is skipped must not use up the errors that compression has kept.
 
     def compress(self, vector: Tensor, stream: str = "update", *, statistics: int | None = None) -> Tensor:
         if vector is self.overflow_placeholder:
-            return self.encode(vector)
+            return self.compressor.encode(vector)
         return super().compress(vector, stream, statistics=statistics)
 
     async def mean(
@@ -537,7 +503,7 @@ class ScriptNode(ConnectedNode):
             return vector
         return await super().mean(vector, collective, stream, decay, over)
 
-    async def train(self, batches: Sequence[Batch], **options: Any) -> bool:
+    async def _train(self, batches: Sequence[Batch], objective: Objective, contrast: Contrast | None) -> bool:
         raise self.cannot("calls node.train")
 
     async def _load(self, batch: Batch) -> Tensors:

@@ -80,7 +80,7 @@ class Overflows:
         """Whether the scaled gradient of any rank has overflowed. It would ruin whatever the strategy remembers."""
         node = self._node
         if not self.scaler:
-            if isinstance(node.compression, Uncompressed) or self.is_finite():
+            if isinstance(node.compressor.compression, Uncompressed) or self.is_finite():
                 return False
             raise RunError(self._describe())
         overflows = torch.tensor([float(not self.is_finite())], dtype=torch.float32, device="cpu")
@@ -107,8 +107,10 @@ class Overflows:
     def warn_of_untold_scaler(self) -> None:
         """Search the script for a scaler that the run lacks, if its factor would end up in the strategy's state."""
         node = self._node
-        remembers_gradients = node.strategy.sends_gradients and not isinstance(node.compression, Uncompressed)
-        remembers_gradients &= not (node.capabilities.steps_with_mean_gradient and node._gradient_coder())
+        remembers_gradients = node.strategy.sends_gradients and not isinstance(
+            node.compressor.compression, Uncompressed
+        )
+        remembers_gradients &= not (node.capabilities.steps_with_mean_gradient and node.compressor.gradient_coder())
         if node.rank == 0 and not self.scaler and remembers_gradients and _has_active_scaler():
             self._warn(UNTOLD_SCALER)
 

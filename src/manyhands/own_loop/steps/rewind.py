@@ -43,7 +43,7 @@ def take_back_start(node: ScriptNode) -> None:
 def obstacle(node: ScriptNode, *, is_in_step: bool) -> str:
     """Return why the strategy could not resume from a checkpoint that is saved now; empty if it could."""
     name, start = node.strategy.name, node.start
-    if node.loops_over_epochs and (node.done % node.steps_per_epoch or is_in_step):
+    if node.loops_over_epochs and (node.done % node.plan.steps_per_epoch or is_in_step):
         return f"{name} loops over epochs, so it can only be saved between them: save after an epoch's last step"
     has_moved = start.has_sent or bool(start.changed - start.made)
     if not start.can_be_undone or (has_moved and node.request.kind == "step"):

@@ -193,7 +193,7 @@ class LoopStep:
                 f"a CUDA graph would repeat this step without {self.node.strategy.name}: record only the model, with "
                 "torch.cuda.make_graphed_callables, or use all-reduce without compression"
             )
-        if self.node.posted and self.node.swaps.holds_back:
+        if self.node.storage.posted and self.node.swaps.holds_back:
             self.node.swaps.release()
         self.handle(Event.BACKWARD)
 
@@ -246,7 +246,7 @@ class LoopStep:
         self._has_unsynced_gradient = False
         if self.node.request.reads:
             return Event.OVERFLOW_EVERYWHERE if self.overflows.at_any_worker() else Event.EXCHANGE_DUE
-        if self.overflows.scaler_will_skip(must_be_finite=was_averaged and bool(self.node._gradient_coder())):
+        if self.overflows.scaler_will_skip(must_be_finite=was_averaged and bool(self.node.compressor.gradient_coder())):
             return Event.OVERFLOW_HERE if self._may_skip_alone else Event.OVERFLOW_EVERYWHERE
         return None
 
@@ -426,7 +426,7 @@ class LoopStep:
     @property
     def _can_add_after_exchange(self) -> bool:
         """Whether further passes may add to an exchanged gradient. That needs a mean without error feedback."""
-        is_stateless = isinstance(self.node.compression, Uncompressed | UnbiasedCompression)
+        is_stateless = isinstance(self.node.compressor.compression, Uncompressed | UnbiasedCompression)
         return self.node.capabilities.steps_with_mean_gradient and is_stateless
 
     # ---- what the rest of the run may ask
@@ -449,12 +449,12 @@ class LoopStep:
     @property
     def can_be_recorded(self) -> bool:
         """Whether a step needs nothing but DDP's exact mean."""
-        return self.node.request.kind == "mean gradient" and isinstance(self.node.compression, Uncompressed)
+        return self.node.request.kind == "mean gradient" and isinstance(self.node.compressor.compression, Uncompressed)
 
     @property
     def can_sync_every_pass(self) -> bool:
         """Whether further backward passes may follow one that has completed the gradient, and lose nothing."""
-        is_exact = self._can_add_after_exchange and isinstance(self.node.compression, Uncompressed)
+        is_exact = self._can_add_after_exchange and isinstance(self.node.compressor.compression, Uncompressed)
         return is_exact or not self.exchanges_gradient
 
     def notice_loading(self, *, may_wait: bool = False) -> None:
@@ -474,7 +474,7 @@ class LoopStep:
 
     def change_strategy(self, strategy: Strategy, capabilities: Capabilities, *, offloads: bool) -> None:
         """Let another strategy take the next step. It measures from the first weights, if they are still there."""
-        has_first_weights, was_coded = self.node.first_weights is not None, self.node._gradient_coder()
+        has_first_weights, was_coded = self.node.first_weights is not None, self.node.compressor.gradient_coder()
         self.node.change_strategy(strategy, capabilities, offloads=offloads)
         if not has_first_weights:
             self.rebase([slice(0, len(self._weights.part))])

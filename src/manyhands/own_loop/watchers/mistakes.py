@@ -145,7 +145,7 @@ class ScriptWatcher(StepWatcher):
             self.is_done = len(self._node.workers) == 1
             with self._job.off_the_clock():
                 self._overflows.warn_of_untold_scaler()
-        if bits_in_buckets(self._node.compression):
+        if bits_in_buckets(self._node.compressor.compression):
             self._watch_coded_gradients()
         if self._steps == 1 or self._node.strategy.joint_steps:  # they matter only if auto leaves such a strategy
             self._collectives, self._counted_from = count_collectives(), self._steps

@@ -84,7 +84,7 @@ class StatusLine:
             elapsed=round(1e9 * elapsed),
             hides_waits=int(hides_waits),
             batch_size=self._node.batch_size,
-            weight=max(1, round(MILLION * self._node.mean_factor)),
+            weight=max(1, round(MILLION * self._node.weighting.factor)),
             host=place.rank - place.local_rank,
         )
         self._job.tell_pace(() if self._shares_job else pace)

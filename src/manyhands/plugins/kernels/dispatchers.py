@@ -122,7 +122,7 @@ class TeamDispatcher(Dispatcher):
     def descend(self, node: Node, gradient: Tensor, lr: float, step: Callable[[], None], submit: Submit) -> None:
         def compute(learner: Learner) -> None:
             if isinstance(learner, WinogradLearner) and _has_kernel(optimizer := node.optimizer, node, gradient):
-                updates.descend(learner.team, optimizer, node.parameters, gradient, node.optimizer_state, lr)
+                updates.descend(learner.team, optimizer, node.parameters, gradient, node.storage.optimizer_state, lr)
             elif _has_long_vectors(node):
                 with SafeThreads(_team_of(learner)):
                     step()
@@ -141,12 +141,12 @@ class TransformerDispatcher(TeamDispatcher, VectorDispatcher):
 
 def _has_kernel(optimizer: Optimizer, node: Node, gradient: Tensor) -> TypeGuard[SGD]:
     """Whether `updates.descend` can take this step. It rounds differently from PyTorch."""
-    weights, state = node.parameters, node.optimizer_state
+    weights, state = node.parameters, node.storage.optimizer_state
     if not Descent.takes(optimizer) or (optimizer.momentum and not state):
         return False
     if not all(has_form(vector, TensorForm(len(weights))) for vector in (weights, gradient, *state.values())):
         return False
-    return node.uses_all or not any(without_gradient(gradient, node.layout.pieces(node.shard)))
+    return node.setup.uses_all or not any(without_gradient(gradient, node.layout.pieces(node.storage.shard)))
 
 
 def _has_long_vectors(node: Node) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 from torch import Tensor
 
@@ -101,9 +101,14 @@ class ServerNode(Node):
             self.order.append(message.source)
         return message
 
+    async def _needs_samples(self, *arguments: object) -> NoReturn:
+        raise RunError("the strategy asks its server to compute on samples, but they never leave a site")
+
+    _gradient = _train = _load = _needs_samples
+
     async def _end_round(self) -> None:
-        if self.evaluates_after(self.completed):
-            self.over = self.host.end_round(self.completed, self.weights)
+        if self.timeline.evaluates_after(self.completed):
+            self.timeline.over = self.host.end_round(self.completed, self.weights)
 
     async def now(self) -> float:
         self.order.append(self.host.now())
@@ -197,7 +202,7 @@ class Server:
         """Take note of the sites that have joined."""
         self._writer.recorder.epoch_length = sum(self._sizes)
         if self.node:
-            self.node.samples_per_worker = self._sizes
+            self.node.setup.samples_per_worker = self._sizes
 
     @property
     def _sizes(self) -> list[int]:

@@ -43,15 +43,15 @@ class SiteNode(Node):
 
     async def _gradient(self, batch: Batch) -> Tensor:
         gradient, loss = self.learner.gradient(self.weights, batch, self.rank)
-        self.note_loss(loss, len(batch), batch.number)
+        self.meter.note_loss(loss, len(batch), batch.number)
         return gradient
 
     async def _train(self, batches: Sequence[Batch], objective: Objective, contrast: Contrast | None) -> bool:
         losses = self.learner.train(
-            self.weights, batches, self.rank, self.optimizer, self.lr, self.decay_mask, objective, contrast
+            self.weights, batches, self.rank, self.optimizer, self.lr, self.setup.decay_mask, objective, contrast
         )
         for batch, loss in zip(batches, losses, strict=False):
-            self.note_loss(loss, len(batch), batch.number)
+            self.meter.note_loss(loss, len(batch), batch.number)
         return True
 
     async def _load(self, batch: Batch) -> Tensors:
@@ -86,7 +86,7 @@ class SiteNode(Node):
         return result
 
     async def _end_round(self) -> None:
-        if self.evaluates_after(self.completed):
+        if self.timeline.evaluates_after(self.completed):
             await _pause("evaluation", self.weights)
 
     async def now(self) -> float:

@@ -57,7 +57,9 @@ class SiteWorker:
         self.close()
         self._node = node = self._make_node(self._rank)
         if numbers := position["numbers"]:
-            if node.sampler and numbers["offset"] > max(len(node.sampler.samples), node.sampler.length):
+            if node.batch_source.sampler and numbers["offset"] > max(
+                len(node.batch_source.sampler.samples), node.batch_source.sampler.length
+            ):
                 raise BadMessageError("the server has a state of this site that does not fit its samples")
             node.restore({**numbers, "sampler": numbers, **NodeAccount().state(), "drawn": 0}, tensors)
         self._last_order = position["order"] or None
@@ -78,12 +80,12 @@ class SiteWorker:
         tensors = tuple([tensor.to(self._runtime.device) for tensor in order.tensors])
         if head["brings"] == "message":
             node.progress = max(node.progress, head["progress"])
-            node.inbox.append(Message(node.everybody, tensors, head["tag"]))
+            node.inbox.append(Message(node.setup.everybody, tensors, head["tag"]))
         node.result = tensors if head["brings"] == "result" else ()
         self._running = self._running or self._run(node)
         with self._accounted():
             waits, brought = self._running.send(None)
-        node.read_losses()
+        node.meter.read_losses()
         sent, node.outbox = node.outbox, []
         if not are_finite([*brought, *(tensor for message in sent for tensor in message)]):
             raise DivergedError("an update of this site is not finite: the training diverged")
@@ -110,7 +112,7 @@ class SiteWorker:
 
     async def _run(self, node: SiteNode) -> None:
         await self._strategy.worker(node)
-        async for _ in node.incoming(node.everybody):  # a worker may end before its server
+        async for _ in node.incoming(node.setup.everybody):  # a worker may end before its server
             pass
 
     def _position(self, order: int, save: bool) -> Position:
@@ -119,13 +121,13 @@ class SiteWorker:
             return {"order": order, "saved": False, "numbers": None, "file": 0}
         if tensors := node.saved_tensors():
             self._folder.save(order, tensors)
-        assert node.sampler
+        assert node.batch_source.sampler
         numbers = Numbers(
             completed=node.completed,
             progress=node.progress,
-            passes=node.sampler.passes,
-            offset=node.sampler.offset,
-            drawn=node.sampler.drawn,
+            passes=node.batch_source.sampler.passes,
+            offset=node.batch_source.sampler.offset,
+            drawn=node.batch_source.sampler.drawn,
         )
         return {"order": order, "saved": True, "numbers": numbers, "file": order if tensors else 0}
 
@@ -160,7 +162,7 @@ class SiteWorker:
         found = {"test": test}
         if task.validation is not None and len(split.validation[self._rank]):
             found["validation"] = self._evaluator.at_site(self._learner, weights, "validation", self._rank)
-        if order.head["own"] and self._node.holds_weights:
+        if order.head["own"] and self._node.storage.holds_weights:
             found["own"] = self._learner.evaluate(self._node.weights, samples, measured=False)
         if not all(isfinite(one.loss_sum or 0.0) for one in found.values()):
             raise DivergedError("the test loss at this site is not finite: check its data, or the training diverged")

@@ -178,7 +178,7 @@ def train_reference(
     before, score, reached = 0, 0.0, False
     for step in range(experiment.plan.total * steps):
         node.completed, place = divmod(step, steps)
-        node.advance(place / steps)
+        node.timeline.advance(place / steps)
         if place in measured:
             weights = node.weights.clone()  # a gradient changes their batch statistics
             batches = [Batch(probe.next_batch(), probe.drawn) for _ in range(GRADIENTS)]
@@ -186,7 +186,7 @@ def train_reference(
             points.append(GradientNoise(node.account.samples, *noise_of(gradients, len(batches[0]))))
         batch = node.next_batch(step)
         gradient, loss = learner.gradient(node.weights, batch, 0)
-        node.note_loss(loss, len(batch), batch.number)
+        node.meter.note_loss(loss, len(batch), batch.number)
         node.step(gradient)
         if place in evaluated:
             score = learner.evaluate(node.weights, runtime.task.test).value(headline)

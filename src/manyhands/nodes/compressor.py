@@ -1,0 +1,159 @@
+"""The coding of a node's messages. Statistics at the end of a vector always travel as they are."""
+
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+
+from manyhands.learner.learner import Learner
+from manyhands.learner.mesh import Ranks
+from manyhands.nodes.meter import WorkMeter
+from manyhands.nodes.storage import Storage
+from manyhands.tasks.shapes import hooks_on
+from manyhands.updates.chunks import Piece
+from manyhands.updates.compression import Coder, Compression, MeanOver, Uncompressed, Use
+from manyhands.updates.eden import bits_in_buckets
+from manyhands.updates.eden_coder import EdenCoder
+from manyhands.updates.effects import note_effect
+from manyhands.updates.exchange import Carrier, ChunkedMean, Update, WholeCarrier
+from manyhands.updates.statistics import attach, detach, join, split
+
+CODED_STEPS = "update/draws"
+"""the kept tensor that counts the gradients that have travelled coded"""
+
+
+@dataclass(eq=False, kw_only=True)
+class Compressor:
+    """Compresses and rounds what a node sends. It keeps the errors in the node's storage, and books the work."""
+
+    storage: Storage
+    meter: WorkMeter
+    rank: int
+    workers: Ranks
+    seed: int
+    compression: Compression = field(default_factory=Uncompressed)
+    wire: torch.dtype | None = None
+    """the type in which gradients and gathered weights travel (``--wire``); None: tensors keep their types"""
+    is_lead: bool = False
+    """whether this node counts, for all workers, the means in which the compression has saved no bytes"""
+    learner: Learner | None = None
+    """the learner that has the task's model, if the node has all of it"""
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the strategy has no compression."""
+        return isinstance(self.compression, Uncompressed)
+
+    def rounded(self, tensor: Tensor) -> Tensor:
+        """Return a ``tensor`` in the type of ``--wire``. `Node.mean_gradient` rounds; `Node.send` does not."""
+        return tensor.to(self.wire) if self.wire and tensor.is_floating_point() and tensor.itemsize > 2 else tensor
+
+    # ---- Single messages
+
+    def compress(self, vector: Tensor, stream: str, statistics: int | None) -> Tensor:
+        if self.is_exact:
+            return vector
+        update, exact = split(vector, self._statistics(vector.numel(), statistics))
+        with self.meter.compressing("compress", update.numel()):
+            payload = attach(self._coder(stream, update.numel()).encode(update), exact)
+        self._hold_errors(stream)
+        return payload
+
+    def decompress(self, payload: Tensor, size: int, statistics: int | None) -> Tensor:
+        if self.is_exact:
+            return payload
+        count = self._statistics(size, statistics)
+        with self.meter.compressing("decompress", size - count):
+            if not count:
+                return self._coder("received", size).decode(payload)
+            payload, exact = detach(payload, count)
+            return join(self._coder("received", size - count).decode(payload), exact)
+
+    def encode(self, vector: Tensor) -> Tensor:
+        """Compress a ``vector`` that is not an update, such as whole weights. It gets no error feedback."""
+        if self.is_exact:
+            return vector
+        part, exact = split(vector, self._statistics(vector.numel()))
+        with self.meter.compressing("encode", part.numel()):
+            return attach(self._coder("vector", part.numel()).encode(part, feedback=False), exact)
+
+    # ---- Means of all workers
+
+    def gradient_coder(self) -> EdenCoder | None:
+        """Return the coder of `Node.mean_gradient`'s buckets, if they travel coded. Tensors with hooks get masks."""
+        if not (bits := bits_in_buckets(self.compression)) or len(self.workers) == 1:
+            return None
+        note_effect("compression")
+        parameters = self.learner.state.parameters if self.learner else ()
+        masked = frozenset(number for number, parameter in enumerate(parameters) if hooks_on(parameter)[0])
+        shapes, place = self.storage.layout.shapes, self.workers.index(self.rank)
+        return EdenCoder(shapes=shapes, bits=bits, seed=self.seed, worker=place, masked=masked)
+
+    async def mean_pieces(
+        self,
+        update: Update,
+        stream: str,
+        decay: float,
+        over: MeanOver,
+        calls: WholeCarrier,
+        carrier_for: Callable[[Coder], Carrier],
+    ) -> AsyncIterator[Piece]:
+        """Yield the mean of all workers' ``update`` in pieces, each with its place. See `Node.mean`.
+
+        Chunks travel with the carrier that ``carrier_for`` returns, and whole vectors with the collective ``calls``.
+        """
+        whole = slice(0, len(update.vector))
+        coder = self._coder(stream, whole.stop, decay)
+        if not coder.works_in_chunks or (over == "senders" and not self.compression.lossless):
+            yield whole, await self._whole_mean(update.at(whole), coder, over, calls)
+        else:
+            place = self.workers.index(self.rank)
+            mean = ChunkedMean(update, coder, carrier_for(coder), place, self.meter.compressions)
+            pieces = mean.pieces()
+            while True:
+                with self.meter.booking("compute" if self.compression.lossless else "compression"):
+                    try:
+                        piece = await anext(pieces)  # with a default, it would unpack tuples that resume the node
+                    except StopAsyncIteration:
+                        break
+                yield piece
+            if mean.sends_decoded and self.is_lead:
+                self.meter.count(uncompressed=1)
+        self._hold_errors(stream)
+
+    async def _whole_mean(self, vector: Tensor, coder: Coder, over: MeanOver, calls: WholeCarrier) -> Tensor:
+        """Return the mean by the compression's own method."""
+
+        async def all_reduce(part: Tensor) -> Tensor:
+            if part.nbytes >= vector.nbytes and self.is_lead:
+                self.meter.count(uncompressed=1)
+            return await calls.all_reduce(part)
+
+        async def all_combine(part: Tensor, combine: Callable[[Sequence[Tensor]], Tensor]) -> Tensor:
+            self.meter.compressions[Use("add", vector.numel())] += len(self.workers) - 1
+            return await calls.all_combine(part, combine)
+
+        with self.meter.compressing("mean", vector.numel()):
+            return await coder.mean(vector, all_reduce, all_combine, over)
+
+    def _coder(self, stream: str, size: int, decay: float = 1.0) -> Coder:
+        note_effect("compression")
+        return Coder(
+            self.compression,
+            self.storage.layout.layers(size),
+            self.storage.kept,
+            stream=stream,
+            seed=self.seed,
+            rank=self.rank,
+            workers=len(self.workers),
+            decay=decay,
+        )
+
+    def _statistics(self, size: int, given: int | None = None) -> int:
+        return self.storage.layout.statistics_in(size) if given is None else given
+
+    def _hold_errors(self, stream: str) -> None:
+        """Let the error feedback of a stream spill to disk until the next update."""
+        kept = self.storage.kept
+        self.storage.spill.hold_in(kept, (name for name in kept if name.startswith(f"{stream}/")))
