@@ -7,7 +7,7 @@ Replace the queues with your own transport, and the strategies run over it.
 `Backend.run` starts the nodes, and calls a `RunWriter` after each epoch or round. If your nodes are in several
 processes, send a `NodeReport` from each node to one process, and call ``end_round`` there.
 
-A node implements send, _next_message, _gradient, _train, _load, _end_round, now and sleep. A message must carry its
+A node implements the eight abstract methods of `manyhands.nodes.cluster_calls.ClusterCalls`. A message must carry its
 tag, the sender's progress, and copies of the tensors. Messages between two nodes must arrive in the order in which they
 were sent. `Node` builds all-reduce and the other collective operations from your methods. If your transport has faster
 versions of these operations, override them.
@@ -18,7 +18,7 @@ In `Backend.offers`, list the optional calls that you implement:
     poll          poll, and ``until`` in _next_message        deadlines, ad-psgd, decoupled-diloco
     halt          halt                                        deadlines, over-selection, dd-ppo
     next_number   next_number                                 workers that share the steps of an epoch
-    forward       _pass, add_up                               zero, pipeline, tensor-parallel, --mesh
+    forward       _pass, _add_up                              zero, pipeline, tensor-parallel, --mesh
     outputs       _outputs                                    ape-x
     act           _act                                        reinforcement learning
     crash         _stop_for_change                            --faults crash

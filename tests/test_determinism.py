@@ -15,6 +15,7 @@ from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_profiling")]
 
@@ -53,7 +54,9 @@ def test_all_repetitions_are_one(name: str, tmp_path: Path) -> None:
         workers=4,
         epochs=1,
         batch_size=16,
-        partition=PARTITIONS.parse("iid" if strategy.pools_data or strategy.algorithm else "dirichlet:1,least=12"),
+        partition=PARTITIONS.parse(
+            "iid" if traits_of(strategy).pools_data or strategy.algorithm else "dirichlet:1,least=12"
+        ),
         optimizer=SGD(momentum=0.9),
     )
     digests = set()

@@ -17,6 +17,7 @@ from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.errors import RunError, UserError
 
 FILES = {
@@ -81,7 +82,7 @@ def test_the_run_is_described(tmp_path: Path) -> None:
     assert run["specification"]["task"] == "custom/net"
     assert Specification.from_json(run["specification"]).strategy == FedAvg()
     assert run["model"] == {"parameters": 58, "buffers": 0}
-    assert run["method"] == FedAvg().method()
+    assert run["method"] == traits_of(FedAvg()).method()
     assert run["versions"].keys() >= {"manyhands", "python", "torch", "numpy"}
     assert [(node["role"], node["samples"]) for node in run["nodes"]] == [
         ("worker", 30),

@@ -7,11 +7,24 @@ from typing import Any
 import pytest
 
 import manyhands
-from public_surface import FILE, PACKAGES, call, find, offers, options, read, registered, routes
+from public_surface import FILE, PACKAGES, call, find, members, offers, options, read, registered, routes
 
 PINNED = read()
 COMMANDS = [key for key in PINNED if key.startswith("manyhands ")]
 MODULES = sorted({key.partition(":")[0] for key in PINNED if ":" in key})
+
+UNDOCUMENTED = {
+    "manyhands:Node": "account act completed coordinators finish_mean halt mean_in_chunks next_number next_shared_step "
+    "optimizer plan prepare_step progress restore role saved_numbers saved_tensors start_mean vector_bytes warn "
+    "weighted zeros corrupt",
+    "manyhands:Strategy": "algorithm averages_gradients cohort_size coordinators divides_by_lr "
+    "evaluates_while_training family finish joint_steps name paper rebase_state regroup shown supported_faults "
+    "symmetric url",
+    "manyhands.strategies.federated:Federated": "aggregation bucket choose cohort collect deadline enough fraction "
+    "local_epochs local_steps over_selection privacy renew_mean secure selected shared_statistics statistics_in "
+    "weight_share",
+}
+"""public members from before the API page had to list them. Add none"""
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated in manyhands")
 
@@ -47,6 +60,21 @@ def test_names(module: str) -> None:
 def test_new_public_names_are_pinned(package: str) -> None:
     new = [name for name in find(f"{package}:__all__") if f"{package}:{name}" not in PINNED]
     assert not new, "run python tests/public_surface.py"
+
+
+@pytest.mark.parametrize(
+    ("key", "most"),
+    [("manyhands:Node", 90), ("manyhands:Strategy", 35), ("manyhands.strategies.federated:Federated", 70)],
+)
+def test_a_new_member_of_the_core_is_on_the_api_page(key: str, most: int) -> None:
+    page = (FILE.parent.parent / "docs/reference/api.md").read_text(encoding="utf-8")
+    kind, known = find(key), set()
+    for base in (key, "manyhands:Strategy") if issubclass(kind, manyhands.Strategy) else (key,):
+        listed = re.search(rf"<!-- api {base.replace(':', '.')} (.*?)-->", page, re.DOTALL)
+        assert listed
+        known |= {*listed[1].replace("+", "").split(), *UNDOCUMENTED[base].split()}
+    assert not members(kind) - known, "begin their names with an underscore, or add them to docs/reference/api.md"
+    assert len(members(kind)) <= most
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ from manyhands.cli.main import main
 from manyhands.report.builders.advice import advice_sheet
 from manyhands.report.views import advice_text
 from manyhands.strategies import parse_strategy
+from manyhands.trainer.traits import traits_of
 from this_system import words_of
 
 pytestmark = pytest.mark.slow
@@ -38,7 +39,7 @@ def test_the_chart_has_the_answer_for_a_slower_link(tmp_path: Path) -> None:
 
 def test_the_period_divides_the_intervals(tmp_path: Path) -> None:
     local = advise(**GPT2, steps=5000, intervals=(90, 180), optimizer="sgd", out=tmp_path / "long", quiet=True).ways[2]
-    assert 90 % parse_strategy(local["strategy"]).cycle(2) == 0
+    assert 90 % traits_of(parse_strategy(local["strategy"])).cycle(2) == 0
     assert 'strategy="auto", steps=5000, intervals=90' in local["distribute"]
     assert "eden" in advise(**GPT2, steps=3, out=tmp_path / "short", quiet=True).ways[2]["strategy"]
 

@@ -16,6 +16,7 @@ from manyhands.advice.script_devices import _gpu_in
 from manyhands.own_loop.watchers.step_times import deviations_of_means
 from manyhands.runs.pace import read_pace
 from manyhands.strategies import parse_strategy
+from manyhands.trainer.traits import traits_of
 
 pytestmark = pytest.mark.slow
 STEP = {"steps": 100, "seconds": 1.0, "low": 1.0, "high": 1.0, "deviations": [0.0], "itemsize": 4}
@@ -89,7 +90,7 @@ def test_plain_sgd_gets_diloco_with_a_period_that_fits_the_evaluations(recorded:
     record["specification"]["optimizer"] = {"name": "SGD", "momentum": 0}
     file.write_text(json.dumps(record))
     way = advise(**options, hosts=2, network="100Mbit/s", steps=1000, intervals=(42,)).ways[2]
-    assert (way["name"], 42 % parse_strategy(way["strategy"]).cycle(2)) == ("diloco", 0)
+    assert (way["name"], 42 % traits_of(parse_strategy(way["strategy"])).cycle(2)) == ("diloco", 0)
 
 
 def test_streaming_waits_only_if_its_signs_fill_the_link(recorded: Path, tmp_path: Path) -> None:

@@ -170,7 +170,7 @@ def test_a_hook_that_cannot_come_back_says_what_to_use() -> None:
         class Own(ParameterServer):
             async def serve(self, node: Any, epoch: int) -> None: ...
 
-    with pytest.raises(AttributeError, match="use first_replies"):
+    with pytest.raises(AttributeError, match="use collect"):
         _ = FedAvg().first
 
 

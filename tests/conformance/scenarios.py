@@ -21,6 +21,7 @@ from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.partition.features import FeatureSkew
 from manyhands.tasks.task import Augmentation, Task
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 from manyhands.updates.aggregation import AGGREGATIONS
 from manyhands.updates.compression import COMPRESSIONS
 from manyhands.updates.privacy import PRIVACIES
@@ -125,7 +126,7 @@ def scenarios() -> dict[str, dict[str, Any]]:
 def prepare(options: dict[str, Any]) -> tuple[Specification, Task]:
     options = {"strategy": "fedavg", "model": layers, "partition": "dirichlet:1,least=10", "workers": 5, **options}
     model, strategy = options.pop("model"), parse_strategy(options.pop("strategy"))
-    options["partition"] = PARTITIONS.parse("iid" if strategy.pools_data else options["partition"])
+    options["partition"] = PARTITIONS.parse("iid" if traits_of(strategy).pools_data else options["partition"])
     options["faults"] = tuple(FAULTS.parse(text) for text in filter(None, [options.get("faults")]))
     options = {"batch_size": 16, "evaluate_every": 2} | options
     return specify(strategy, options.pop("workers"), **options), example(model, options.get("augment", False))

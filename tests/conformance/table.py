@@ -27,6 +27,7 @@ from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 
 EXTRA = {
     "ad-psgd": ["topology=star", "compression=int8"],
@@ -89,7 +90,7 @@ CRAFT = SGD(momentum=0.9, nesterov=True, weight_decay=1e-2, clip_norm=0.5)
 
 def craft(variant: str) -> SGD:
     """Everything that the optimiser can do for a variant; servers that share the weights know no norm of the whole."""
-    return replace(CRAFT, clip_norm=None) if parse_strategy(variant).sharded else CRAFT
+    return replace(CRAFT, clip_norm=None) if traits_of(parse_strategy(variant)).sharded else CRAFT
 
 
 def specify(variant: str | Strategy, workers: int, **options: Any) -> Specification:

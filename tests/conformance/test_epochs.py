@@ -8,6 +8,7 @@ from table import VARIANTS, specify, task_of, train
 from manyhands import lab
 from manyhands.strategies import parse_strategy
 from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.traits import traits_of
 
 pytestmark = pytest.mark.slow
 
@@ -38,7 +39,7 @@ def test_epochs_are_trained_as_often_as_asked(variant: str, accumulate: int, tmp
             accumulate=accumulate,
             cluster=Simulated(threads=1, slow=slow),
         )
-        alone = specification.size == 1 or specification.strategy.divided_axis  # or all hold one copy
+        alone = specification.size == 1 or traits_of(specification.strategy).divided_axis  # or all hold one copy
         samples = SAMPLES if alone else specification.size * EACH
         run = train(specification, task_of(variant, samples=SAMPLES), tmp_path / f"slow {len(slow)}")
         assert run.history[-1]["samples"] == EPOCHS * samples

@@ -11,6 +11,7 @@ from manyhands import lab
 from manyhands.strategies import STRATEGIES, formula, parse_strategy
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 from manyhands.updates.compression import Uncompressed
 
 WORKERS, BATCH, SAMPLES = 4, 8, 320
@@ -34,7 +35,7 @@ def symbols(experiment: Experiment) -> dict[str, float]:
     gradient, statistics = 4 * layout.parameters, 4 * layout.buffers
     common = {"n": workers, "P": gradient + statistics, "G": gradient, "B": statistics, "X": BATCH * (4 * FEATURES + 8)}
     common["A"] = EXCHANGED.get(str(specification.strategy), 0) * workers * BATCH * 4 * 8
-    return common | specification.strategy.symbols(layout, workers, steps)
+    return common | traits_of(specification.strategy).symbols(layout, workers, steps)
 
 
 def sent(specification: Specification, nodes: list[dict[str, Any]]) -> dict[str, int]:
@@ -75,7 +76,7 @@ def test_what_is_said_is_what_is_sent(variant: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_every_strategy_says_it_with_letters_that_are_explained(name: str) -> None:
     strategy = STRATEGIES[name]()
-    assert strategy.method().keys() == {"about", "paper", "url", "sends"}
+    assert traits_of(strategy).method().keys() == {"about", "paper", "url", "sends"}
     every = dict.fromkeys(formula.SYMBOLS, 1.0)
     amounts = [amount for role in formula.read(strategy.sends).values() for amount in role]
     assert all(amount.bytes(every) >= 0 for amount in amounts)

@@ -14,6 +14,7 @@ from manyhands.strategies import parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.errors import UserError
 
 pytestmark = pytest.mark.slow
@@ -35,7 +36,7 @@ def harsh(variant: str, length: int, **options: Any) -> Specification:
         "optimizer": craft(variant),
         "schedule": Constant(),
         "warm_up": 1.5,
-        "partition": PARTITIONS.parse("iid" if strategy.pools_data else "dirichlet:0.7"),
+        "partition": PARTITIONS.parse("iid" if traits_of(strategy).pools_data else "dirichlet:0.7"),
     }
     return specify(variant, workers=4, **(defaults | options))
 
@@ -49,7 +50,7 @@ def assert_is_uninterrupted(grown: Run, whole: Run) -> None:
 
 @pytest.mark.parametrize("variant", [*GROWING, *PERIODS, "post-local-sgd:period=5,switch=0"])
 def test_two_and_then_three_is_three_at_once(variant: str, tmp_path: Path) -> None:
-    task = task_of(variant, Dropped, 80 if parse_strategy(variant).divided_axis else 120)
+    task = task_of(variant, Dropped, 80 if traits_of(parse_strategy(variant)).divided_axis else 120)
     whole = train(harsh(variant, 3), task, tmp_path / "whole")
     train(harsh(variant, 2), task, tmp_path / "grown")
     rows: list[dict[str, Any]] = []

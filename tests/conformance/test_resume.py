@@ -16,6 +16,7 @@ from manyhands.studies.conformance.trials import Trials
 from manyhands.tasks.partition import PARTITIONS, Iid
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 
 pytestmark = pytest.mark.slow
 
@@ -31,7 +32,7 @@ def harsh(variant: str, epochs: int = 4) -> Specification:
         optimizer=craft(variant),
         schedule=Cosine(),
         warm_up=1,
-        partition=PARTITIONS.parse("iid" if parse_strategy(variant).pools_data else "dirichlet:0.7"),
+        partition=PARTITIONS.parse("iid" if traits_of(parse_strategy(variant)).pools_data else "dirichlet:0.7"),
     )
 
 
@@ -41,7 +42,7 @@ ASYNCHRONOUS = [variant for variant in VARIANTS if parse_strategy(variant).evalu
 @pytest.mark.parametrize("variant", [variant for variant in VARIANTS if variant not in ASYNCHRONOUS])
 def test_resumed_again_and_again_is_uninterrupted(variant: str, tmp_path: Path) -> None:
     """Interrupted before the first epoch or round was saved, before the second, and before the last."""
-    samples = 80 if parse_strategy(variant).divided_axis else 120  # their steps take many messages
+    samples = 80 if traits_of(parse_strategy(variant)).divided_axis else 120  # their steps take many messages
     task, specification = task_of(variant, Dropped, samples), harsh(variant, epochs=3)
     trials = Trials(specification, task, tmp_path)
     whole, resumed = Run(trials.reference.folder), Run(trials.resumed([1, 2, specification.total]).folder)

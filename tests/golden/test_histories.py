@@ -20,6 +20,7 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import STRATEGIES, parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.traits import traits_of
 
 Result = tuple[float, float, int]
 
@@ -137,7 +138,7 @@ def options_for(model: str) -> tuple[dict[str, Any], Task | None]:
 def run_of(case: str, folder: Path) -> RunFolder:
     strategy, _, model = case.partition(" ")
     options, task = options_for(model)
-    partition = PARTITIONS.parse("iid" if parse_strategy(strategy).pools_data else "dirichlet:1")
+    partition = PARTITIONS.parse("iid" if traits_of(parse_strategy(strategy)).pools_data else "dirichlet:1")
     usual: dict[str, Any] = {"partition": partition, "batch_size": 25, "lr": 0.02}
     specification = Specification(
         strategy=parse_strategy(strategy),

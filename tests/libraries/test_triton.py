@@ -6,7 +6,8 @@ import torch
 from emulated_triton import emulated_triton
 from manyhands.plugins.kernels.gpu import child, exchange, trials
 from manyhands.plugins.kernels.gpu.trials import CODES, CPU, IN_PYTORCH, SIGNS, import_kernels
-from manyhands.updates.eden_codes import CodedTensor, layout_at, layout_of
+from manyhands.updates.eden_codes import layout_at, layout_of
+from manyhands.updates.eden_layout import CodedTensor
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("triton")]
 T4, RTX_50 = 75, 120

@@ -12,6 +12,7 @@ from manyhands.studies.conformance.runs import difference
 from manyhands.studies.conformance.trials import Trials
 from manyhands.studies.networks import parse_network
 from manyhands.studies.retime import retime
+from manyhands.trainer.traits import traits_of
 from own_methods.exercises import Averaging
 
 pytestmark = pytest.mark.slow
@@ -267,7 +268,7 @@ def test_times_on_another_network_are_those_of_a_training_there(kind, tmp_path):
 
 
 def test_a_subclass_inherits_no_description():
-    assert not any(Largest().method().values())
+    assert not any(traits_of(Largest()).method().values())
 
 
 def test_a_coroutine_that_nothing_awaits_is_refused():

@@ -24,6 +24,7 @@ from manyhands.strategies.graphs import RandomRegular
 from manyhands.strategies.parameter_server import Async
 from manyhands.strategies.topology import Complete
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 from manyhands.updates.compression import TopK
 from manyhands.utils.errors import UserError
 
@@ -99,11 +100,11 @@ def test_every_strategy_is_documented(name: str) -> None:
 
 
 def test_epochs_are_converted_to_rounds_with_the_same_number_of_samples() -> None:
-    assert FedAvg(fraction=0.1, local_epochs=5).rounds(epochs=10) == 20
-    assert FedAvg(fraction=0.3).rounds(epochs=1) == 4
-    assert LocalSGD().rounds(epochs=10) == 10
+    assert traits_of(FedAvg(fraction=0.1, local_epochs=5)).rounds(epochs=10) == 20
+    assert traits_of(FedAvg(fraction=0.3)).rounds(epochs=1) == 4
+    assert traits_of(LocalSGD()).rounds(epochs=10) == 10
     assert (
-        FedBuff(fraction=0.1, local_epochs=5).rounds(epochs=10) == 2
+        traits_of(FedBuff(fraction=0.1, local_epochs=5)).rounds(epochs=10) == 2
     )  # a round has n local trainings, whatever the fraction
 
 

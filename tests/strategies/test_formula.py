@@ -4,6 +4,7 @@ import pytest
 
 from manyhands.strategies import AllReduce, Strategy
 from manyhands.strategies.formula import is_bound, read, total
+from manyhands.trainer.traits import traits_of
 
 SYMBOLS = {"n": 4.0, "P": 100.0, "G": 80.0, "k": 5.0, "f": 0.25}
 
@@ -60,4 +61,4 @@ def test_paper_and_formula_are_optional() -> None:
     class Mine(Strategy):
         """Mine alone."""
 
-    assert Mine().method() == {"about": "Mine alone."}
+    assert traits_of(Mine()).method() == {"about": "Mine alone."}

@@ -15,6 +15,7 @@ from manyhands.strategies import AllReduce, DataParallel, FedAvg, Moon, Single, 
 from manyhands.tasks.partition import Iid, Noise
 from manyhands.tasks.task import Augmentation, Samples
 from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.errors import UserError
 from measured import measure_cost
 
@@ -96,7 +97,9 @@ def test_one_worker_trains_as_a_plain_loop_does(tmp_path: Path) -> None:
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
 def test_every_way_to_compute_takes_them(strategy: Strategy, precision: str, tmp_path: Path) -> None:
     """Samples that are sent, local steps, and representations."""
-    specification = specify(strategy, precision=precision, partition=Iid() if strategy.pools_data else Noise(0.1))
+    specification = specify(
+        strategy, precision=precision, partition=Iid() if traits_of(strategy).pools_data else Noise(0.1)
+    )
     history = RunView.read(train(specification, task=task(), out=tmp_path / "run")).history
     assert history[-1]["test_loss"] < history[0]["test_loss"]
 

@@ -150,7 +150,7 @@ def test_code_from_the_standard_input_is_known_by_what_it_does(monkeypatch: pyte
         exec(compile(text, "<stdin>", "exec"), typed.__dict__)
         return dict(of(Specification(task="mnist-mini/logistic", strategy=typed.Mine(), samples=300))["files"])
 
-    text = "class Mine(Gossip):\n    def cycle(self, workers, more=0): return sum(2 * one for one in (1, more))"
+    text = "class Mine(Gossip):\n    def repeats(self, workers, more=0): return sum(2 * one for one in (1, more))"
     assert run(text) == run(f"\n{text}  # the same")
     for old, new in (("2 *", "3 *"), ("2 *", "2 +"), ("=0", "=1"), ("sum", "max")):
         assert run(text.replace(old, new)) != run(text)

@@ -17,6 +17,7 @@ from manyhands.studies.grid import default_strategies
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.stability import warnings
+from manyhands.trainer.traits import traits_of
 
 ASYNC = "parameter-server:consistency=async"
 
@@ -107,4 +108,4 @@ def test_warnings_are_recorded_and_told_before_the_first_row(tmp_path: Path) -> 
 
 
 def test_a_server_that_ignores_late_updates_has_no_limit() -> None:
-    assert FedBuff(staleness=PolynomialDiscount(1e30)).limits(8, ())["server_lr"] > 1e200
+    assert traits_of(FedBuff(staleness=PolynomialDiscount(1e30))).limits(8, ())["server_lr"] > 1e200

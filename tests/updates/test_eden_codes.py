@@ -10,7 +10,7 @@ import torch
 from manyhands.plugins.kernels import exchange, native
 from manyhands.updates import eden_codes, eden_scales
 from manyhands.updates.eden import VARIANCES
-from manyhands.updates.eden_codes import CodedTensor
+from manyhands.updates.eden_layout import CodedTensor
 from manyhands.utils import seeds
 
 each_width = pytest.mark.parametrize("bits", [1, 2, 4])

@@ -21,6 +21,7 @@ from manyhands.strategies.federated import Federated
 from manyhands.tasks.partition.features import Groups, read_groups
 from manyhands.trainer.cluster import Sites
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 from manyhands.updates.chunks import CHUNK
 from manyhands.updates.compression import Uncompressed
 from manyhands.updates.dp_sgd import RecordPrivacy
@@ -130,7 +131,7 @@ def _was_one_block(specification: Specification, task: "Task", model: "nn.Module
     from manyhands.learner.inspection.blocks import lists_of
     from manyhands.tasks.shapes import blocks_of
 
-    return specification.strategy.shares_weights and blocks_of(model) == [model] and bool(lists_of(model))
+    return traits_of(specification.strategy).shares_weights and blocks_of(model) == [model] and bool(lists_of(model))
 
 
 def _misread_groups(specification: Specification, task: "Task", model: "nn.Module") -> bool:
@@ -160,7 +161,7 @@ def _split_changed_layers(specification: Specification, task: "Task", model: "nn
     from manyhands.tasks.shapes import blocks_of
 
     mesh = specification.mesh
-    if not (mesh.tensor > 1 if mesh else specification.strategy.divided_axis == "tensor"):
+    if not (mesh.tensor > 1 if mesh else traits_of(specification.strategy).divided_axis == "tensor"):
         return False
     blocks = [block for block in blocks_of(model) if isinstance(getattr(block, "inner", block), Shareable)]
     return not all(map(can_split, blocks)) or any(map(hooks_of, model.parameters()))
@@ -266,7 +267,8 @@ def _weighed_by_samples(specification: Specification, task: "Task", model: "nn.M
     With a summed loss, data-parallel took the mean step, and divided models reported the sum.
     """
     strategy = specification.strategy
-    divides = strategy.pools_data or strategy.shares_weights or strategy.divided_axis or specification.mesh
+    traits = traits_of(strategy)
+    divides = traits.pools_data or traits.shares_weights or traits.divided_axis or specification.mesh
     return bool(task.traits and (task.traits.weighs or (task.traits.sums and divides)))
 
 
@@ -291,7 +293,7 @@ def _simulates_a_gpu(specification: Specification, task: "Task", model: "nn.Modu
 def _kept_frozen_whole(specification: Specification, task: "Task", model: "nn.Module") -> bool:
     """Stage 3 did not send them, and the others gathered an empty vector twice for a frozen block."""
     is_frozen = any(not parameter.requires_grad for parameter in model.parameters())
-    return specification.strategy.shares_weights and specification.size > 1 and is_frozen
+    return traits_of(specification.strategy).shares_weights and specification.size > 1 and is_frozen
 
 
 def _corrects(what: str) -> Callable[[Specification, "Task", "nn.Module"], bool]:

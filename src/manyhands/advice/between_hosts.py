@@ -23,6 +23,7 @@ from manyhands.strategies.auto import (
 from manyhands.strategies.capabilities import capabilities_of
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.networks import NetworkKind, rate_of_each
+from manyhands.trainer.traits import traits_of
 from manyhands.updates.chunks import GPU_CHUNK
 from manyhands.updates.eden import bits_in_buckets
 from manyhands.updates.eden_coder import bytes_by_bits
@@ -129,7 +130,7 @@ class HostWorkers:
 
     def offload_seconds(self, strategy: Strategy, offloaded: float) -> float:
         """What offloading so many bytes adds to the mean step: for each exchange, they go to the GPU and back."""
-        return 2 * offloaded / OFFLOAD_RATE / strategy.cycle(self.hosts)
+        return 2 * offloaded / OFFLOAD_RATE / traits_of(strategy).cycle(self.hosts)
 
     @property
     def _bandwidth(self) -> float:
@@ -148,7 +149,8 @@ class HostWorkers:
             return 0.0
         share = _share_of_multiples(self.intervals)
         if isinstance(strategy, LocalSGD | DiLoCo):  # right after an exchange, the hosts have the same weights
-            share -= _share_of_multiples([lcm(interval, strategy.cycle(self.hosts)) for interval in self.intervals])
+            cycle = traits_of(strategy).cycle(self.hosts)
+            share -= _share_of_multiples([lcm(interval, cycle) for interval in self.intervals])
         return share
 
 

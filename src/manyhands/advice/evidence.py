@@ -9,6 +9,7 @@ from math import log, log2, sqrt
 
 from manyhands.strategies import Strategy
 from manyhands.strategies.diloco import OuterNesterov
+from manyhands.trainer.traits import traits_of
 
 CREDIT = "Charles et al. 2025 and five other studies"
 LOSS_EXPONENT = 0.0953 / 2
@@ -84,7 +85,7 @@ def extra_steps(
     ``workers``: those that take their own steps, such as whole hosts. ``tokens``: of the whole training, if known.
     """
     outside = _unusual_job(workers, parameters, pretrains_language, optimizer, tokens) or _unusual_method(strategy)
-    period = max(strategy.cycle(workers), SHORTEST_PERIOD)
+    period = max(traits_of(strategy).cycle(workers), SHORTEST_PERIOD)
     likely = PUBLISHED.extra_loss(workers, max(parameters, FEWEST_PARAMETERS), period)
     low, high = PUBLISHED.range_around(likely)
     return ExtraSteps(_steps_to_make_up(low), _steps_to_make_up(likely), _steps_to_make_up(high), outside)

@@ -14,6 +14,7 @@ from manyhands.strategies import (
     parse_strategy,
 )
 from manyhands.strategies.local_sgd import Periodic
+from manyhands.trainer.traits import traits_of
 from manyhands.updates.compression import Uncompressed
 from manyhands.updates.eden import Eden
 from manyhands.utils.config.json_files import Json
@@ -80,7 +81,7 @@ class Setting:
     @property
     def period(self) -> int:
         """The steps between two exchanges of a weight; 1 if the strategy has no such number."""
-        return self.strategy.cycle(self.workers) if isinstance(self.strategy, Periodic | StreamingSGD) else 1
+        return traits_of(self.strategy).cycle(self.workers) if isinstance(self.strategy, Periodic | StreamingSGD) else 1
 
     @property
     def total_batch(self) -> int:

@@ -25,6 +25,7 @@ from manyhands.tasks.sources import Samples
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 from manyhands.updates.eden import USUAL_BUCKET, bits_in_buckets, coded_bucket_bytes
 from manyhands.utils.errors import RunError, UserError
 
@@ -95,13 +96,13 @@ class StandInModel:
             one_slice = self.part([[ceil(sum(map(prod, self.shapes)) / strategy.period)]])
             seconds, kept = one_slice.predict(replace(strategy, period=1), workers, cluster, computing)
             return StrategyCost(seconds, strategy.period * kept)
-        cycle, exchanges = strategy.cycle(workers), 1.0
+        cycle, exchanges = traits_of(strategy).cycle(workers), 1.0
         if isinstance(strategy, LocalSGD | DiLoCo):  # an exchange takes as long in any period, and a short one is quick
             strategy, exchanges = replace(strategy, period=1), 1 / cycle
         least = LEAST_STEPS
         if isinstance(strategy, StreamingSGD):  # a late worker holds up the others only when its slack is used up
             cycle = least = LEAST_STEPS * strategy.overlap
-        steps = strategy.cycle(workers) * ceil(least / strategy.cycle(workers))
+        steps = traits_of(strategy).cycle(workers) * ceil(least / traits_of(strategy).cycle(workers))
         passes = max(computing - self._update_seconds, computing / 100)
         backward = min(max(self.leads) * computing, LONGEST_BACKWARD * passes)
         profile = replace(self.profile, overhead_seconds=passes, backward_to_forward=backward / (passes - backward))

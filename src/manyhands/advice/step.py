@@ -29,6 +29,7 @@ from manyhands.tasks.sampler import Batch
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.hardware import choose_hardware
 from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.system.cores import available_cores, thread_seconds
 from manyhands.utils.system.device import synchronize, torch_threads
 from manyhands.utils.system.tensors import trainable
@@ -63,7 +64,7 @@ def exchange_seconds(strategy: Strategy, workers: int) -> float:
 
 def steps_between_exchanges(strategy: Strategy, workers: int) -> int:
     """Streaming SGD exchanges a slice in every step of its period."""
-    return 1 if isinstance(strategy, StreamingSGD) else strategy.cycle(workers)
+    return 1 if isinstance(strategy, StreamingSGD) else traits_of(strategy).cycle(workers)
 
 
 def lag_of_slowest(workers: int) -> float:

@@ -90,6 +90,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 0
 
 
+# `_compat` wraps this, to accept earlier commands and options.
 def _run(words: Sequence[str]) -> int:
     if not words or words[0] in ("-h", "--help", "--help-all"):
         print(_usage())

@@ -8,6 +8,7 @@ from typing import Any
 from manyhands.cli.flags import AsJson, parse
 from manyhands.strategies import STRATEGIES, Strategy
 from manyhands.strategies.formula import SYMBOLS
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.config.options import options_of
 from manyhands.utils.system.terminal import wrapped
 
@@ -44,10 +45,10 @@ def run(argv: Sequence[str]) -> int:
 def _facts(strategy: type[Strategy]) -> dict[str, Any]:
     return {
         "name": strategy.name,
-        **strategy().method(),
+        **traits_of(strategy()).method(),
         "servers": strategy().servers,
         "unit": strategy.unit,
-        "after_crash": strategy().after_crash,
+        "after_crash": traits_of(strategy()).after_crash,
         "options": [
             {"name": option.field.name, "takes": option.takes, "default": str(option.default), "about": option.help}
             for option in sorted(options_of(strategy), key=lambda option: option.field.name in COMMON)  # its own first

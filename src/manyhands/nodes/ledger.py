@@ -200,7 +200,7 @@ class NodeAccount:
     loss_samples: float = 0
     """samples, or what else the loss is a mean over: tokens, or a sum of class weights"""
     unread: list[tuple[Any, float, int]] = field(default_factory=list)
-    """losses that are still on a GPU, each with its weight and its step; see `Node.note_loss`"""
+    """losses that are still on a GPU, each with its weight and its step; see `WorkMeter.note_loss`"""
     figures: dict[str, float] = field(default_factory=dict)
     """what the node has counted since the start, by name, such as late replies"""
     logged: dict[str, tuple[float, int]] = field(default_factory=dict)

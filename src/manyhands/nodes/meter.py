@@ -9,10 +9,10 @@ from math import isfinite
 import torch
 from torch import Tensor
 
-from manyhands.tasks.profile import LossFit
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.timeline import Timeline
 from manyhands.nodes.trace import Kind
+from manyhands.tasks.profile import LossFit
 from manyhands.tasks.sampler import Batch
 from manyhands.updates.compression import Use, UseKind
 from manyhands.updates.effects import note_effect

@@ -456,11 +456,12 @@ class Node(ClusterCalls):
         Backends such as Gloo send a message only when the receiver asks for it. With others, this changes nothing.
         """
 
+    # `_compat` wraps this, to accept an earlier signature.
     async def mix(self, mixing: Mapping[int, float]) -> Tensor:
         """Exchange weights with the neighbours, and return a weighted mean of theirs and this node's.
 
         ``mixing`` maps each rank to its coefficient in the mean. It must include this node's own rank.
-        """  # `_compat` wraps this method, to accept an earlier signature
+        """
         others = [rank for rank in mixing if rank != self.rank]
         await self.broadcast(others, self.weights)
         received = {rank: (await self.receive(rank)).tensors[0] for rank in others} | {self.rank: self.weights}

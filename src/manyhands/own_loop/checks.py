@@ -24,6 +24,7 @@ from manyhands.own_loop.torch_private import has_step_hooks, last_factor, local,
 from manyhands.strategies import Strategy, parse_strategy
 from manyhands.strategies.auto import AutoStrategy
 from manyhands.tasks.keras_models import WEIGHT_PATH, order_keras_weights, renumbered
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import ACCURACY
 from manyhands.utils.system.tensors import trainable
@@ -62,7 +63,7 @@ def read_plan(steps: object, epochs: object, steps_per_epoch: object, lr: float)
 
 def meets_only_at_the_end(strategy: Strategy, plan: TrainingPlan) -> bool:
     """Whether the workers take several steps, and exchange nothing before the last."""
-    exchanges = strategy.exchanges(plan)
+    exchanges = traits_of(strategy).exchanges(plan)
     return exchanges is not None and plan.steps > 1 and not (exchanges and exchanges[0] < plan.steps)
 
 

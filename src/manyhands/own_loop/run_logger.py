@@ -25,6 +25,7 @@ from manyhands.trainer.cluster import Processes
 from manyhands.trainer.early import position_among
 from manyhands.trainer.recorder import counted_by, logged_by, write_ledger, write_trace
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.measures import ACCURACY, LOSS
@@ -74,8 +75,8 @@ def describe(node: ScriptNode, optimizer: Optimizer, number: int, habits: Json) 
         "device": {"chosen": weights.device.type},
         "model": Layout.of(weights.model).to_json(),
         "nodes": [{"rank": rank, "role": "worker"} for rank in range(workers)],
-        "method": strategy.method(),
-        "facts": strategy.facts(workers, node.plan.total),
+        "method": traits_of(strategy).method(),
+        "facts": traits_of(strategy).facts(workers, node.plan.total),
         "warnings": [],
     }
 
@@ -95,7 +96,7 @@ class RunLogger:
         self._record: Json = {"name": path.name, **record}
         self._steps_per_epoch = node.plan.steps_per_epoch if node.plan.steps < ENDLESS else None
         self._workers = len(node.workers)
-        self._exchanges = node.strategy.exchanges(node.plan)
+        self._exchanges = traits_of(node.strategy).exchanges(node.plan)
         self._is_begun = False
         self._rows = 0
         self._last: Row = {}
@@ -116,12 +117,13 @@ class RunLogger:
     def note_strategy(self, node: ScriptNode, choice: StrategyChoice | None) -> None:
         """Record the strategy that ``auto`` runs now."""
         strategy = node.strategy
-        self._exchanges = strategy.exchanges(node.plan)
+        self._exchanges = traits_of(strategy).exchanges(node.plan)
         changes: Json = {
             "specification": self._record["specification"]
             | {"strategy": Specification(strategy=strategy).to_json()["strategy"]},
-            "method": strategy.method(),
-            "facts": strategy.facts(self._workers, node.plan.total) | ({"auto": str(choice)} if choice else {}),
+            "method": traits_of(strategy).method(),
+            "facts": traits_of(strategy).facts(self._workers, node.plan.total)
+            | ({"auto": str(choice)} if choice else {}),
         }
         if choice:
             changes["auto"] = {"strategy": choice.strategy, "offload": choice.offload, "reason": choice.reason}

@@ -38,8 +38,8 @@ from manyhands.own_loop.run_logger import RunLogger, describe
 from manyhands.own_loop.safety import all_stay_plain, is_coded
 from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.steps.shards import is_sharded
-from manyhands.own_loop.steps.weights import SharedWeights
 from manyhands.own_loop.steps.storage import ScriptStorage
+from manyhands.own_loop.steps.weights import SharedWeights
 from manyhands.own_loop.suitability import Length, Usage, check_usage
 from manyhands.own_loop.watchers.optimizer_kind import is_adaptive
 from manyhands.own_loop.watchers.second_copies import why_replicas_must_be_equal

@@ -10,6 +10,7 @@ from manyhands.own_loop.hints import OWN_LOOP, Hints
 from manyhands.strategies.base import DividedModel, Strategy
 from manyhands.strategies.capabilities import Capabilities, capabilities_of
 from manyhands.strategies.local_sgd import Periodic
+from manyhands.trainer.traits import traits_of
 from manyhands.updates.compression import Coder, Sparse
 from manyhands.updates.exchange import is_cut
 from manyhands.utils.errors import UserError
@@ -89,7 +90,7 @@ def obstacle(strategy: Strategy) -> str:
         return "it needs a server"
     if isinstance(strategy, DividedModel):
         return "it divides the model"
-    if strategy.pools_data or len(strategy.coordinators(range(2), range(0))) < 2:
+    if traits_of(strategy).pools_data or len(strategy.coordinators(range(2), range(0))) < 2:
         return "one worker drives the others"
     if strategy.order_matters:
         return "it is asynchronous"

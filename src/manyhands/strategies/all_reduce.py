@@ -46,9 +46,7 @@ class AllReduce(Strategy):
                 before = node.parameters.clone()
                 await node.learn(batch)
                 node.parameters.copy_(before + await adasum(node, node.parameters - before))
-            elif (
-                node.setup.own_update and node.setup.everybody == 1
-            ):  # the task's own update gives no gradient to average
+            elif node.setup.own_update and node.setup.everybody == 1:  # the task's update gives no gradient to average
                 await node.learn(batch)
             else:
                 node.step(await node.mean_gradient(batch, self.collective))
@@ -65,11 +63,7 @@ class AllReduce(Strategy):
     def averages_gradients(self) -> bool:
         return self.combine == "mean"
 
-    divisible = symmetric = sends_gradients = averages_gradients
-
-    @from_options
-    def rounds_to_wire(self) -> bool:
-        return self.combine == "mean" and isinstance(self.compression, Uncompressed)
+    divisible = symmetric = averages_gradients
 
     @property
     def sends(self) -> str:

@@ -92,7 +92,6 @@ class Asynchronous(Federated):
     """how much less an update counts if it was computed from old weights"""
 
     evaluates_while_training = True
-    order_matters = True
     joint_steps = False
 
     async def server(self, node: "Node") -> None:
@@ -109,7 +108,7 @@ class Asynchronous(Federated):
                 for client in clients:
                     idle.remove(client)
                     running[client] = version, weights
-                await self.send_outgoing(node, clients, number)
+                await self._send_outgoing(node, clients, number)
                 message = await node.receive_any()
                 start_version, start = running.pop(message.source)
                 insort(idle, message.source)
@@ -120,7 +119,7 @@ class Asynchronous(Federated):
                     updates.append(ClientUpdate(message.source, self.decode(node, message), start, staleness))
                 if updates and (len(updates) == self.updates_per_step or not (to_start or running)):
                     self.merge(node, sorted(updates, key=lambda update: update.client))
-                    self.clamp_variances(node)
+                    self._clamp_variances(node)
                     version, weights, updates = version + 1, node.weights.clone(), []
             if not version:  # there was nothing to aggregate yet
                 note_effect("aggregation")
@@ -136,15 +135,13 @@ class Asynchronous(Federated):
         """How many updates the server collects before it changes its weights."""
         raise NotImplementedError
 
+    # `_compat` wraps this, also in subclasses, to accept earlier names of parameters.
     def merge(self, node: "Node", updates: list[ClientUpdate]) -> None:
         """Apply the clients' ``updates`` to the server's weights. The updates are ordered by rank.
 
         The last call of a run may get fewer than `updates_per_step`.
         """
         raise NotImplementedError
-
-    def epochs_per_round(self) -> float:
-        return self.local_epochs
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -156,7 +153,7 @@ class Asynchronous(Federated):
         for hook in ("choose_clients", "client_answer"):
             if overrides(type(self), hook) and not overrides(type(self), "server"):
                 raise UserError(f"{self.name} has no common rounds, so it never calls {hook}: subclass FedAvg instead")
-        if self.drops_stragglers:
+        if self._drops_stragglers:
             raise UserError(
                 f"{self.name} never waits for slow clients: "
                 "do not use --strategy.deadline or --strategy.over-selection",

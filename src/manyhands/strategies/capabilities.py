@@ -29,7 +29,7 @@ class Capabilities:
     keeps_replicas_equal: bool | None = None
     """whether it exchanges only gradients, so that all workers have the same parameters after every step"""
     has_shared_weights: bool = False
-    """whether all workers have the same `Node.shared_weights` after every step, besides their own. Evaluations and
+    """whether all workers have the same `Storage.shared_weights` after every step, besides their own. Evaluations and
     saves then use these, and send no weights"""
     steps_with_mean_gradient: bool = False
     """whether it uses gradients only to step with their mean. DDP can then average them in place"""
@@ -67,7 +67,7 @@ MEAN_OF_NEIGHBOURS = replace(
 )
 """of strategies such as gossip"""
 
-DESCRIPTIVE = {"check", "check_model", "check_task", "cycle", "exchanges", "facts", "limits", "method", "symbols"}
+DESCRIPTIVE = {"check", "check_model", "check_task"}
 """the methods of a strategy that are no part of its algorithm"""
 
 

@@ -106,11 +106,9 @@ class _Available(Cohort):
     def _present(self, node: "Node", now: float) -> list[int]:
         """The available clients without those that have crashed."""
         available = self.available(node, now)
-        return (
-            available
-            if len(node.workers) == node.setup.everybody
-            else [one for one in available if one in node.workers]
-        )
+        if len(node.workers) == node.setup.everybody:
+            return available
+        return [client for client in available if client in node.workers]
 
     async def choose(self, node: "Node", size: int, number: int) -> list[int]:
         note_effect("cohort")

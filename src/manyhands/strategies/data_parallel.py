@@ -21,19 +21,11 @@ class DataParallel(Strategy):
     paper = "Paszke et al. 2019, PyTorch: An Imperative Style, High-Performance Deep Learning Library"
     url = "https://arxiv.org/abs/1912.01703"
     sends = "G per step; root: (n − 1) · (P + X) per step"
-    pools_data = True
-    averages_gradients = sends_gradients = True
+    averages_gradients = True
     supported_faults = frozenset[str]()
 
     def coordinators(self, workers: "Ranks", servers: range) -> "Ranks":
         return workers[:1]
-
-    def needed(self, workers: "Ranks") -> "Ranks":
-        return workers[:1]  # the root has all the data
-
-    @property
-    def after_crash(self) -> str:
-        return "the others take over its part of each batch; they wait for the root, because it has all the data"
 
     async def worker(self, node: "Node") -> None:
         if node.rank == node.coordinators[0]:

@@ -37,7 +37,6 @@ class DecoupledDiLoCo(OuterNesterov):
     sends = "P every k steps; server: n · P every k steps"
     servers = 1
     evaluates_while_training = True
-    order_matters = True
     joint_steps = False
     needs = frozenset({"next_number", "poll"})
     workers_keep_weights = True

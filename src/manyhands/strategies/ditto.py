@@ -49,9 +49,6 @@ class Ditto(FedAvg):
     def personal(self, layout: "Layout") -> "Tensor":
         return layout.mask([range(layout.parameters + layout.buffers)])
 
-    def epochs_per_round(self) -> float:
-        return 2 * super().epochs_per_round()  # both models see each sample
-
     def check_task(self, task: "Task") -> None:
         if task.acting:
             raise UserError(

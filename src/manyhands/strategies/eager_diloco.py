@@ -9,7 +9,6 @@ from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node
-    from manyhands.optim.schedule import TrainingPlan
 
 
 @register("eager-diloco")
@@ -48,9 +47,6 @@ class EagerDiLoCo(OuterNesterov):
             if not over:
                 sent.copy_(share)
                 await node.start_mean(progress, self.length(node))
-
-    def settled_steps(self, plan: "TrainingPlan") -> int:
-        return plan.steps - 1
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -5,7 +5,6 @@ from manyhands.strategies.base import Strategy, register
 from manyhands.utils.bounds import Count, Share
 
 if TYPE_CHECKING:
-    from manyhands.nodes.layout import Layout
     from manyhands.nodes.node import Node
 
 
@@ -33,7 +32,6 @@ class ElasticAveraging(Strategy):
     servers = 1
     needs = frozenset({"next_number"})
     evaluates_while_training = True
-    order_matters = True
     joint_steps = False
     workers_keep_weights = True
 
@@ -76,12 +74,6 @@ class ElasticAveraging(Strategy):
                 elif message.tag == epoch:
                     busy -= 1
 
-    def cycle(self, workers: int) -> int:
-        return self.period
-
-    def symbols(self, layout: "Layout", workers: int, steps: int) -> dict[str, float]:
-        return {"k": self.period}
-
     def __post_init__(self) -> None:
         super().__post_init__()
-        self.require_accurate_compression("worker and centre must know each other's weights")
+        self._require_accurate_compression("worker and centre must know each other's weights")

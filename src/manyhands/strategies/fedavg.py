@@ -3,7 +3,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from manyhands.nodes.message import Tensors
-from manyhands.strategies.base import from_options, register
+from manyhands.strategies.base import register
 from manyhands.strategies.federated import Federated
 
 if TYPE_CHECKING:
@@ -32,9 +32,3 @@ class FedAvg(Federated):
     def update(self, node: "Node", mean: Tensors, clients: Sequence[int]) -> None:
         (change,) = mean
         node.weights += change
-
-    @from_options
-    def adds_mean(self) -> bool:
-        # `Federated.server` checks what a subclass's own update does. A server of its own would not.
-        known = type(self).update is FedAvg.update or type(self).server is Federated.server
-        return known and self.aggregation.linear and not (self.secure or self.privacy.private)

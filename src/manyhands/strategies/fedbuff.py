@@ -1,7 +1,6 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.optim.optimizers import largest_step
 from manyhands.strategies.asynchronous import Asynchronous, ClientUpdate
 from manyhands.strategies.base import register
 from manyhands.updates.aggregation import Aggregation, UniformMean
@@ -51,11 +50,6 @@ class FedBuff(Asynchronous):
             samples = [float(node.samples_of(update.client)) for update in updates]
             (change,) = self.combine(node, replies, samples)
             self.apply(node, change, self.server_lr)
-
-    def limits(self, workers: int, shapes: tuple[tuple[int, ...], ...]) -> dict[str, float]:
-        """Along directions in which a client converges, its update reaches the optimum, like a step with ηλ = 1."""
-        delay = (self.cohort_size(workers) - 1) / self.buffer
-        return {"server_lr": largest_step(delay) / max(self.staleness.factor(delay), 1e-300)}  # it can round to 0
 
     def check(self, workers: int) -> None:
         super().check(workers)

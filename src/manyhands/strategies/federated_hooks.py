@@ -1,6 +1,6 @@
 """Checks how a federated method of your own defines its hooks, and what these return."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import cache
 from inspect import iscoroutinefunction, isfunction, signature
@@ -8,8 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from manyhands.nodes.duties import OptionError
 from manyhands.nodes.message import Tensors
+from manyhands.strategies.base import Strategy
 from manyhands.strategies.subclasses import overrides
 from manyhands.updates.compression import Uncompressed
+from manyhands.updates.privacy import Privacy
 from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.errors import RunError, UserError
 
@@ -17,7 +19,6 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from manyhands.nodes.node import Node
-    from manyhands.strategies.federated import Federated
 
 _PARAMETERS = {
     "local_loss": ("self", "model", "batch", "local"),
@@ -61,7 +62,7 @@ def _how_to_define(kind: type, name: str) -> str:
     return f"{name} of {kind.__name__} must take ({', '.join(_PARAMETERS[name])}) and be a plain method"
 
 
-def warn_of_own_loop(strategy: "Federated", node: "Node", has_kept_optimizer: bool) -> None:
+def warn_of_own_loop(strategy: Strategy, node: "Node", has_kept_optimizer: bool) -> None:
     """After a client's round: say in which ways its loop makes a comparison with other methods unfair."""
     kind: type = type(strategy)
     for name, fits in _local_hooks(kind).items():
@@ -84,7 +85,7 @@ def warn_of_own_loop(strategy: "Federated", node: "Node", has_kept_optimizer: bo
 # ---- What hooks return
 
 
-def as_tensors(strategy: "Federated", hook: str, returned: Any) -> Tensors:
+def as_tensors(strategy: Strategy, hook: str, returned: Any) -> Tensors:
     """The tensors of a message. An empty message has another meaning, and a bare vector would travel in pieces."""
     from torch import Tensor
 
@@ -98,8 +99,10 @@ def as_tensors(strategy: "Federated", hook: str, returned: Any) -> Tensors:
     return tensors
 
 
-def as_reply(strategy: "Federated", node: "Node", returned: Any) -> Tensors:
-    """What `Federated.client` has returned. Raises RunError if built-in code would misread it."""
+def as_reply(
+    strategy: Strategy, node: "Node", returned: Any, sizes_at: "Callable[[Node], Sequence[int]]", is_masked: bool
+) -> Tensors:
+    """Return what `Federated.client` has ``returned``. Raise RunError if built-in code would misread it."""
     kind = type(strategy)
     if returned is None:
         node.warn(f"client of {kind.__name__} returns None, so its work is lost: return its reply, or () to send none")
@@ -110,10 +113,10 @@ def as_reply(strategy: "Federated", node: "Node", returned: Any) -> Tensors:
         return returned  # type: ignore[no-any-return]
     reply = as_tensors(strategy, "client", returned)
     states_sizes = overrides(kind, "reply_sizes") or overrides(kind, "reply_sizes_of")
-    is_packed = strategy.secure or not isinstance(strategy.compression, Uncompressed)
+    is_packed = is_masked or not isinstance(strategy.compression, Uncompressed)
     is_read_by_own_code = any(overrides(kind, name) for name in _READERS) and not is_packed
     if not (states_sizes or is_read_by_own_code or node.layout.corrected):
-        sizes, expected = [vector.numel() for vector in reply], list(strategy.reply_sizes(node))
+        sizes, expected = [vector.numel() for vector in reply], list(sizes_at(node))
         if sizes != expected:
             raise RunError(
                 f"client of {kind.__name__} returns vectors of the lengths {sizes}, but the server expects {expected}: "
@@ -122,7 +125,7 @@ def as_reply(strategy: "Federated", node: "Node", returned: Any) -> Tensors:
     return reply
 
 
-def as_ranks(strategy: "Federated", node: "Node", hook: str, clients: Iterable[int] | None) -> list[int]:
+def as_ranks(strategy: Strategy, node: "Node", hook: str, clients: Iterable[int] | None) -> list[int]:
     """The clients in ascending order; raises RunError if one is unknown or occurs twice."""
     ranks = None if clients is None else sorted(map(int, clients))
     if ranks is None or len(set(ranks).intersection(node.workers)) < len(ranks):
@@ -131,20 +134,20 @@ def as_ranks(strategy: "Federated", node: "Node", hook: str, clients: Iterable[i
 
 
 def private_mean(
-    strategy: "Federated", node: "Node", replies: "Sequence[Sequence[Tensor]]", samples: Sequence[float]
+    kind: type, privacy: Privacy, node: "Node", replies: "Sequence[Sequence[Tensor]]", combine: Callable[[], Tensors]
 ) -> Tensors:
     """Call a `Federated.combine` of your own. The noise hides a client only if that does nothing but take the mean."""
     means = [sum(vectors[1:], vectors[0]) / len(vectors) for vectors in zip(*replies, strict=True)]
     before = {name: tensor.clone() for name, tensor in node.saved_tensors().items()}
-    combined = strategy.combine(node, replies, samples)
+    combined = combine()
     is_mean = len(combined) == len(means) and all(map(_is_close, combined, means))
     is_pure = all(name in before and tensor.equal(before[name]) for name, tensor in node.saved_tensors().items())
     if is_mean and is_pure:
         return combined
     fault = "changes the server's state without noise" if is_mean else "returns something else"
     raise OptionError(
-        f"--strategy.privacy {strategy.privacy} protects only the mean of the replies, but combine of "
-        f"{type(strategy).__name__} {fault}: remove the option, or work with the noisy mean in update",
+        f"--strategy.privacy {privacy} protects only the mean of the replies, but combine of "
+        f"{kind.__name__} {fault}: remove the option, or work with the noisy mean in update",
         option="--strategy.privacy",
     )
 

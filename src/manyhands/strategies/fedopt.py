@@ -119,7 +119,6 @@ class FedOpt(FedAvg):
 
     paper = "Reddi et al. 2021, Adaptive Federated Optimization"
     url = "https://arxiv.org/abs/2003.00295"
-    adds_mean = False
 
     def update(self, node: "Node", mean: Tensors, clients: Sequence[int]) -> None:
         (change,), size = mean, node.layout.parameters

@@ -67,10 +67,6 @@ class Personal(Federated):
         own = self.own(layout)
         return layout.mask(own) if own else None
 
-    def symbols(self, layout: "Layout", workers: int, steps: int) -> dict[str, float]:
-        own = 4.0 * sum(map(len, self.own(layout)))
-        return super().symbols(layout, workers, steps) | {"H": own}
-
     def check_model(self, layout: "Layout") -> None:
         super().check_model(layout)
         self.own(layout)
@@ -98,7 +94,6 @@ class FedPer(Personal):
     paper = "Arivazhagan et al. 2019, Federated Learning with Personalization Layers"
     url = "https://arxiv.org/abs/1912.00818"
     sends = "C · (P − H) per round; server: n · C · (P − H) per round"
-    needs_last_layer = True
 
     def own(self, layout: "Layout") -> "Ranges":
         return last_layers(layout, self.layers)

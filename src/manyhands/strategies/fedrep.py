@@ -29,7 +29,6 @@ class FedRep(Personal):
     paper = "Collins et al. 2021, Exploiting Shared Representations for Personalized Federated Learning"
     url = "https://arxiv.org/abs/2102.07078"
     sends = "C · (P − H) per round; server: n · C · (P − H) per round"
-    needs_last_layer = True
 
     def own(self, layout: "Layout") -> "Ranges":
         return last_layers(layout, self.layers)
@@ -38,6 +37,3 @@ class FedRep(Personal):
         head, representation = self.own(node.layout), self.shared(node.layout)
         passes = node.local_batches(self.head_epochs) if head else []
         return await node.train(passes, fixed=representation) and await node.train(self.batches(node), fixed=head)
-
-    def epochs_per_round(self) -> float:
-        return super().epochs_per_round() + self.fraction * (self.head_epochs if self.layers else 0)

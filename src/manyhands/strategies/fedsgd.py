@@ -24,8 +24,7 @@ class FedSGD(Federated):
     paper = "McMahan et al. 2017, Communication-Efficient Learning of Deep Networks from Decentralized Data"
     url = "https://arxiv.org/abs/1602.05629"
     sends = "C · (G + B) per round; server: n · C · P per round"
-    sends_gradients = True
-    steps_locally = False
+    sends_gradients = joint_steps = True
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
         """The gradient [T], followed by the change of the batch statistics; for a global mean, also its weight."""

@@ -4,8 +4,6 @@ from dataclasses import dataclass, replace
 from itertools import product
 from typing import TYPE_CHECKING, Literal
 
-import numpy as np
-
 from manyhands.learner.mesh import Ranks
 from manyhands.strategies.base import Kept, Strategy, from_options, register
 from manyhands.strategies.capabilities import MEAN_OF_NEIGHBOURS, Capabilities
@@ -19,7 +17,6 @@ from manyhands.utils.errors import UserError
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from manyhands.nodes.layout import Layout
     from manyhands.nodes.message import Message
     from manyhands.nodes.node import Node
 
@@ -38,21 +35,6 @@ class Decentralised(Strategy):
 
     def check(self, workers: int) -> None:
         self.topology.check(workers)
-
-    @property
-    def after_crash(self) -> str:
-        return f"the graph leaves it out from the next {'epoch' if self.order_matters else 'step'}"
-
-    def cycle(self, workers: int) -> int:
-        return self.topology.period(workers)
-
-    def symbols(self, layout: "Layout", workers: int, steps: int) -> dict[str, float]:
-        cycle = range(self.topology.period(workers))
-        sent = sum(len(self.topology.neighbours(rank, workers, step)) for rank in range(workers) for step in cycle)
-        return {"d": sent / (workers * len(cycle))}
-
-    def facts(self, workers: int, rounds: int) -> dict[str, float | str]:
-        return {"spectral_gap": self.topology.spectral_gap(workers)}
 
 
 @register("gossip")
@@ -144,19 +126,6 @@ class Gossip(Decentralised):
             return parameters
         share = 1.0 if self.consensus_step == "auto" else gamma
         return join(parameters, node.buffers.lerp(node.average(statistics, list(mixing.values())), share))
-
-    def limits(self, workers: int, shapes: tuple[tuple[int, ...], ...]) -> dict[str, float]:
-        """γ < 2δ · Re(1 − λ) / |1 − λ|² for all eigenvalues λ of W.
-
-        With compression, the neighbours learn a weight every 1 / δ steps. In the meantime, a difference between workers
-        changes by γ (λ − 1) times its old value in each step.
-        """
-        if self.consensus_step == "auto" or isinstance(self.compression, Uncompressed):
-            return {}
-        gaps = 1 - np.linalg.eigvals(self.topology.matrix(workers))
-        gaps = gaps[np.abs(gaps) > 1e-9]
-        smallest = float(np.min(gaps.real / np.abs(gaps) ** 2, initial=1.0))
-        return {"consensus_step": 2 * self.compression.usual_quality(shapes) * smallest}
 
     def check(self, workers: int) -> None:
         super().check(workers)

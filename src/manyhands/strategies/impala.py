@@ -23,7 +23,6 @@ class Impala(Strategy):
     sends = "X per step; server: n · P per step"
     algorithm = "v-trace"
     servers = 1
-    order_matters = True
     evaluates_while_training = True
     joint_steps = False
     compression: ClassVar[Compression] = Uncompressed()  # type: ignore[misc]  # no option: it sends no updates
@@ -54,6 +53,3 @@ class Impala(Strategy):
     async def learn(self, node: "Node", experience: "Tensors", version: int) -> None:
         """Take a step with what an actor has sent."""
         node.step(await node.gradient(node.batch_source.batch_of(experience, version)))
-
-    def delay(self, workers: int) -> float:
-        return workers - 1

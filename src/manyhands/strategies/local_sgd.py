@@ -1,4 +1,3 @@
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Literal
 
@@ -12,9 +11,7 @@ from manyhands.utils.bounds import Count
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from manyhands.nodes.layout import Layout
     from manyhands.nodes.node import Node
-    from manyhands.optim.schedule import TrainingPlan
     from manyhands.tasks.sampler import Batch
 
 
@@ -77,20 +74,6 @@ class Periodic(Strategy):
     @from_options
     def joint_steps(self) -> bool:
         return self.period == 1
-
-    def exchanges(self, plan: "TrainingPlan") -> Sequence[int] | None:
-        period = plan.steps_per_epoch if self.period == "epoch" else self.period
-        return range(period, plan.steps + 1, period)
-
-    def settled_steps(self, plan: "TrainingPlan") -> int:
-        is_cut_short = self.period != "epoch" and plan.steps % self.period != 0
-        return plan.steps - 1 if is_cut_short else plan.steps
-
-    def cycle(self, workers: int) -> int:
-        return 1 if self.period == "epoch" else self.period
-
-    def symbols(self, layout: "Layout", workers: int, steps: int) -> dict[str, float]:
-        return {"k": steps if self.period == "epoch" else self.period}
 
 
 @register("local-sgd")

@@ -30,8 +30,6 @@ class Moon(FedAvg):
 
     paper = "Li, He & Song 2021, Model-Contrastive Federated Learning"
     url = "https://arxiv.org/abs/2103.16257"
-    contrastive = True
-    needs_last_layer = True
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
         (weights,) = received

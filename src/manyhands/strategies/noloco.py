@@ -1,4 +1,3 @@
-import sys
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -50,10 +49,6 @@ class NoLoCo(Periodic):
                 anchor[len(velocity) :] = weights[len(velocity) :]  # batch statistics have no momentum
                 node.weights = anchor
 
-    def cycle(self, workers: int) -> int:
-        """With an odd number of workers, the steps never repeat: who stays alone is random."""
-        return sys.maxsize if workers % 2 else super().cycle(workers)
-
     @staticmethod
     def partner(node: "Node", step: int) -> int | None:
         """The worker to average with after a step; None for the last one if their number is odd."""
@@ -63,4 +58,4 @@ class NoLoCo(Periodic):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self.require_accurate_compression("workers send their weights, not updates")
+        self._require_accurate_compression("workers send their weights, not updates")

@@ -19,7 +19,7 @@ class PeerGradients(Strategy):
     paper = "Strom 2015, Scalable Distributed DNN Training Using Commodity GPU Cloud Computing"
     url = "https://www.isca-archive.org/interspeech_2015/strom15_interspeech.html"
     sends = "(n − 1) · G per step"
-    averages_gradients = sends_gradients = True
+    averages_gradients = True
     capabilities = replace(MEAN_OF_GRADIENTS, takes_weighted_means=False)
 
     async def worker(self, node: "Node") -> None:

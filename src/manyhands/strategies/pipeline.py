@@ -28,8 +28,6 @@ class Pipeline(DividedModel):
     tied weights.
     """
 
-    divided_axis = "pipeline"
-
     schedule: OrText[PipelineSchedule] = OneForwardOneBackward()
     """the order in which each worker computes"""
     micro_batches: Count = 8
@@ -55,45 +53,41 @@ class Pipeline(DividedModel):
         return Mesh(data=workers // stages, pipeline=stages)
 
     async def gradient(self, node: "Node", batch: "Batch") -> "Tensor":
-        total, parts = (
-            node.model_part.collect(),
-            node.model_part.micro_batches(batch, self.micro_batches * node.setup.accumulated),
-        )
+        model = node.model_part
+        total, parts = model.collect(), model.micro_batches(batch, self.micro_batches * model.accumulated)
         stages = node.setup.groups["pipeline"]
         stage = stages.index(node.rank)
         before, after = stages[stage - 1], stages[(stage + 1) % len(stages)]
-        last = len(stages) * len(node.model_part.chunks) - 1
+        last = len(stages) * len(model.chunks) - 1
         of: Of = "inputs" if self.schedule.splits_backward else "all"
         mail = Mail(node, Counter())
-        mail.coming[before] += len(parts) * (len(node.model_part.chunks) - (stage == 0))
-        mail.coming[after] += len(parts) * (len(node.model_part.chunks) - (stage == len(stages) - 1))
+        mail.coming[before] += len(parts) * (len(model.chunks) - (stage == 0))
+        mail.coming[after] += len(parts) * (len(model.chunks) - (stage == len(stages) - 1))
         for source in {before, after} - {node.rank}:
             await mail.ask(source)
         for kind, number, own in self.schedule.moves(stage, len(stages), len(parts)):
-            part, chunk, place = parts[number], node.model_part.chunks[own], own * len(stages) + stage
+            part, chunk, place = parts[number], model.chunks[own], own * len(stages) + stage
             if kind == "F":
                 if place:
                     inputs = await mail.take(before, "F", number, place)
                 else:
-                    inputs, _ = await node.model_part.inputs_and_targets(part)
-                outputs = await forward(node, chunk, part, inputs)
+                    inputs, _ = await model.inputs_and_targets(part)
+                outputs = await forward(model, chunk, part, inputs)
                 if place < last:
                     await mail.send(after, outputs, "F", number, place + 1)
                 else:
-                    gradient = node.model_part.compare(
-                        part, outputs, (await node.model_part.inputs_and_targets(part))[1], batch
-                    )
+                    gradient = model.compare(part, outputs, (await model.inputs_and_targets(part))[1], batch)
                     mail.keep(gradient, "B", number, place)
             elif kind == "B":
                 gradient = await mail.take(after, "B", number, place)
-                passed = await backward(node, chunk, part, gradient, of)
+                passed = await backward(model, chunk, part, gradient, of)
                 if passed is not None:
                     await mail.send(before, passed, "B", number, place - 1)
             else:
-                await backward(node, chunk, part, None, "weights")
-        await node.model_part.add_up_norms(dict(enumerate(node.model_part.by_chunk(total))))
+                await backward(model, chunk, part, None, "weights")
+        await model.add_up_norms(dict(enumerate(model.by_chunk(total))))
         await add_tied(node, total)
-        return total.mul_(await correction(node, total)) if node.model_part.weighing else total
+        return total.mul_(await correction(node, total)) if model.weighing else total
 
 
 async def add_tied(node: "Node", gradient: "Tensor") -> None:
@@ -109,7 +103,7 @@ async def add_tied(node: "Node", gradient: "Tensor") -> None:
 
 
 async def correction(node: "Node", like: "Tensor") -> "Tensor":
-    """`Node.correction` as a tensor [1]. The last worker knows it, and tells the others."""
+    """`ModelPart.correction` as a tensor [1]. The last worker knows it, and tells the others."""
     *others, last = node.setup.groups["pipeline"]
     if node.rank != last:
         return (await node.receive(last)).tensors[0]

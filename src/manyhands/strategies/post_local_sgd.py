@@ -1,6 +1,4 @@
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from fractions import Fraction
 from typing import TYPE_CHECKING
 
 from manyhands.strategies.base import from_options, register
@@ -9,9 +7,7 @@ from manyhands.strategies.local_sgd import Periodic
 from manyhands.utils.bounds import WithinOne
 
 if TYPE_CHECKING:
-    from manyhands.nodes.layout import Layout
     from manyhands.nodes.node import Node
-    from manyhands.optim.schedule import TrainingPlan
 
 
 @register("post-local-sgd")
@@ -48,30 +44,3 @@ class PostLocalSGD(Periodic):
                 if self.ends_period(node, batch, switch):
                     # Compression must not add the errors of gradients to changes of the weights.
                     self.adopt(node, await self.average(node, stream="weights"))
-
-    def exchanges(self, plan: "TrainingPlan") -> Sequence[int] | None:
-        switch = round(self.switch * plan.steps)
-        if self.period == "epoch":
-            later = range(
-                (switch // plan.steps_per_epoch + 1) * plan.steps_per_epoch, plan.steps + 1, plan.steps_per_epoch
-            )
-        else:
-            later = range(switch + self.period, plan.steps + 1, self.period)
-        return [*range(1, switch + 1), *later]
-
-    def settled_steps(self, plan: "TrainingPlan") -> int:
-        if not self.switch:
-            return super().settled_steps(plan)
-        return max(0, round(self.switch * plan.steps) - 1)
-
-    def cycle(self, workers: int) -> int:
-        """Each further step in an epoch moves the switch by ``switch`` steps.
-
-        A cycle must move it by a whole number of steps. This number must be even, because ``round`` rounds halves to
-        even numbers.
-        """
-        whole = Fraction(self.switch).limit_denominator(1000).denominator
-        return super().cycle(workers) * whole * (1 + (whole % 2 == 0))
-
-    def symbols(self, layout: "Layout", workers: int, steps: int) -> dict[str, float]:
-        return super().symbols(layout, workers, steps) | {"f": self.switch}

@@ -56,7 +56,7 @@ class PushSum(Decentralised):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self.require_accurate_compression("the shares of all workers must add up to the whole weights")
+        self._require_accurate_compression("the shares of all workers must add up to the whole weights")
 
 
 def number(value: float) -> "Tensor":

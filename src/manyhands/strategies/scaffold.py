@@ -51,9 +51,8 @@ class Scaffold(Federated):
             return ()
         change, variate_change = node.weights - weights, own * 0
         if batches and node.lr > 0:  # at the end of some schedules, the weights have not changed
-            corrected = change[: len(own)] / (
-                -node.lr * node.optimizer.reach(len(batches), 0.0)
-            )  # the mean of g − c_i + c
+            reach = node.optimizer.reach(len(batches), 0.0)
+            corrected = change[: len(own)] / (-node.lr * reach)  # the mean of g − c_i + c
             variate_change = corrected - theirs
             own.add_(variate_change)
         return change, variate_change

@@ -7,7 +7,6 @@ from manyhands.updates.compression import Uncompressed
 from manyhands.utils.errors import OptionName, UserError
 
 if TYPE_CHECKING:
-    from manyhands.learner.mesh import Ranks
     from manyhands.nodes.node import Node
 
 
@@ -19,19 +18,11 @@ class Single(Strategy):
     paper = "Robbins & Monro 1951, A Stochastic Approximation Method"
     url = "https://doi.org/10.1214/aoms/1177729586"
     sends = "nothing"
-    rounds_to_wire = True  # so that it can be the baseline of runs with --wire
     capabilities = replace(MEAN_OF_WEIGHTS, initial_weights="unused", works_in_chunks=True)
 
     async def worker(self, node: "Node") -> None:
         async for batch in node.batches():
             await node.learn(batch)
-
-    def needed(self, workers: "Ranks") -> "Ranks":
-        return workers
-
-    @property
-    def after_crash(self) -> str:
-        return "the training waits for it, and then continues from the last checkpoint"
 
     def __post_init__(self) -> None:
         super().__post_init__()

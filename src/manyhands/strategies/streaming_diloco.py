@@ -10,7 +10,6 @@ from manyhands.utils.errors import OptionName, UserError
 if TYPE_CHECKING:
     from manyhands.nodes.layout import Layout
     from manyhands.nodes.node import Node
-    from manyhands.optim.schedule import TrainingPlan
 
 
 @register("streaming-diloco")
@@ -38,7 +37,7 @@ class StreamingDiLoCo(OuterNesterov):
     capabilities = MEAN_OF_WEIGHTS
 
     async def worker(self, node: "Node") -> None:
-        overlap = self._overlap_in(self.length(node))
+        overlap = self.overlap_in(self.length(node))
         async for batch in node.batches():
             await node.learn(batch)
             step = batch.step + 1
@@ -46,9 +45,8 @@ class StreamingDiLoCo(OuterNesterov):
             if node.storage.pending_mean and (leaving or self.due(node, step - overlap)):
                 await self.merge(node)
             if leaving and not node.plan.ends_before(step + overlap):
-                await node.start_mean(
-                    self.anchor(node)[leaving] - node.storage.sliced_parameters[leaving], overlap, leaving
-                )
+                progress = self.anchor(node)[leaving] - node.storage.sliced_parameters[leaving]
+                await node.start_mean(progress, overlap, leaving)
                 if not overlap:
                     await self.merge(node)
 
@@ -70,13 +68,9 @@ class StreamingDiLoCo(OuterNesterov):
         if fragment.start == 0:
             await self.average_statistics(node)
 
-    def _overlap_in(self, period: int) -> int:
-        """The steps for which a fragment travels. It must arrive before the next one leaves."""
+    def overlap_in(self, period: int) -> int:
+        """Return the steps for which a fragment travels in a ``period``. It must arrive before the next one leaves."""
         return min(self.overlap, max(1, period // self.fragments))
-
-    def settled_steps(self, plan: "TrainingPlan") -> int:
-        period = plan.steps_per_epoch if self.period == "epoch" else self.period
-        return max(0, plan.steps - self._overlap_in(period))
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -8,10 +8,8 @@ from manyhands.utils.bounds import Count, Positive, Whole
 from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
-    from manyhands.nodes.layout import Layout
     from manyhands.nodes.node import Node
     from manyhands.nodes.progress_stream import ProgressStream
-    from manyhands.optim.schedule import TrainingPlan
 
 
 @register("streaming-sgd")
@@ -63,15 +61,6 @@ class StreamingSGD(Strategy):
         from manyhands.nodes.progress_stream import ProgressStream  # it imports torch, which a list of options does not
 
         return ProgressStream(node)
-
-    def symbols(self, layout: "Layout", workers: int, steps: int) -> dict[str, float]:
-        return {"k": self.period}
-
-    def settled_steps(self, plan: "TrainingPlan") -> int:
-        return plan.steps - 1
-
-    def cycle(self, workers: int) -> int:
-        return self.period
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -1,9 +1,15 @@
 """How a class of your own differs from the built-in class that it inherits from."""
 
+import warnings
+from collections.abc import Collection
+from dataclasses import fields
 from functools import cache
 from inspect import getattr_static, iscoroutinefunction, isfunction, unwrap
+from numbers import Integral
+from typing import Any
 
 from manyhands.utils.config.own_code import is_of_package
+from manyhands.utils.errors import UserError
 
 
 def built_in_base(kind: type) -> type:
@@ -23,3 +29,31 @@ def needless_coroutines(kind: type) -> list[str]:
     methods = [name for name in dir(base) if isfunction(getattr_static(base, name))]
     plain = [name for name in methods if not iscoroutinefunction(unwrap(getattr_static(base, name)))]
     return [name for name in plain if iscoroutinefunction(getattr_static(kind, name))]
+
+
+def check_hiding_options(strategy: Any, required: set[str]) -> None:
+    """Name the options of a ``strategy`` that hide inherited members.
+
+    Raise UserError if a run would fail, because it needs one of the ``required`` members. Otherwise warn.
+    """
+    kind: type = type(strategy)
+    for name in _hiding_options(kind):
+        base, value = built_in_base(kind), getattr(strategy, name, None)
+        is_method = isfunction(getattr_static(base, name))
+        fits = callable(value) if is_method else isinstance(value, _SETTINGS.get(name, object))
+        hides = f"the option {name} of {kind.__name__} hides {base.__name__}.{name}"
+        if name in required and not fits:
+            raise UserError(f"{hides}, which the run needs: give the option another name")
+        if name != "servers":  # built-in strategies have that option, too
+            warnings.warn(f"{hides}, and the run uses it in that place: rename it, unless you mean that", stacklevel=5)
+
+
+_SETTINGS: dict[str, type] = {"servers": Integral, "needs": Collection, "default_optimizer": str}
+"""the types of the settings that every run reads"""
+
+
+@cache
+def _hiding_options(kind: type) -> list[str]:
+    base = built_in_base(kind)
+    members = set(dir(base)) - {option.name for option in fields(base)}
+    return [option.name for option in fields(kind) if option.name in members and option.name != "name"]

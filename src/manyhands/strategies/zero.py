@@ -34,7 +34,6 @@ class Zero(DividedModel):
 
     paper = "Rajbhandari et al. 2020, ZeRO: Memory Optimizations Toward Training Trillion Parameter Models"
     url = "https://arxiv.org/abs/1910.02054"
-    shares_weights = True
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -53,21 +52,21 @@ class Zero(DividedModel):
         return f"{3 if self.stage == 3 else 2} (n − 1)/n · G per step"
 
     async def worker(self, node: "Node") -> None:
+        model = node.model_part
         gradient = self.at_the_end if self.stage == 1 else self.block_by_block
         async for batch in node.batches():
-            node.step(await node.model_part.clip(await gradient(node, batch)))
-            for block in range(len(node.model_part.chunks)):
-                node.model_part.free_weights(block)  # they are out of date
+            node.step(await model.clip(await gradient(node, batch)))
+            for block in range(len(model.chunks)):
+                model.free_weights(block)  # they are out of date
 
     async def at_the_end(self, node: "Node", batch: "Batch") -> "Tensor":
         """The mean gradient for this worker's share of the weights, from the whole gradient."""
-        own = node.model_part.no_gradient(len(node.parameters))
-        for block in range(len(node.model_part.chunks)):
-            await node.model_part.gather_weights(block)
-        for block, gradient in enumerate(
-            node.model_part.by_chunk(await node.weighted(await node.model_part.gradient(batch), batch))
-        ):
-            own[node.model_part.share(block)] = await node.reduce_scatter(on_wire(node, gradient))
+        model = node.model_part
+        own = model.no_gradient(len(node.parameters))
+        for block in range(len(model.chunks)):
+            await model.gather_weights(block)
+        for block, gradient in enumerate(model.by_chunk(await node.weighted(await model.gradient(batch), batch))):
+            own[model.share(block)] = await node.reduce_scatter(on_wire(node, gradient))
         return own
 
     async def block_by_block(self, node: "Node", batch: "Batch") -> "Tensor":
@@ -75,26 +74,25 @@ class Zero(DividedModel):
 
         No worker ever has all gradients or, in stage 3, all weights.
         """
-        means, parts = Means(node, self.overlap), node.model_part.micro_batches(batch)
-        if node.model_part.weighing:  # gradients cannot be weighed after they are averaged
+        model = node.model_part
+        means, parts = Means(node, self.overlap), model.micro_batches(batch)
+        if model.weighing:  # gradients cannot be weighed after they are averaged
             for part in parts if node.weighting.global_mean else parts[1:]:
-                await node.model_part.weigh(part, partial(self.outputs, node))
-            batch.weight = (
-                node.model_part.weighing.total if node.weighting.global_mean and node.weighting.is_uneven else None
-            )
+                await model.weigh(part, partial(self.outputs, node))
+            batch.weight = model.weighing.total if node.weighting.global_mean and node.weighting.is_uneven else None
         factor = await node.weighted(node.parameters.new_ones(1), batch) if node.weighting.global_mean else None
         for part in parts:
             values, targets = await self.outputs(node, part)
-            gradient: Tensor | None = node.model_part.compare(part, values, targets, batch)
-            for block in reversed(range(len(node.model_part.chunks))):
+            gradient: Tensor | None = model.compare(part, values, targets, batch)
+            for block in reversed(range(len(model.chunks))):
                 await self.gather(node, block, then=block - 1)
-                whole = node.model_part.collect(block, means.travelling)
-                gradient = await backward(node, node.model_part.chunks[block], part, gradient)
-                await node.model_part.add_up_norms({block: whole})
+                whole = model.collect(block, means.travelling)
+                gradient = await backward(model, model.chunks[block], part, gradient)
+                await model.add_up_norms({block: whole})
                 await means.add(block, whole if factor is None else whole.mul_(factor))
                 del whole  # the next block needs its memory
                 if self.stage == 3:
-                    node.model_part.free_weights(block)
+                    model.free_weights(block)
             await means.wait()
         return means.own
 
@@ -106,12 +104,13 @@ class Zero(DividedModel):
 
     async def outputs(self, node: "Node", part: "Batch") -> "tuple[Tensor, Tensor]":
         """The forward pass of a micro-batch: the outputs of the model, and the targets."""
-        values, targets = await node.model_part.inputs_and_targets(part)
-        for block, chunk in enumerate(node.model_part.chunks):
+        model = node.model_part
+        values, targets = await model.inputs_and_targets(part)
+        for block, chunk in enumerate(model.chunks):
             await self.gather(node, block, then=block + 1)
-            values = await forward(node, chunk, part, values)
+            values = await forward(model, chunk, part, values)
             if self.stage == 3:
-                node.model_part.free_weights(block)
+                model.free_weights(block)
         return values, targets
 
 

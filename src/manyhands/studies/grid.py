@@ -17,6 +17,7 @@ from manyhands.strategies import STRATEGIES, Single, Strategy, parse_strategy
 from manyhands.tasks.partition import Iid, Partition
 from manyhands.trainer.cluster import CLUSTERS, Cluster, Processes, Simulated, Sites
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.config.json_files import flatten
 from manyhands.utils.config.own_code import errors_name_the_line
 from manyhands.utils.config.own_files import run_file
@@ -131,7 +132,7 @@ class Grid:
         if isinstance(strategy, Single):
             return []  # the baseline is always added
         partitions = self.partitions or (base.partition,)
-        if strategy.pools_data:  # all workers use the same samples
+        if traits_of(strategy).pools_data:  # all workers use the same samples
             partitions = (Iid(),)
         clusters: list[Cluster] = [base.cluster]
         if self.stragglers and base.cluster.clock == "simulated":
@@ -469,7 +470,7 @@ def with_seeds(specifications: Sequence[Specification], seeds: Sequence[int]) ->
 
 def with_rounds(specifications: Sequence[Specification], rounds: int) -> tuple[Specification, ...]:
     """Set the number of rounds of all runs that have rounds; raises UserError if there are none."""
-    counted = [one.strategy.takes_rounds for one in specifications]
+    counted = [traits_of(one.strategy).takes_rounds for one in specifications]
     if not any(counted):
         raise UserError("--rounds is for federated strategies, but there are none here: use --epochs")
     pairs = zip(specifications, counted, strict=True)

@@ -28,6 +28,7 @@ from manyhands.trainer.kernel_choice import kernels_for
 from manyhands.trainer.precision_choice import check_loss_scaling
 from manyhands.trainer.record_privacy import check_record_privacy
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.tensors import statistics_of
@@ -51,7 +52,7 @@ def check_task(experiment: Experiment) -> None:
     _check_augmentation(task)
     if spec.lora and experiment.mesh.tensor > 1:
         raise UserError("tensor parallelism cannot split layers that have the adapters of --lora: use zero or pipeline")
-    can_be_exact = spec.nodes == 1 or spec.strategy.averages_gradients or spec.strategy.adds_mean
+    can_be_exact = spec.nodes == 1 or spec.strategy.averages_gradients or traits_of(spec.strategy).adds_mean
     if spec.lora and spec.lora.exact and not can_be_exact:
         raise UserError(
             "--lora exact=true needs gradients that workers average, or a server that adds the mean change of its "
@@ -125,7 +126,7 @@ def _check_acting(spec: Specification, task: Task) -> None:
             f"the workers of {task.name} need the whole model to choose their actions: use a strategy that does not "
             "divide it, such as all-reduce, without --mesh"
         )
-    if spec.strategy.needs_last_layer:
+    if traits_of(spec.strategy).needs_last_layer:
         raise UserError(
             f"{spec.strategy.name} needs a model with one last layer, but models for {task.name} have two, for the "
             "actions and for the value of a state: use fedavg"
@@ -150,7 +151,7 @@ def check_strategy(experiment: Experiment) -> None:
     _check_own_optimizer(experiment)
     _check_validation(experiment)
     _check_messages(experiment)
-    if strategy.sharded and not optimizer.elementwise:
+    if traits_of(strategy).sharded and not optimizer.elementwise:
         needs = "norms of whole layers" if optimizer.layerwise else "the norm of the whole gradient to clip it"
         raise UserError(
             f"{optimizer.name} needs {needs}, but each server has only a part of it: use --strategy.servers 1"
@@ -188,7 +189,7 @@ def _check_own_optimizer(experiment: Experiment) -> None:
     name, instead = spec.strategy.name, "use a built-in one, such as --optimizer sgd or adamw, with --schedule"
     if not callable(task.optimizer):
         raise UserError(f"--optimizer torch is the optimizer of the task, but {task.name} has none: {instead}")
-    if experiment.placement.divided or spec.strategy.sharded:
+    if experiment.placement.divided or traits_of(spec.strategy).sharded:
         divider = "--mesh" if spec.mesh and experiment.mesh.holders > 1 else name
         raise UserError(f"the optimizer of {task.name} needs the whole model, but {divider} divides it here: {instead}")
     optimizer = experiment.optimizer
@@ -219,7 +220,7 @@ def _check_validation(experiment: Experiment) -> None:
 def _check_messages(experiment: Experiment) -> None:
     """Batches or statistics that the strategy could not send."""
     spec, task = experiment.specification, experiment.task
-    if spec.strategy.pools_data and not task.acting:
+    if traits_of(spec.strategy).pools_data and not task.acting:
         parts = [leaf for _, leaf in leaves(task.example(2))]
         if not all(isinstance(part, Tensor) and part.shape[:1] == (2,) for part in parts):
             raise UserError(
@@ -238,7 +239,7 @@ def _check_messages(experiment: Experiment) -> None:
 def check_parallel_plan(experiment: Experiment) -> None:
     """Workers that cannot hold a part of the model each, or a wrong schedule of your own."""
     spec, divided = experiment.specification, experiment.placement.divided
-    if divided and divided.divided_axis == "pipeline":
+    if divided and traits_of(divided).divided_axis == "pipeline":
         most = divided.micro_batches * experiment.placement.accumulated
         for parts in {min(samples, most) for samples in experiment.drawn}:
             check_schedule(divided.schedule, experiment.mesh.pipeline, parts)

@@ -17,6 +17,7 @@ from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.node import Node
 from manyhands.runs.targets import TOLERANCE
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.system.paging import windows
 
@@ -40,7 +41,8 @@ def marked_steps(experiment: Experiment, *, held: bool = False) -> Sequence[int]
     By default they are dense at first, and as dense as is affordable; a run with a target or in a comparison affords
     more. ``held``: whether nodes keep their snapshots until the epoch ends, and then wait while one evaluates all.
     """
-    steps, exchanges = _wanted_steps(experiment, held), experiment.specification.strategy.exchanges(experiment.plan)
+    steps = _wanted_steps(experiment, held)
+    exchanges = traits_of(experiment.specification.strategy).exchanges(experiment.plan)
     if exchanges is None:
         return steps
     places = {bisect_left(exchanges, step) for step in steps} - {len(exchanges)}
@@ -49,7 +51,7 @@ def marked_steps(experiment: Experiment, *, held: bool = False) -> Sequence[int]
 
 def position(experiment: Experiment, step: int) -> Json:
     """`position_among` the exchanges of an experiment."""
-    exchanges = experiment.specification.strategy.exchanges(experiment.plan)
+    exchanges = traits_of(experiment.specification.strategy).exchanges(experiment.plan)
     return position_among(exchanges, step, len(experiment.coordinators))
 
 

@@ -21,6 +21,7 @@ from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.record_privacy import record_privacy
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 from manyhands.updates.aggregation import Mean, UniformMean
 from manyhands.updates.privacy import NoPrivacy
 from manyhands.utils.errors import RunError, UserError
@@ -36,10 +37,10 @@ MOST_RATES = 20_000
 def check_own_update(spec: Specification, task: Task) -> None:
     """Raise UserError if the task or the strategy takes whole steps, and the run needs their gradients."""
     strategy = spec.strategy
-    if not (task.update or strategy.own_step):
+    if not (task.update or traits_of(strategy).own_step):
         return
     own = f"update= of {task.name}" if task.update else f"the local step of {strategy.name}"
-    if task.update and strategy.own_step:
+    if task.update and traits_of(strategy).own_step:
         raise UserError(f"{strategy.name} has its own local step or loss, which would replace {own}: remove one")
     if privacy := record_privacy(spec):
         raise UserError(f"--strategy.privacy {privacy} computes the gradients itself, and so does {own}: remove one")
@@ -146,13 +147,13 @@ def _untracked(experiment: Experiment) -> Iterator[str]:
 def _dropped(experiment: Experiment) -> Iterator[str]:
     spec, sampler_configs = experiment.specification, experiment.sampler_configs
     strategy, small = spec.strategy, sum(one.length > 0 == one.kept for one in sampler_configs)
-    if (loader := experiment.task.loader) and strategy.steps_locally:
+    if (loader := experiment.task.loader) and traits_of(strategy).steps_locally:
         held = [
             places for places, one in zip(experiment.split.train, sampler_configs, strict=True) if not one.drops_last
         ]
         if spared := sum(loader.sampler_config(places).drops_last for places in held if len(places)):
             yield f"{spared} of the {spec.size} workers have less than a batch, and train on it despite drop_last"
-    if small and strategy.steps_locally:
+    if small and traits_of(strategy).steps_locally:
         passes = strategy.unit == "round" and not getattr(strategy, "local_steps", 0)
         result = "drop_last leaves them no step" if passes else "they train on smaller ones despite drop_last"
         yield f"{small} of the {spec.size} workers have less than a batch, so {result}: lower --batch-size"

@@ -27,6 +27,7 @@ from manyhands.trainer.callback import RunProgress
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.recorder import Clients, RecordedModel
 from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.system.tensors import evaluation_mode
 
 CONFUSED = 10
@@ -266,7 +267,7 @@ class Evaluator:
     def _has_own(self, node: Node) -> bool:
         """Whether a client has weights from its own local steps."""
         meant = (
-            self._strategy.steps_locally and not self._strategy.evaluates_while_training
+            traits_of(self._strategy).steps_locally and not self._strategy.evaluates_while_training
         )  # there it may have begun new steps
         return bool(node.account.loss_samples) and node.storage.holds_weights and meant
 

@@ -30,6 +30,7 @@ from manyhands.trainer.overrides import ResumeOverrides
 from manyhands.trainer.placement import Architecture, Placement, holds_shares, place_model
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.split import DataSplit, split_data
+from manyhands.trainer.traits import traits_of
 from manyhands.utils import seeds
 
 
@@ -229,7 +230,7 @@ class Experiment:
             if steps_at_server and not strategy.joint_steps:
                 return self.plan.steps_per_epoch * spec.size
             return self.plan.steps_per_epoch
-        if not strategy.steps_locally:
+        if not traits_of(strategy).steps_locally:
             return 1
         batches = ceil(max(config.kept for config in self.sampler_configs) / spec.samples_per_step)
         return getattr(strategy, "local_steps", 0) or getattr(strategy, "local_epochs", 1) * batches
@@ -243,7 +244,7 @@ class Experiment:
     def draws_for(self) -> int:
         """How many workers a worker draws batches for: those of its copy of the model, or all if it has all samples."""
         spec = self.specification
-        return spec.size if spec.strategy.pools_data else self.mesh.holders
+        return spec.size if traits_of(spec.strategy).pools_data else self.mesh.holders
 
     @property
     def drawn(self) -> set[int]:
@@ -253,7 +254,7 @@ class Experiment:
         if spec.strategy.unit == "epoch":
             whole.append(self.plan.last_batch or 1)
         elif not getattr(spec.strategy, "local_steps", 0):  # a client goes through all its samples
-            steps_locally = spec.strategy.steps_locally
+            steps_locally = traits_of(spec.strategy).steps_locally
             return {config.kept if steps_locally else config.length for config in self.sampler_configs} - {0}
         available = {config.kept or config.length for config in self.sampler_configs if config.length}
         return {min(size, samples) for size in whole for samples in available}
@@ -291,7 +292,7 @@ class Experiment:
     @cached_property
     def has_own_update(self) -> bool:
         """Whether code of the task or the strategy takes the steps, with the model and an optimizer of torch."""
-        return bool(self.task.update or self.specification.strategy.own_step)
+        return bool(self.task.update or traits_of(self.specification.strategy).own_step)
 
     def observe(self, scores: Sequence[float]) -> None:
         """Tell a scheduler that follows the validation all its results so far (`Recorder.scores`)."""

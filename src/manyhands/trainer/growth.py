@@ -25,6 +25,7 @@ from manyhands.trainer.recorder import Recorder
 from manyhands.trainer.run_record import changed_options, describe_longer_run
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.paging import paged
@@ -197,7 +198,7 @@ class _Past:
 
     @property
     def _settled_steps(self) -> int:
-        return self._specification.strategy.settled_steps(self.shorter.plan)
+        return traits_of(self._specification.strategy).settled_steps(self.shorter.plan)
 
     # ---- what may depend on the length
 

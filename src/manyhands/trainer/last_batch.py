@@ -6,6 +6,7 @@ too, so a run does the same unless it has ``--drop-last``.
 
 from manyhands.runs.format import SHORT_LAST_BATCH
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.traits import traits_of
 
 TINY = 0.25
 """the largest share of a full step that counts as tiny"""
@@ -45,7 +46,7 @@ def _last_batches(experiment: Experiment) -> list[int]:
         copies = specification.size // experiment.mesh.holders
         return [plan.last_batch] * copies if plan.last_batch and plan.steps_per_epoch > 1 else []
     local_steps = getattr(strategy, "local_steps", 0)
-    if local_steps or not strategy.steps_locally:
+    if local_steps or not traits_of(strategy).steps_locally:
         return []
     passes = [config.kept for config in experiment.sampler_configs if config.kept]
     return [samples % full or full for samples in passes] if all(samples > full for samples in passes) else []

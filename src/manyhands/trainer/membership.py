@@ -21,6 +21,7 @@ from manyhands.nodes.node import Node
 from manyhands.nodes.storage import without_residuals
 from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.errors import UserError
 
 STATE = "state/"
@@ -53,7 +54,7 @@ class Membership:
     ) -> "Membership":
         """The membership of a run with this ``mesh`` of workers. ``state``: who has crashed so far."""
         everybody = range(specification.size)
-        needed = everybody if mesh.holders > 1 else specification.strategy.needed(everybody)
+        needed = everybody if mesh.holders > 1 else traits_of(specification.strategy).needed(everybody)
         members = cls(specification, steps, samples, frozenset(needed))
         members.restore(state)
         return members
@@ -114,9 +115,9 @@ class Membership:
         if moment.unit == "round":
             return moment.number * self.steps
         if moment.unit == "epoch":
-            return strategy.rounds(int(moment.number)) * self.steps
+            return traits_of(strategy).rounds(int(moment.number)) * self.steps
         if strategy.unit == "round":
-            return strategy.rounds(ceil(moment.number / self.steps)) * self.steps
+            return traits_of(strategy).rounds(ceil(moment.number / self.steps)) * self.steps
         return moment.number
 
     def next_change(self, done: int, now: int) -> float:

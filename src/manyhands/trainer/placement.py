@@ -26,6 +26,7 @@ from manyhands.tasks.shapes import blocks_of
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Processes
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.paging import paged
 
@@ -201,7 +202,7 @@ def place_model(specification: Specification, architecture: Architecture) -> Pla
     return replace(
         whole,
         divided=divided,
-        shared_by=mesh.copies if strategy.shares_weights else 1,
+        shared_by=mesh.copies if traits_of(strategy).shares_weights else 1,
         accumulated=accumulated,
         by_block=isinstance(strategy, Zero) and strategy.stage > 1,
         one_at_a_time=type(strategy) is Zero and strategy.stage == 3,  # a subclass may gather in another order
@@ -225,7 +226,7 @@ def _check_options(specification: Specification, mesh: Mesh) -> None:
         and strategy.micro_batches != Pipeline.micro_batches
     ):
         raise UserError("use --micro-batch or --strategy.micro-batches, not both")
-    if specification.wire != "fp32" and mesh.holders == 1 and not strategy.rounds_to_wire:
+    if specification.wire != "fp32" and mesh.holders == 1 and not traits_of(strategy).rounds_to_wire:
         raise UserError(
             f"--wire {specification.wire} is for model parallelism, and for all-reduce without compression or adasum: "
             f"with {strategy}, remove it, or use --strategy.compression bf16"

@@ -36,6 +36,7 @@ from manyhands.trainer.specification import QUICKLY_TESTED, Specification
 from manyhands.trainer.split import with_classes_of_data
 from manyhands.trainer.strategy_choice import AnyExperiment, with_chosen_strategy
 from manyhands.trainer.target_metric import with_metric_for
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.config.own_files import use_folders_of
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.capacity import check_processes
@@ -252,7 +253,7 @@ def with_task_defaults(specification: Specification, task: Task) -> Specificatio
     if not lr and task.traits and isinstance(optimizer, FromTask):
         lr = task.traits.lr
     partition, strategy = specification.partition, specification.strategy
-    if task.clients and isinstance(partition, Iid) and specification.size > 1 and not strategy.pools_data:
+    if task.clients and isinstance(partition, Iid) and specification.size > 1 and not traits_of(strategy).pools_data:
         partition = Groups()
         has_whole_models = not (isinstance(strategy, DividedModel) or specification.mesh)
         clients = len(task.clients)
@@ -277,7 +278,8 @@ def _notes(specification: Specification, task: Task) -> Iterator[str]:
         yield f"{specification.size} workers share the {len(task.clients)} clients: use --workers {len(task.clients)}"
     if isinstance(first := task.metrics[0], Metric) and not first.has_direction:
         yield f"reports assume that a higher '{first.name}' is better; if not, write Metric(…, higher_is_better=False)"
-    splits = specification.strategy.divided_axis == "tensor" or (specification.mesh and specification.mesh.tensor > 1)
+    axis = traits_of(specification.strategy).divided_axis
+    splits = axis == "tensor" or (specification.mesh and specification.mesh.tensor > 1)
     if specification.recompute == "full" and not splits and not blocks_to_recompute(structure(task)):
         yield "--recompute full saves nothing, because the model has no list of blocks with several layers each"
     if task.profile and specification.cluster.clock == "simulated" and (why := task.profile.passes.typical.uncounted):

@@ -8,6 +8,7 @@ from manyhands.strategies.federated import Federated
 from manyhands.trainer.cluster import Sites
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 from manyhands.updates.dp_sgd import NoisySteps, RecordPrivacy
 from manyhands.utils.errors import UserError
 
@@ -54,7 +55,7 @@ def steps_on(samples: int, specification: Specification) -> NoisySteps:
     strategy, privacy = specification.strategy, record_privacy(specification)
     assert privacy
     assert isinstance(strategy, Federated)
-    batches = ceil(samples / specification.samples_per_step) if strategy.steps_locally else 1
+    batches = ceil(samples / specification.samples_per_step) if traits_of(strategy).steps_locally else 1
     return privacy.calibrated(
         1 / batches, specification.total * (strategy.local_steps or strategy.local_epochs * batches)
     )

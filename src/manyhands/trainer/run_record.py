@@ -23,6 +23,7 @@ from manyhands.trainer.own_strategy import must_earn_epsilon, privacy_warnings
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification, own_code, read_specification, with_defaults
 from manyhands.trainer.stability import warnings
+from manyhands.trainer.traits import traits_of
 from manyhands.trainer.understood import understood
 from manyhands.utils.config.json_files import Json, flatten
 from manyhands.utils.errors import UserError
@@ -59,7 +60,7 @@ def describe_run(runtime: Runtime, fingerprint: Json, backend_entries: Json, pat
         "understood": understood(experiment),
         "source": fingerprint,
         "nodes": workers + servers,
-        "method": specification.strategy.method(),
+        "method": traits_of(specification.strategy).method(),
         "facts": _facts(experiment),
         "warnings": [
             *experiment.task.notes,
@@ -136,7 +137,7 @@ def _constraint_warnings(experiment: Experiment) -> list[str]:
 
 def _facts(experiment: Experiment) -> Json:
     specification = experiment.specification
-    facts: Json = dict(specification.strategy.facts(specification.size, specification.total))
+    facts: Json = dict(traits_of(specification.strategy).facts(specification.size, specification.total))
     if must_earn_epsilon(specification.strategy):
         facts = {name: fact for name, fact in facts.items() if name not in ("epsilon", "delta", "sampling_rate")}
     if specification.strategy.personal(experiment.layout) is not None:

@@ -42,6 +42,7 @@ from manyhands.nodes.weighting import Weighting
 from manyhands.optim.optimizers import decay_mask
 from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.next_token import next_token_of_shares
+from manyhands.tasks.profile import LossFit
 from manyhands.tasks.sampler import Sampler, TurnSampler
 from manyhands.tasks.sources import Columns, Items
 from manyhands.tasks.task import Task
@@ -50,6 +51,7 @@ from manyhands.trainer.hardware import PLAIN_CPU, Hardware
 from manyhands.trainer.kernel_choice import learner_class
 from manyhands.trainer.own_strategy import duties_of, runs_own_code
 from manyhands.trainer.record_privacy import mechanism_of, record_privacy
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.system import terminal
 from manyhands.utils.system.cores import available_cores
@@ -101,7 +103,7 @@ class Runtime:
             return private
         if self.experiment.has_own_update:
             updating = self._learner(UpdatingLearner)
-            updating.local_step = self.experiment.specification.strategy.own_step
+            updating.local_step = traits_of(self.experiment.specification.strategy).own_step
             return updating
         return self._learner(learner_class(self.hardware.kernels, self.task))
 
@@ -214,7 +216,7 @@ class Runtime:
             initial_weights = initial_weights.new_empty(0, device=learner.device)
         plan = WatchedPlan.of(experiment.plan) if runs_own_code(spec.strategy) else experiment.plan
         weigh_batch = learner.weigh if learner.traits.weighs and not record_privacy(spec) else None
-        fit = learner.traits.loss_fit
+        fit = LossFit() if experiment.placement.divided else learner.traits.loss_fit
         warn = cache(lambda warning: terminal.warn([warning]))  # each warning once
         common, effects = self._common_setup(learner), Counter[str]()
 
@@ -391,7 +393,7 @@ class Runtime:
     def _shard(self, rank: int, layout: Layout) -> slice:
         """The parameters that a node is responsible for: all of them, unless several servers share them."""
         servers = self.experiment.servers
-        if rank not in servers or not self.experiment.specification.strategy.sharded:
+        if rank not in servers or not traits_of(self.experiment.specification.strategy).sharded:
             return slice(None)
         return layout.shard(rank - servers[0], len(servers))
 
@@ -406,7 +408,7 @@ class Runtime:
             return shared.clone() if node.rank == node.coordinators[0] else torch.zeros_like(shared)
         if parallel_plan := self.experiment.placement.parallel_plan:
             return parallel_plan.contribution(node.rank, node.weights)
-        if not self.experiment.specification.strategy.sharded:
+        if not traits_of(self.experiment.specification.strategy).sharded:
             return node.weights / len(node.coordinators)
         part = torch.zeros_like(node.weights)
         part[: node.layout.parameters][node.storage.shard] = node.parameters
@@ -430,7 +432,7 @@ class Runtime:
         release_pages()
         if parallel_plan := self.experiment.placement.parallel_plan:
             return parallel_plan.squared_distance(node.rank, node.weights, weights)
-        if self.experiment.specification.strategy.sharded:
+        if traits_of(self.experiment.specification.strategy).sharded:
             return 0.0
         pairs = windows(node.parameters, weights[: node.layout.parameters])
         return sum(float((piece - mean).square_().sum()) for piece, mean in pairs)

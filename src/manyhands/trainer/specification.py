@@ -19,9 +19,11 @@ from manyhands.runs.folder import RunFolder, first_weights, read_record, require
 from manyhands.runs.format import RunRecord
 from manyhands.runs.migrations import migrated_specification, with_former_options
 from manyhands.strategies import STRATEGIES, AllReduce, Strategy
+from manyhands.strategies.subclasses import built_in_base
 from manyhands.tasks.partition import Iid, Partition
 from manyhands.tasks.recipes import recipe_of
 from manyhands.trainer.cluster import CLUSTERS, Cluster, Simulated, without_network
+from manyhands.trainer.traits import traits_of
 from manyhands.utils import limits
 from manyhands.utils.bounds import LARGEST, Bounds, Count, Finite, NotNegative, Positive, Whole
 from manyhands.utils.config.json_files import check_type, make
@@ -289,7 +291,7 @@ class Specification(Training, Variables):
         self._check_evaluations()
         if self.epochs is not None and self.rounds is not None:
             raise UserError("use --epochs or --rounds, not both")
-        object.__setattr__(self, "strategy", self.strategy.counting_in("round" if self.rounds else "epoch"))
+        object.__setattr__(self, "strategy", traits_of(self.strategy).counting_in("round" if self.rounds else "epoch"))
         if self.rounds is not None and self.strategy.unit != "round":
             raise UserError(f"{self.strategy.name} has no rounds: use --epochs")
         if isinstance(self.cluster, Simulated) and (rank := max(self.cluster.slow_factors(), default=0)) >= self.nodes:
@@ -332,10 +334,10 @@ class Specification(Training, Variables):
 
     def _check_mesh(self, mesh: Mesh) -> None:
         """Raise UserError if the workers cannot be arranged like this, or if the strategy needs whole models."""
-        mesh, axis = mesh.of(self.size), self.strategy.divided_axis
+        mesh, axis = mesh.of(self.size), traits_of(self.strategy).divided_axis
         if axis and self.size > 1 and getattr(mesh, axis) == 1:
             raise UserError(f"{self.strategy.name} needs --mesh with {axis}=2 or more: without it, use all-reduce")
-        if self.strategy.shares_weights:
+        if traits_of(self.strategy).shares_weights:
             if mesh.pipeline > 1 and not self.strategy.divisible:
                 raise UserError(f"{self.strategy} cannot form a pipeline: use --strategy.stage 1")
         elif mesh.holders > 1 and not self.strategy.divisible:
@@ -394,7 +396,7 @@ class Specification(Training, Variables):
     @property
     def total(self) -> int:
         """The length of the training in the strategy's unit, epochs or rounds. With ``until``, its upper limit."""
-        return self.rounds or self.strategy.rounds(self._chosen_epochs or DEFAULT_EPOCHS)
+        return self.rounds or traits_of(self.strategy).rounds(self._chosen_epochs or DEFAULT_EPOCHS)
 
     @property
     def evaluation_period(self) -> int:
@@ -444,8 +446,9 @@ def usual_optimizer(task: str, strategy: Strategy | type[Strategy], mesh: Mesh |
     """The recipe's optimizer, unless the strategy has its own, relies on the steps of SGD, or splits layers."""
     recipe = recipe_of(task)
     if recipe and strategy.default_optimizer == Strategy.default_optimizer and not strategy.divides_by_lr:
-        by_tensor = strategy.divided_axis == "tensor" or (mesh and mesh.tensor > 1)
-        splits_layers = strategy.sharded or strategy.shares_weights or by_tensor
+        traits = traits_of(strategy if isinstance(strategy, Strategy) else built_in_base(strategy)())
+        by_tensor = traits.divided_axis == "tensor" or (mesh and mesh.tensor > 1)
+        splits_layers = traits.sharded or traits.shares_weights or by_tensor
         return AdamW() if splits_layers and recipe.optimizer.layerwise else recipe.optimizer
     return OPTIMIZERS[strategy.default_optimizer]()
 

@@ -14,6 +14,7 @@ from manyhands.tasks.partition import Groups, Iid, share_test_set, skewed
 from manyhands.tasks.sources import Samples, Source
 from manyhands.tasks.task import Guess, Task
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
 
@@ -134,7 +135,7 @@ def split_data(specification: Specification, task: Task, mesh: Mesh) -> DataSpli
             f"--workers {workers} is more than the {samples} training samples of {task.name}: use at most {samples}"
         )
     strategy, partition = specification.strategy, specification.partition
-    if strategy.pools_data:
+    if traits_of(strategy).pools_data:
         if not isinstance(partition, Iid):
             raise UserError(f"with {strategy.name}, the first worker holds all the data: remove --partition")
         return DataSplit(specification, task, [np.arange(samples), *[np.arange(0)] * (workers - 1)])

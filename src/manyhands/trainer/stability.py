@@ -10,6 +10,7 @@ import numpy as np
 
 from manyhands.optim.optimizers import SGD, largest_step
 from manyhands.trainer.record_privacy import record_privacy
+from manyhands.trainer.traits import traits_of
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -73,10 +74,10 @@ def warnings(runtime: "Runtime") -> list[str]:
     strategy, optimizer, workers = specification.strategy, specification.chosen_optimizer, specification.size
     found = [
         _warning(f"--strategy.{option.replace('_', '-')}", getattr(strategy, option), limit)
-        for option, limit in strategy.limits(workers, experiment.layout.shapes).items()
+        for option, limit in traits_of(strategy).limits(workers, experiment.layout.shapes).items()
         if getattr(strategy, option) > MARGIN * limit
     ]
-    lr, delay = specification.chosen_lr, strategy.delay(workers)
+    lr, delay = specification.chosen_lr, traits_of(strategy).delay(workers)
     rate = plan.lr if delay else plan.lr_at(0)
     is_clipped = optimizer.clip_norm or record_privacy(specification)
     is_plain = not (is_clipped or experiment.has_own_update)

@@ -17,6 +17,7 @@ from manyhands.tasks.batches import is_flat, targets_of, tensors_in
 from manyhands.tasks.partition import Groups
 from manyhands.tasks.task import Task
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.traits import traits_of
 
 
 def understood(experiment: Experiment, site: int | None = None) -> UnderstoodRecord:
@@ -59,7 +60,7 @@ def _environment(task: Task) -> EnvironmentRecord | None:
 def _division(experiment: Experiment) -> DivisionRecord:
     specification = experiment.specification
     return {
-        "parts": 1 if specification.strategy.pools_data else experiment.mesh.copies,
+        "parts": 1 if traits_of(specification.strategy).pools_data else experiment.mesh.copies,
         "partition": str(specification.partition),
         "by_client": bool(experiment.task.clients) and specification.partition.assigning == Groups(),
     }

@@ -10,7 +10,7 @@ from manyhands.updates.compression import Compression, CompressionKernels
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from manyhands.updates.eden_codes import CodeLayout
+    from manyhands.updates.eden_layout import CodeLayout
     from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
 
 PROVIDER = "manyhands.plugins.kernels.exchange"

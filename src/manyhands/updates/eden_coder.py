@@ -16,7 +16,8 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from manyhands.updates import chunks, eden_codes
-from manyhands.updates.eden_codes import SEED_BYTES, CodedTensor
+from manyhands.updates.eden_codes import SEED_BYTES
+from manyhands.updates.eden_layout import CodedTensor
 from manyhands.utils import seeds
 
 Shape = tuple[int, ...]

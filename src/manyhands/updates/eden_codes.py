@@ -15,7 +15,6 @@ Decoding rotates whole numbers. They fit into 16 bits, because their norm is at 
 sums have a fixed order.
 """
 
-from dataclasses import dataclass
 from functools import lru_cache
 from itertools import accumulate
 from math import prod
@@ -26,10 +25,11 @@ from torch import Tensor
 
 from manyhands.updates import chunks, eden_scales
 from manyhands.updates.compiled import code_kernels
+from manyhands.updates.eden_layout import WORDS, CodedTensor, CodeLayout, TensorPlace, block_bytes
 from manyhands.updates.quantisation import bit_places
 from manyhands.updates.signs import sums_by_halves
 
-BLOCK, WORDS, SEED_BYTES = 128, 16, 4
+BLOCK, SEED_BYTES = 128, 4
 NEGATIVE_ZERO, NAN = 0x8000, 0x7FC0
 """as scales"""
 SMALLEST = 2.0**-80
@@ -51,64 +51,6 @@ class Levels(NamedTuple):
 
 LEVELS = {1: Levels(128.0, 1, 0), 2: Levels(104.0, 3, 7), 4: Levels(305.0, 1, 2)}
 """by bits: the best ones for normal numbers; with four bits, the best evenly spaced ones (Max 1960)"""
-
-
-class CodedTensor(NamedTuple):
-    """A tensor of a model, or some of its rows, within a vector."""
-
-    shape: tuple[int, ...]
-    start: int
-    """the index of its first number in the vector"""
-    place: int
-    """the index of that number in the model"""
-    strides: tuple[int, ...] | None = None
-    """its order in the vector, if that may not be the contiguous one"""
-
-    def view_in(self, vector: Tensor) -> Tensor:
-        numbers = vector[self.start : self.start + prod(self.shape)]
-        return numbers.as_strided(self.shape, self.strides) if self.strides else numbers.view(self.shape)
-
-
-class TensorPlace(NamedTuple):
-    """Where a tensor is in the vector, the model, the blocks and the message. The kernels read these fields."""
-
-    start: int
-    size: int
-    place: int
-    first_block: int
-    rows: int
-    columns: int
-    first_measure: int
-
-    @property
-    def numbers(self) -> slice:
-        return slice(self.start, self.start + self.size)
-
-    @property
-    def measures(self) -> slice:
-        return slice(self.first_measure, self.first_measure + 2 * (self.rows + self.columns))
-
-
-@dataclass(frozen=True, kw_only=True, eq=False)
-class CodeLayout:
-    """What the sender and the receivers of a message both know."""
-
-    bits: int
-    tensors: tuple[TensorPlace, ...]
-    permuted: tuple[CodedTensor, ...]
-    """the tensors that are not contiguous"""
-    size: int
-    """the length of the shortest vector that holds all tensors"""
-    blocks: int
-    blocks_start: int
-
-    @property
-    def message_bytes(self) -> int:
-        return self.blocks_start + self.blocks * _block_bytes(self.bits)
-
-    def blocks_in(self, message: Tensor) -> Tensor:
-        """Return a view, uint8 [blocks, bytes]."""
-        return message[self.blocks_start :].view(self.blocks, _block_bytes(self.bits))
 
 
 @lru_cache(maxsize=1024)
@@ -139,15 +81,11 @@ def layout_of(shapes: tuple[tuple[int, ...], ...], bits: int) -> CodeLayout:
 
 def code_bytes(shape: tuple[int, ...], bits: int) -> int:
     """Return what a tensor adds to a message."""
-    return _blocks(prod(shape)) * _block_bytes(bits) + 2 * sum(eden_scales.matrix_shape(shape))
+    return _blocks(prod(shape)) * block_bytes(bits) + 2 * sum(eden_scales.matrix_shape(shape))
 
 
 def _blocks(size: int) -> int:
     return -(-size // BLOCK)
-
-
-def _block_bytes(bits: int) -> int:
-    return bits * WORDS + 2
 
 
 def encode(vector: Tensor, layout: CodeLayout, seed: int, message: Tensor) -> None:

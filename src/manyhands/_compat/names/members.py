@@ -7,6 +7,7 @@ may override it; then today's member must lead to it, and ``super()`` back again
 
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial, reduce, wraps
 from importlib import import_module
 from types import FunctionType, MethodType, ModuleType
@@ -38,7 +39,7 @@ class OldMembers:
         self._members: list[_Member] = []
         self._signatures: list[tuple[str, str, Function]] = []
         self._keywords: dict[str, dict[str, str]] = {}
-        self._bridges: list[_Bridge | _Around | _PartBridge] = []
+        self._bridges: list[_Bridge | _Around | _PartBridge | _Notice] = []
         after_import(module)(self._attach)
 
     def renamed(self, *, use: str = "", **new_names: str) -> None:
@@ -58,6 +59,27 @@ class OldMembers:
         ]
         self._members += members
         self._bridges.append(_PartBridge(part, members))
+
+    def answered(self, function: str, kind: str, names: str, **new_names: str) -> None:
+        """Members that ``function(instance)`` has now, which is of the class ``kind``. See `overriding`."""
+        pairs = ({name: name for name in names.split()} | new_names).items()
+        members = [_Answered(old, function, new, kind) for old, new in pairs]
+        self._members += members
+        self._bridges.append(_Notice(members))
+
+    def overriding(self, kind: type) -> dict[str, str]:
+        """Return the `answered` members that a user's class overrides, by their new names."""
+        answered = [member for member in self._members if isinstance(member, _Answered)]
+        return {member.new: member.name for member in answered if _overrides(kind, member.name)}
+
+    def listed_in(self, path: str, names: str) -> None:
+        """Let ``dir()`` of a subclass show these members, because a release has listed them there."""
+        module, _, class_name = path.rpartition(".")
+
+        @after_import(module)
+        def add(module: ModuleType) -> None:
+            members = {member.name: member for member in self._members if member.name in names.split()}
+            getattr(module, class_name).__bases__ += (type("Listed", (), {"__module__": __name__, **members}),)
 
     def method(self, name: str, *, use: str) -> Callable[[F], F]:
         """Decorates an old method. If subclasses could override it, it needs a `bridge`."""
@@ -160,6 +182,12 @@ def _unlisted_base(owner: Any) -> type:
     base = type(f"Old{owner.__name__}", (), {"__module__": __name__})
     owner.__bases__ += (_WithoutBases("Unlisted", (base,), {"__module__": __name__}),)
     return base
+
+
+def find(path: str) -> Any:
+    """Import a class or function of the package by its ``path``."""
+    module, _, name = path.rpartition(".")
+    return getattr(import_module(f"manyhands.{module}"), name)
 
 
 def inherited(instance: Any, old: str) -> Any:
@@ -273,7 +301,9 @@ class _Moved(_Renamed):
 
     def read(self, instance: Any, kind: Any) -> Any:
         if not (model := self.model()):
-            return self if instance is None else self._in_part(instance)
+            if instance is None:  # a field's default may be a function, whose parameters are promised
+                return _function(vars(find(self.kind)).get(self.new)) or self
+            return self._in_part(instance)
         if not _Shape.of(model).has_self:
             return model
 
@@ -287,9 +317,26 @@ class _Moved(_Renamed):
         return getattr(inherited(getattr(instance, self.part), self.new), self.new)
 
     def model(self) -> Function | None:
-        module, _, name = self.kind.rpartition(".")
-        kind = getattr(import_module(f"manyhands.{module}"), name)
+        kind = find(self.kind)
         return None if self.new in kind.__dataclass_fields__ else _function(vars(kind).get(self.new))
+
+
+class _Answered(_Moved):
+    def __init__(self, name: str, function: str, new: str, kind: str) -> None:
+        super().__init__(name, function, new, kind)
+        self.use = f"manyhands.{function}(…).{new}"
+
+    def read(self, instance: Any, kind: Any) -> Any:
+        if instance is None and not self.model():
+            with suppress(TypeError, UserError):  # a class answers for its default options, if it has such
+                return self._in_part(kind())
+        return super().read(instance, kind)
+
+    def _in_part(self, instance: Any) -> Any:
+        return getattr(inherited(find(self.part)(instance), self.new), self.new)
+
+    def __set__(self, instance: Any, value: Any) -> None:
+        vars(instance)[self.name] = value  # an option of this name
 
 
 class _Method(_Member):
@@ -378,6 +425,17 @@ class _PartBridge(NamedTuple):
             assign(instance, name, value)
 
         kind.__setattr__ = assign_part
+
+
+class _Notice(NamedTuple):
+    """Warns a subclass that overrides `OldMembers.answered` members."""
+
+    members: list[_Answered]
+
+    def add_to(self, kind: type) -> None:
+        for member in self.members:
+            if member.name in vars(kind) and _overrides(kind, member.name):
+                warn(f"overriding {member.name} in {kind.__name__}", f"manyhands.{member.part}.register")
 
 
 def _is_code(member: Any) -> bool:

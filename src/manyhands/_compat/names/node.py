@@ -2,10 +2,9 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
-from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from manyhands._compat.names.members import OldMembers
+from manyhands._compat.names.members import OldMembers, find
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -110,7 +109,7 @@ async def _average_in_place(self: "Node", vector: Any) -> None:
 
 @node.method("post", use="broadcast and gather")
 async def _post(self: "Node", step: int, part: slice, message: "Tensor") -> None:
-    swap = _find("nodes.pending_swap:PendingSwap")(step, part, message, await self._start_swap(message))
+    swap = find("nodes.pending_swap.PendingSwap")(step, part, message, await self._start_swap(message))
     self.storage.posted.append(swap)
 
 
@@ -121,32 +120,27 @@ def _reach(self: "Node", steps: int, pull: float = 0.0) -> float:
 
 @node.method("draw", use="choose")
 def _draw(self: "Node", size: int, shares: "Tensor", *purpose: int | str) -> Any:
-    return _find("updates.replay:draw_places")(self.seed, size, shares, *purpose)
+    return find("updates.replay.draw_places")(self.seed, size, shares, *purpose)
 
 
 @node.method("number", use="torch.tensor([value], dtype=torch.float64)")
 def _number(self: "Node", value: float) -> Any:
-    return _find("strategies.push_sum:number")(value)
+    return find("strategies.push_sum.number")(value)
 
 
 @node.method("shards", use="layout.shard")
 def _shards(self: "Node", vector: "Tensor") -> Any:
-    return _find("strategies.parameter_server:shards")(self, vector)
+    return find("strategies.parameter_server.shards")(self, vector)
 
 
 @node.method("statistics_aside", use="manyhands.strategies.gossip.statistics_aside(node)")
 def _statistics_aside(self: "Node") -> Any:
-    return _find("strategies.gossip:statistics_aside")(self)
+    return find("strategies.gossip.statistics_aside")(self)
 
 
 @node.method("stay_away", use="manyhands.trainer.membership.stay_away(node)")
 async def _stay_away(self: "Node") -> None:
-    await _find("trainer.membership:stay_away")(self)
-
-
-def _find(path: str) -> Any:
-    module, _, name = path.partition(":")
-    return getattr(import_module(f"manyhands.{module}"), name)
+    await find("trainer.membership.stay_away")(self)
 
 
 @node.method("book", use="account.book")

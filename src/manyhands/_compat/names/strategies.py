@@ -4,8 +4,10 @@
 """
 
 import re
+import warnings
 from collections.abc import Callable, Sequence
-from functools import partial, wraps
+from functools import cache, partial, wraps
+from operator import attrgetter
 from types import MethodType, ModuleType
 from typing import TYPE_CHECKING, Any
 
@@ -24,14 +26,49 @@ if TYPE_CHECKING:
 
 # ---- All strategies
 
-strategy = OldMembers("strategies.base.Strategy")
+strategy = OldMembers("strategies.base.Strategy", listed=False)
 strategy.renamed(
     admits="supported_faults",
     asynchronous="evaluates_while_training",
     conductors="coordinators",
     followers_keep_weights="workers_keep_weights",
+)
+strategy.renamed(use="compression.accurate", require_accurate_compression="_require_accurate_compression")
+strategy.answered(
+    "trainer.traits.traits_of",
+    "trainer.traits.StrategyTraits",
+    "adds_mean after_crash contrastive counting_in cycle delay divided_axis epochs_per_round exchanges facts limits "
+    "method needed needs_last_layer own_step pools_data rounds rounds_to_wire settled_steps sharded shares_weights "
+    "steps_locally symbols takes_rounds",
     quantities="symbols",
 )
+
+
+@after_import("trainer.traits")
+def _ask_old_members(module: ModuleType) -> None:
+    @cache
+    def traits_for(kind: Any) -> Any:
+        """Return traits that ask a user's class for the answers that it gives with its own members."""
+        from dataclasses import fields
+
+        if not (names := strategy.overriding(kind)):
+            return module.StrategyTraits
+        for option in fields(kind):
+            if option.name in names.values():
+                warnings.warn(
+                    f"the option {option.name} of {kind.__name__} hides Strategy.{option.name}, and the run uses it "
+                    "in that place: rename it, unless you mean that",
+                    stacklevel=1,
+                )
+        answers = {new: property(attrgetter(f"strategy.{old}")) for new, old in names.items()}
+        if "sharded" in answers:  # without servers, it gave wrong weights
+            answers["sharded"] = property(lambda traits: traits.strategy.sharded and traits.strategy.servers > 0)
+        return type(kind.__name__, (module.StrategyTraits,), {"__module__": kind.__module__, **answers})
+
+    @module.traits_of.register(module.Strategy)
+    def traits_of(instance: Any) -> Any:
+        kind: type = type(instance)
+        return traits_for(kind)(instance)
 
 
 @strategy.attribute("synchronous", use="order_matters, which is its opposite")
@@ -80,11 +117,11 @@ def positive(strategy: str, option: str, value: float) -> None:
 
 
 def dense_alone(strategy: Any, why: str) -> None:
-    strategy.require_accurate_compression(why)
+    strategy._require_accurate_compression(why)
 
 
 kept("strategies.base", positive, use="the type manyhands.utils.bounds.Positive for the option")
-kept("strategies.base", dense_alone, use="Strategy.require_accurate_compression")
+kept("strategies.base", dense_alone, use="compression.accurate")
 
 all_reduce = OldMembers("strategies.all_reduce.AllReduce")
 
@@ -116,17 +153,30 @@ def _take_due(module: ModuleType) -> None:
     module.Federated.collect = collect
 
 
-federated = OldMembers("strategies.federated.Federated")
+federated = OldMembers("strategies.federated.Federated", listed=False)
+federated.renamed(chosen="selected", share="weight_share", unpacked="decode")
 federated.renamed(
-    announced="participants",
-    chosen="selected",
-    hurries="drops_stragglers",
-    mend="clamp_variances",
-    share="weight_share",
-    unpacked="decode",
+    use="the inherited server and worker, and the hooks that they call",
+    announced="_participants_of",
+    can_reject="_can_reject",
+    checked_update="_checked_update",
+    clamp_variances="_clamp_variances",
+    deadline_seconds="_deadline_seconds",
+    drops_stragglers="_drops_stragglers",
+    first_replies="_first_replies",
+    hurries="_drops_stragglers",
+    mend="_clamp_variances",
+    participants="_participants_of",
+    received="_without_participants",
+    reject="_reject_replies",
+    reveal="_reveal_masks",
+    send_outgoing="_send_outgoing",
 )
+federated.listed_in("strategies.fedavg.FedAvg", "chosen move")
+federated.listed_in("strategies.fedasync.FedAsync", "first received share")
+federated.listed_in("strategies.alone.Alone", "chosen first opened participants received share")
 federated.keywords("collect", due="start")
-federated.removed("first", "use first_replies, which also tells late clients to undo what they have changed")
+federated.removed("first", "use collect, which also tells late clients to undo what they have changed")
 
 
 @federated.around("collect", parameter="due", use="start, the time at which the round starts")
@@ -135,9 +185,14 @@ def _collect(
 ) -> Any:
     if start is None or isinstance(start, _Due) or not self.deadline:
         return collect(node, cohort, number, start if self.deadline else None)
-    due = _Due(start + self.deadline_seconds())
+    due = _Due(start + self._deadline_seconds())
     due.start = start
     return collect(node, cohort, number, due)
+
+
+@federated.bridged_attribute("joint_steps", "steps_locally")
+def _joint_steps(self: Any) -> bool:
+    return bool(inherited(self, "steps_locally").joint_steps or not self.steps_locally)
 
 
 @federated.method("move", use="apply")
@@ -160,12 +215,12 @@ def _encode(self: Any, encode: Function, node: "Node", reply: "Tensors", masks: 
     return self.packed(node, reply, masks)
 
 
-@federated.method("patience", use="deadline_seconds")
+@federated.method("patience", use="deadline")
 def _patience(self: Any) -> Any:
-    return inherited(self, "patience").deadline_seconds() if self.deadline else None
+    return inherited(self, "patience")._deadline_seconds() if self.deadline else None
 
 
-@federated.bridge("deadline_seconds", "patience")
+@federated.bridge("_deadline_seconds", "patience")
 def _deadline_seconds(self: Any, deadline_seconds: Function) -> Any:
     return self.patience()
 
@@ -179,17 +234,17 @@ def _check_patience(self: Any, check: Function, workers: int) -> None:
         )
 
 
-@federated.method("opened", use="received")
+@federated.method("opened", use="the argument received of client")
 def _opened(self: Any, node: "Node", message: "Message") -> tuple["Tensors", Any]:
     from manyhands.updates.privacy import SecureAggregation
 
     masks = SecureAggregation.of(message.tensors[-1], node.seed, message.tag) if self.secure else None
-    return inherited(self, "opened").received(message), masks
+    return inherited(self, "opened")._without_participants(message), masks
 
 
 @federated.bridge("worker", "opened")
 async def _federated_worker(self: Any, worker: MethodType, node: "Node") -> None:
-    await worker.__func__(_with(self, received=lambda message: self.opened(node, message)[0]), node)
+    await worker.__func__(_with(self, _without_participants=lambda message: self.opened(node, message)[0]), node)
 
 
 @federated.signature("combine", use="aggregate(node, replies)")

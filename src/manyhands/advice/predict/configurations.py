@@ -11,6 +11,7 @@ from manyhands.studies.networks import NetworkKind, in_hosts
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.heterogeneity import Even
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.config.lists import check_combinations
 
 
@@ -47,7 +48,7 @@ class Configuration:
         run = replace(
             self.base, strategy=self.strategy, workers=self.workers, batch_size=self.batch_size, cluster=cluster
         )
-        can_round = self.strategy.rounds_to_wire or (run.mesh is not None and run.mesh.holders > 1)
+        can_round = traits_of(self.strategy).rounds_to_wire or (run.mesh is not None and run.mesh.holders > 1)
         return replace(run, wire="bf16") if self.mixed and can_round else run
 
     def __str__(self) -> str:

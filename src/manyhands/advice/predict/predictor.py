@@ -318,8 +318,8 @@ class EpochPredictor:
     """Predicts the cost of an epoch from dry runs of two short ones.
 
     Let T(k) be the time of an epoch with k steps, and c the cycle after which the steps of a strategy repeat
-    (`Strategy.cycle`: 1 for all-reduce, the period of local SGD, log₂ N for one-peer graphs). For an epoch of S steps,
-    take two short epochs of a and b = a + c steps, with a ≡ S (mod c):
+    (`StrategyTraits.cycle`: 1 for all-reduce, the period of local SGD, log₂ N for one-peer graphs). For an epoch of S
+    steps, take two short epochs of a and b = a + c steps, with a ≡ S (mod c):
 
         T(S) = T(a) + (S - a) / (b - a) · (T(b) - T(a))
 

@@ -124,9 +124,8 @@ class ConnectedNode(Node):
         return number if number < limit else None
 
     async def all_reduce(self, tensor: Tensor, collective: Collective = NATIVE) -> Tensor:
-        return await self._even_mean(
-            tensor if self.weighting.factor == 1 else tensor * self.weighting.factor, collective
-        )
+        factor = self.weighting.factor
+        return await self._even_mean(tensor if factor == 1 else tensor * factor, collective)
 
     async def _even_mean(self, tensor: Tensor, collective: Collective) -> Tensor:
         if not isinstance(collective, Native):

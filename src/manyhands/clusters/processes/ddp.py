@@ -66,7 +66,7 @@ def data_parallel(
 class GradientHook:
     """Averages the buckets of a DistributedDataParallel for a node, exactly or with eden, and counts their bytes.
 
-    With a ``timer``, it also books their time, and applies the node's `Node.mean_factor`. Without one, the DDP is a
+    With a ``timer``, it also books their time, and applies the node's `Weighting.factor`. Without one, the DDP is a
     script's own. ``may_accumulate``: whether a gradient may still hold the last mean, see `Accumulation`.
     """
 

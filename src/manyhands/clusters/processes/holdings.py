@@ -16,6 +16,7 @@ from manyhands.strategies.single import Single
 from manyhands.strategies.tensor_parallel import TensorParallel
 from manyhands.strategies.zero import Zero
 from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.system.paging import WINDOW, Scratch, windows
 from manyhands.utils.system.spill import release_pages
 
@@ -73,14 +74,14 @@ class Holding:
         """What the node keeps of its weights to have them evaluated later."""
         if (shared := self.node.storage.shared_weights) is not None:
             return self._scratch.copy(shared)
-        is_sharded = self.runtime.experiment.specification.strategy.sharded
+        is_sharded = traits_of(self.runtime.experiment.specification.strategy).sharded
         return self._scratch.copy(self.runtime.contribution(self.node) if is_sharded else self.node.weights)
 
     def contribution(self, snapshot: Tensor) -> Tensor | None:
         """What it adds to the weights of the run at that time. All coordinators call this together."""
         if self.node.storage.shared_weights is not None:
             return snapshot if self.node.rank == self.node.coordinators[0] else None
-        if not self.runtime.experiment.specification.strategy.sharded:
+        if not traits_of(self.runtime.experiment.specification.strategy).sharded:
             for (piece,) in windows(snapshot):
                 piece /= len(self.node.coordinators)
         return snapshot

@@ -11,6 +11,7 @@ from manyhands.tasks.sources import Items
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.record_privacy import record_privacy
 from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.cores import available_cores
 from manyhands.utils.system.forks import why_no_fork
@@ -64,7 +65,7 @@ def _for_processor(runtime: Runtime) -> Choice:
         return Choice("threads", "auto: the kernels share the cores")
     if obstacle := _obstacle("processes", runtime):
         return Choice("threads", f"auto: {obstacle}")
-    epochs = experiment.plan.total * strategy.epochs_per_round()
+    epochs = experiment.plan.total * traits_of(strategy).epochs_per_round()
     if epochs * len(experiment.task.train) < FEW_BATCHES * specification.batch_size:
         return Choice("threads", "auto: starting processes would take longer than this run")
     if cores < FEW_CORES and (cores == 1 or strategy.unit != "round"):

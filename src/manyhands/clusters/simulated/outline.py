@@ -35,6 +35,7 @@ from manyhands.trainer.placement import Architecture
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.split import DataSplit, split_data
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.errors import UserError
 
 
@@ -73,7 +74,8 @@ class Outline(Experiment):
         """For each worker, an array as long as its number of samples."""
         spec, samples, holders = self.specification, len(self.task.train), self.mesh.holders
         has_sampler = self.task.loader and self.task.loader.digest
-        if has_sampler or spec.strategy.pools_data or not isinstance(spec.partition, Iid) or spec.size > samples:
+        pools_data = traits_of(spec.strategy).pools_data
+        if has_sampler or pools_data or not isinstance(spec.partition, Iid) or spec.size > samples:
             return split_data(spec, self.task, self.mesh)
         each, longer = divmod(samples, spec.size // holders)
         sizes = [each + (rank // holders < longer) for rank in range(spec.size)]
@@ -91,7 +93,7 @@ class Outline(Experiment):
     @property
     def cycle(self) -> int:
         """After how many steps the nodes do the same again. Workers that make their own data act only in some steps."""
-        steps = self.specification.strategy.cycle(self.specification.size)
+        steps = traits_of(self.specification.strategy).cycle(self.specification.size)
         return lcm(steps, self.task.acting.algorithm.batches) if self.task.acting else steps
 
     @cached_property

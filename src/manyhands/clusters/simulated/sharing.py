@@ -18,6 +18,7 @@ from manyhands.strategies.federated import Federated
 from manyhands.tasks.profile import Feature
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.traits import traits_of
 from manyhands.updates.compression import Uncompressed
 from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.system.tensors import same_bits
@@ -30,7 +31,7 @@ OUTER_STATE = ("anchor", "velocity")
 
 def only_reads_broadcasts(strategy: Strategy) -> bool:
     """Whether no receiver changes what it gets. Contrastive clients give it to the model, which could."""
-    return isinstance(strategy, Federated) and is_of_package(type(strategy)) and not strategy.contrastive
+    return isinstance(strategy, Federated) and is_of_package(type(strategy)) and not traits_of(strategy).contrastive
 
 
 def stay_identical(experiment: Experiment) -> bool:
@@ -104,9 +105,8 @@ class Replica:
 
     def equals(self, node: Node) -> bool:
         """Whether a node has the same bits."""
-        return same_bits(node.weights, self.weights) and same_tensors(
-            node.storage.optimizer_state, self.optimizer_state
-        )
+        own = node.storage
+        return same_bits(own.weights, self.weights) and same_tensors(own.optimizer_state, self.optimizer_state)
 
     def is_new_step(self, number: int, gradient: Tensor, lr: float) -> bool:
         """Whether the worker that asks for the step with this number, from 1, has to take it."""

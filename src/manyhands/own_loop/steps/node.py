@@ -304,11 +304,8 @@ class ScriptNode(ConnectedNode):
     @property
     def has_sent(self) -> bool:
         """Whether messages of an unfinished step or mean may be on their way."""
-        return (
-            self.start.has_sent
-            or bool(self.storage.posted)
-            or bool(self.storage.pending_mean and self.storage.pending_mean.has_left)
-        )
+        mean = self.storage.pending_mean
+        return self.start.has_sent or bool(self.storage.posted) or bool(mean and mean.has_left)
 
     def await_mean(self) -> None:
         """Wait for a mean that travels while the script computes, if there is one."""

@@ -107,9 +107,7 @@ class Overflows:
     def warn_of_untold_scaler(self) -> None:
         """Search the script for a scaler that the run lacks, if its factor would end up in the strategy's state."""
         node = self._node
-        remembers_gradients = node.strategy.sends_gradients and not isinstance(
-            node.compressor.compression, Uncompressed
-        )
+        remembers_gradients = node.strategy.sends_gradients and not node.compressor.is_exact
         remembers_gradients &= not (node.capabilities.steps_with_mean_gradient and node.compressor.gradient_coder())
         if node.rank == 0 and not self.scaler and remembers_gradients and _has_active_scaler():
             self._warn(UNTOLD_SCALER)

@@ -10,6 +10,7 @@ from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.watchers.probes import EvaluationHook, StateHook
 from manyhands.own_loop.watchers.watcher import RunWarnings, StepView, StepWatcher
 from manyhands.strategies.local_sgd import Periodic
+from manyhands.trainer.traits import traits_of
 
 
 class OwnWeightsWatcher(StepWatcher):
@@ -67,7 +68,7 @@ class OwnWeightsWatcher(StepWatcher):
         ends_periods_alike = isinstance(strategy, Periodic) and strategy.symmetric
         if node.done == node.last_step and (ends_periods_alike or node.capabilities.has_shared_weights):
             return False
-        if ends_periods_alike and node.done in (strategy.exchanges(node.plan) or ()):
+        if ends_periods_alike and node.done in (traits_of(strategy).exchanges(node.plan) or ()):
             return False
         return not self._seems_loaded()
 

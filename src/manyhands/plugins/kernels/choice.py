@@ -40,6 +40,7 @@ from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Processes, Simulated
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.kernel_choice import KernelProvider, Kernels
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal
 from manyhands.utils.system.device import repeatable, synchronize, torch_threads
@@ -393,7 +394,7 @@ def check_whole_model(experiment: Experiment) -> None:
         raise Unsupported("workers wait for each other in SyncBatchNorm")
     if experiment.has_own_update:
         raise Unsupported("your own code takes the steps")
-    if experiment.specification.strategy.contrastive:
+    if traits_of(experiment.specification.strategy).contrastive:
         raise Unsupported("clients have a contrastive loss")
 
 
@@ -427,5 +428,5 @@ def gradients_in(experiment: Experiment) -> int:
     local_steps: int = getattr(strategy, "local_steps", 0)
     if strategy.unit == "round" and local_steps:
         return specification.total * strategy.cohort_size(specification.size) * local_steps
-    samples = specification.total * strategy.epochs_per_round() * len(experiment.task.train)
+    samples = specification.total * traits_of(strategy).epochs_per_round() * len(experiment.task.train)
     return round(samples / specification.batch_size)

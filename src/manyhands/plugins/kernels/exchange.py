@@ -16,7 +16,8 @@ from manyhands.plugins.kernels.native import library
 from manyhands.updates.chunks import Piece, chunks, scratch
 from manyhands.updates.compiled import is_plain
 from manyhands.updates.compression import Compression, CompressionKernels, Feedback, Stream
-from manyhands.updates.eden_codes import LEVELS, CodeLayout
+from manyhands.updates.eden_codes import LEVELS
+from manyhands.updates.eden_layout import CodeLayout
 from manyhands.updates.quantisation import E3M0, Bucketed, Int8
 from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
 from manyhands.updates.signs import code_bytes

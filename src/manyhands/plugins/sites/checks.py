@@ -16,6 +16,7 @@ from manyhands.tasks.partition import Partition
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Sites
 from manyhands.trainer.specification import Specification, read_strategy
+from manyhands.trainer.traits import traits_of
 from manyhands.updates.aggregation import UniformMean
 from manyhands.utils import limits
 from manyhands.utils.config.json_files import Json, flatten
@@ -44,7 +45,7 @@ def check_specification(specification: Specification) -> None:
 def check_strategy(strategy: Strategy) -> None:
     """Raise UserError if the strategy needs more than a star of connections, or would let samples leave a site."""
     name = strategy.name
-    if isinstance(strategy, Federated) and strategy.drops_stragglers:
+    if isinstance(strategy, Federated) and "halt" in strategy.needs:
         raise UserError(
             f"--cluster sites cannot {CALLS['halt']}, which deadlines, over-selection and simulated availability need: "
             "remove them, and limit the time for a reply with --cluster.timeout"
@@ -58,7 +59,7 @@ def check_strategy(strategy: Strategy) -> None:
             raise UserError(f"--cluster sites takes one reply of a common size in a round, but {name} defines {hook}")
     if call := min(strategy.needs, default=None):
         raise UserError(f"--cluster sites cannot {CALLS[call]}, which {name} needs: choose another strategy")
-    if strategy.pools_data:
+    if traits_of(strategy).pools_data:
         raise UserError(f"{name} sends samples, but they never leave a site: use all-reduce")
     if strategy.servers > 1:
         raise UserError("--cluster sites has one server: use --strategy.servers 1")

@@ -28,7 +28,7 @@ from manyhands.utils.system.tensors import exact_norm
 
 RELEASES = "releases.json"
 """the file in a run's folder that counts its noisy models"""
-GUARDS = ("server", "worker", "choose", "collect", "enough", "aggregate", "combine", "decode", "checked_update")
+GUARDS = ("server", "worker", "choose", "collect", "enough", "aggregate", "combine", "decode", "_checked_update")
 """the methods of `Federated` on which the guarantee rests"""
 
 
@@ -50,8 +50,8 @@ def check_privacy(experiment: Experiment) -> None:
     for method in GUARDS:
         if getattr(type(strategy), method) is not getattr(Federated, method):
             raise UserError(
-                f"{strategy.name} has its own method '{method}', so ε may not be true for it: at sites, use "
-                "--strategy.privacy only with methods that define what clients reply and how the server updates"
+                f"{strategy.name} has its own method '{method.lstrip('_')}', so ε may not be true for it: at sites, "
+                "use --strategy.privacy only with methods that define what clients reply and how the server updates"
             )
     if option := _chosen_by_results(specification, experiment.follows):
         raise UserError(f"{option} lets results without noise choose the model, which ε does not cover: remove it")

@@ -46,6 +46,7 @@ from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.cluster import Sites
 from manyhands.trainer.evaluator import AtClient, Evaluator
 from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.traits import traits_of
 from manyhands.trainer.writer import NodeReport, Run, RunWriter
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError
@@ -101,7 +102,7 @@ class ServerNode(Node):
             self.order.append(message.source)
         return message
 
-    async def _needs_samples(self, *arguments: object) -> NoReturn:
+    async def _needs_samples(self, *arguments: Any, **named: Any) -> NoReturn:
         raise RunError("the strategy asks its server to compute on samples, but they never leave a site")
 
     _gradient = _train = _load = _needs_samples
@@ -233,7 +234,7 @@ class Server:
         """Send a message of the strategy's server to sites."""
         workers = [self._workers[rank] for rank in ranks]
         for worker in workers:
-            if self._independent and not tensors:  # `Federated.reject`: this way, it also works if the site is away
+            if self._independent and not tensors:  # a rejected reply: this way, it also works if the site is away
                 worker.position = {**worker.position, "order": 0, "file": worker.file_before}
             else:
                 self._work(worker, "message", tensors, tag, save=self._independent)
@@ -451,7 +452,7 @@ class Server:
         answers: dict[int, Packet] = {}
         tensors = (weights.to("cpu", copy=True),)  # a site that is late may still be getting them afterwards
         _require_finite(tensors)
-        has_own = self._strategy.unit == "round" and self._strategy.steps_locally
+        has_own = self._strategy.unit == "round" and traits_of(self._strategy).steps_locally
         has_own &= not self._strategy.evaluates_while_training
 
         def make(worker: _Worker, number: int) -> Packet:

@@ -57,9 +57,8 @@ class SiteWorker:
         self.close()
         self._node = node = self._make_node(self._rank)
         if numbers := position["numbers"]:
-            if node.batch_source.sampler and numbers["offset"] > max(
-                len(node.batch_source.sampler.samples), node.batch_source.sampler.length
-            ):
+            sampler = node.batch_source.sampler
+            if sampler and numbers["offset"] > max(len(sampler.samples), sampler.length):
                 raise BadMessageError("the server has a state of this site that does not fit its samples")
             node.restore({**numbers, "sampler": numbers, **NodeAccount().state(), "drawn": 0}, tensors)
         self._last_order = position["order"] or None

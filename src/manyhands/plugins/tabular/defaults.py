@@ -14,6 +14,7 @@ from manyhands.tasks.schema import FORMAT
 from manyhands.tasks.task import Task
 from manyhands.trainer.record_privacy import record_privacy
 from manyhands.trainer.specification import DEFAULT_EPOCHS, Specification
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.system.terminal import warn
 
 STEPS = {"logistic": 4000, "mlp": 500}
@@ -59,7 +60,7 @@ def with_clipping(specification: Specification) -> Specification:
     This does not depend on the target, because a server of sites must choose before it knows whether that has classes.
     """
     optimizer = specification.chosen_optimizer
-    if not isinstance(optimizer, SGD) or specification.strategy.sharded or record_privacy(specification):
+    if not isinstance(optimizer, SGD) or traits_of(specification.strategy).sharded or record_privacy(specification):
         return specification
     return replace(specification, optimizer=replace(optimizer, clip_norm=CLIP_NORM))
 
@@ -73,7 +74,7 @@ def _with_enough_steps(specification: Specification, task: Task, model: TableMod
         return specification
     steps_per_epoch, is_scaled = specification.steps_per_epoch(len(task.train)), specification.lr_scaling != "none"
     has_default_schedule = specification.schedule is Specification().schedule  # a stated one is another object
-    if decays and has_default_schedule and not (is_scaled or specification.strategy.sharded):
+    if decays and has_default_schedule and not (is_scaled or traits_of(specification.strategy).sharded):
         steps = STEPS[model.name] / min(specification.size, 10)  # more workers would make the run much slower
         epochs = min(max(ceil(steps / steps_per_epoch), DEFAULT_EPOCHS), MOST_EPOCHS)
         return replace(specification, epochs=epochs, optimizer=SGD(momentum=MOMENTUM), schedule=Linear())

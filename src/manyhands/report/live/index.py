@@ -22,6 +22,7 @@ from manyhands.runs.format import RunRecord, StudyRecord, clock_of
 from manyhands.runs.reading import BASELINE, RunView, condition
 from manyhands.runs.targets import score_at_target
 from manyhands.trainer.specification import DEFAULT_EPOCHS, read_strategy
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.units import timestamp
 from manyhands.utils.errors import UserError
@@ -251,7 +252,7 @@ def _described(record: Json) -> Json:
     try:
         one = read_strategy(given["strategy"])  # to check a whole specification can take long
         written, unit = str(one), one.unit
-        total = given.get("rounds") or one.rounds(given.get("epochs") or DEFAULT_EPOCHS)
+        total = given.get("rounds") or traits_of(one).rounds(given.get("epochs") or DEFAULT_EPOCHS)
     except (UserError, TypeError, ValueError):  # from another version, or with a strategy of the user
         written, unit, total = strategy, "epoch", None
     return {
@@ -272,6 +273,7 @@ def _described(record: Json) -> Json:
     }
 
 
+# `_compat` wraps this, to add an earlier field.
 def _progress(path: Path, record: Json, touched: float) -> Json:
     """How far a run is, from its last evaluation. Quantities are pairs of a number and its text."""
     row, headline = last_row(path) or {}, primary_metric_of(record)

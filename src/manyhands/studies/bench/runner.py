@@ -20,6 +20,7 @@ from manyhands.trainer.cluster import Cluster, Processes, Simulated
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.own_strategy import runs_own_code
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError
 from manyhands.utils.system import terminal
@@ -204,7 +205,7 @@ class Runner:
 
 def _epochs(run: Specification) -> float:
     """The passes over the training samples. A round of a federated strategy can be more or less than one."""
-    return run.total * run.strategy.epochs_per_round()
+    return run.total * traits_of(run.strategy).epochs_per_round()
 
 
 def plain(name: str) -> str:

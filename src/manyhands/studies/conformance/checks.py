@@ -18,6 +18,7 @@ from manyhands.studies.conformance.trials import Trials
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.traits import traits_of
 from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.config.values import accept
 from manyhands.utils.errors import DivergedError, RunError, UserError
@@ -81,7 +82,7 @@ def _tiny_run(strategy: Strategy, other: Strategy | None, task: Task | str, opti
     if fixed := options.keys() & {"cluster", "evaluate_every", "until", "patience"}:
         raise UserError(f"check_strategy chooses {min(fixed)} itself: remove it")
     if other:
-        strategy = strategy.counting_in(other.unit)
+        strategy = traits_of(strategy).counting_in(other.unit)
     defaults: dict[str, Any] = {"batch_size": 12, "device": "cpu", "kernels": "torch", "evaluate_every": "1steps"}
     if isinstance(task, str):
         defaults |= {"task": task, "test_samples": 100}

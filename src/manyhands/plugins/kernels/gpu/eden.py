@@ -16,11 +16,12 @@ from manyhands.plugins.kernels.gpu.common import (
     store_scale,
     sum_by_halves,
 )
-from manyhands.updates import eden_codes, eden_scales
-from manyhands.updates.eden_codes import LEVELS, CodeLayout
+from manyhands.updates import eden_codes, eden_layout, eden_scales
+from manyhands.updates.eden_codes import LEVELS
+from manyhands.updates.eden_layout import CodeLayout
 from manyhands.utils.system.tensors import to_device
 
-BLOCK, WORDS, SEED_BYTES = map(tl.constexpr, (eden_codes.BLOCK, eden_codes.WORDS, eden_codes.SEED_BYTES))
+BLOCK, WORDS, SEED_BYTES = map(tl.constexpr, (eden_codes.BLOCK, eden_layout.WORDS, eden_codes.SEED_BYTES))
 NEGATIVE_ZERO, NAN, SMALLEST = map(tl.constexpr, (eden_codes.NEGATIVE_ZERO, eden_codes.NAN, eden_codes.SMALLEST))
 FIRST_MULTIPLIER, SECOND_MULTIPLIER = map(tl.constexpr, eden_codes.MULTIPLIERS)
 LEVEL_SHIFT, HIGHEST_LEVEL = map(tl.constexpr, (eden_scales.LEVEL_SHIFT, eden_scales.HIGHEST_LEVEL))

@@ -16,7 +16,7 @@ from torch.autograd.graph import increment_version
 from manyhands.learner.safety_net import DEVICE_CODING, TRITON, wants_plain
 from manyhands.plugins.kernels.gpu import child, on_cpu
 from manyhands.plugins.kernels.gpu.trials import CPU, IN_PYTORCH, SIGNS, Code, compare_with_cpu, import_kernels
-from manyhands.updates.eden_codes import CodeLayout
+from manyhands.updates.eden_layout import CodeLayout
 from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
 from manyhands.utils.system import terminal
 

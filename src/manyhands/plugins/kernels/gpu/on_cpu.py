@@ -6,7 +6,7 @@ from torch import Tensor
 
 from manyhands.updates import eden_codes, signs
 from manyhands.updates.compiled import compiled
-from manyhands.updates.eden_codes import CodeLayout
+from manyhands.updates.eden_layout import CodeLayout
 from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
 
 

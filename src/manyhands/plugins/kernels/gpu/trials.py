@@ -10,7 +10,7 @@ from torch import Tensor
 
 from manyhands.learner.fallback import failure
 from manyhands.updates import eden_codes, signs
-from manyhands.updates.eden_codes import CodeLayout
+from manyhands.updates.eden_layout import CodeLayout
 from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
 
 CPU = torch.device("cpu")

@@ -1,0 +1,99 @@
+"""Members that `Node`, `Strategy` and `Federated` had in earlier releases work, also in overrides."""
+
+from abc import ABC
+from dataclasses import dataclass, replace
+from typing import Any
+
+import pytest
+import torch
+
+from manyhands import Node, Specification, Strategy, lab
+from manyhands.strategies import DataParallel, FedAvg, LocalSGD, Zero
+from manyhands.strategies.federated import Federated
+from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.traits import traits_of
+
+pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated in manyhands")
+
+
+def make(kind: type[Node] = Node, **options: Any) -> Any:
+    runtime = Runtime(lab.prepare(Specification(task="mnist-mini/logistic", workers=2, samples=64, **options)))
+    return runtime.make_nodes(runtime.make_learner(), kind)(0)
+
+
+@pytest.mark.parametrize(("kind", "name"), [(Node, "spill"), (Strategy, "conductors"), (Federated, "first_replies")])
+def test_old_members_warn_and_are_not_listed(kind: type, name: str) -> None:
+    assert name not in dir(kind)
+    with pytest.warns(DeprecationWarning, match=name):
+        getattr(kind, name)
+
+
+def test_old_attributes_of_a_node_are_those_of_its_parts() -> None:
+    node = make()
+    node.job, node.mean_factor = 7, 0.5
+    node.optimizer_state = {"momentum": torch.ones(1)}
+    assert (node.timeline.job, node.weighting.factor, list(node.storage.optimizer_state)) == (7, 0.5, ["momentum"])
+    assert (node.everybody, node.ties, node.correction, node.mean_started) == (2, (), 1.0, False)
+    node.note_loss(2.0, samples=4, step=0)
+    Node.note_loss(node, 4.0, 4, 1)
+    assert node.account.mean_loss == 3.0
+
+
+def test_the_parts_of_a_node_use_what_a_cluster_overrides_in_the_old_place() -> None:
+    @dataclass(eq=False, kw_only=True)
+    class Mine(Node):
+        def note_loss(self, loss: Any, samples: int, step: int) -> None:
+            super().note_loss(2 * loss, samples, step)
+
+        @property
+        def model_bytes(self) -> int:
+            return super().model_bytes + 1
+
+    node = make(Mine)
+    node.meter.note_loss(2.0, 4, 0)
+    assert node.account.mean_loss == 4.0
+    assert node.storage.model_bytes == node.weights.nbytes + 1
+
+
+def test_strategies_and_their_classes_answer_old_questions() -> None:
+    assert (LocalSGD(period=5).cycle(4), FedAvg(fraction=0.5).rounds(3)) == (5, 6)
+    assert (Zero.shares_weights, DataParallel.pools_data, Strategy.pools_data) == (True, True, False)
+
+
+def test_the_trainer_gets_the_answers_of_a_subclass() -> None:
+    @dataclass(frozen=True, kw_only=True)
+    class Mine(FedAvg, ABC):
+        steps_locally = False
+
+        def epochs_per_round(self) -> float:
+            return 2 * super().epochs_per_round()
+
+    class Later(Mine):
+        def epochs_per_round(self) -> float:
+            return 3 * super().epochs_per_round()
+
+    strategy = Mine(fraction=0.25)
+    assert not traits_of(strategy).steps_locally
+    assert strategy.joint_steps
+    assert traits_of(replace(strategy, local_epochs=2)).rounds(3) == 3
+    assert traits_of(Later(fraction=0.25)).epochs_per_round() == 1.5
+
+
+def test_a_federated_method_overrides_steps_that_have_become_private() -> None:
+    class Mine(FedAvg):
+        def deadline_seconds(self) -> float:
+            return 2 * super().deadline_seconds()
+
+    assert Mine(deadline="3s")._deadline_seconds() == 6
+
+
+def test_an_option_still_sets_an_old_flag_and_is_named() -> None:
+    @dataclass(frozen=True, kw_only=True)
+    class Mine(LocalSGD):
+        pools_data: bool = False
+        sharded: bool = True
+        cycle: int = 3
+
+    with pytest.warns(UserWarning, match="the option (pools_data|sharded) of Mine"):
+        traits = traits_of(Mine(pools_data=True, period=2))
+    assert (traits.pools_data, traits.sharded, traits.cycle(4)) == (True, False, 2)
