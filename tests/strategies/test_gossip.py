@@ -1,10 +1,13 @@
 """Gossip with compressed messages."""
 
 from pathlib import Path
+from textwrap import dedent
+from typing import Any
 
 import pytest
 
-from manyhands import Simulated, Specification, train
+from manyhands import Simulated, Specification, Strategy, train
+from manyhands.nodes import node
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 
@@ -22,3 +25,16 @@ def test_strong_compression_does_not_diverge(compression: str, order: str, tmp_p
     losses = [row["train_loss"] for row in RunFolder(train(specification, out=tmp_path / "run")).read_history()[1:]]
     assert losses == sorted(losses, reverse=True)
     assert losses[-1] < 0.5
+
+
+def test_the_example_at_the_top_of_the_nodes_module_is_gossip(tmp_path: Path) -> None:
+    example: dict[str, Any] = {}
+    exec(dedent(str(node.__doc__).split("::\n\n")[1].partition("\n\n")[0]), example)
+    ring = type("Ring", (Strategy,), {"worker": example["worker"], "__module__": __name__})
+    losses = []
+    for strategy in (ring(), "gossip:order=adapt-then-combine"):
+        specification = Specification(
+            task="mnist-mini/logistic", strategy=strategy, workers=4, epochs=1, samples=256, lr=0.1
+        )
+        losses.append(train(specification, out=tmp_path / str(len(losses)), quiet=True).history[-1]["test_loss"])
+    assert losses[0] == pytest.approx(losses[1], rel=1e-5)
