@@ -18,7 +18,8 @@ DURATIONS = ROOT / "tests" / "durations.json"
 """the seconds of each file, with its fixtures, while `PROCESSES` files share two cores"""
 PROCESSES = 3
 """They keep two cores busy, because many tests wait for other programs."""
-NEW_FILE_SECONDS = 30
+NEW_FILE_SECONDS = 150
+"""for a file that was never timed. It is that of a long one, so that new files cannot make the gate overrun"""
 PART_MINUTES = 25
 """of the tests in one part of a full run. That leaves time for the installation, and for slower machines"""
 LONGEST_FILE = 1.2
