@@ -141,6 +141,20 @@ def has_a_large_buffer():
     return float(model.mask.mean()), sent, said()
 
 
+def changes_a_buffer_late():
+    """For each pass, the buffer that it has used, and whether it has waited for rank 0; and what was said."""
+    model, said, seen = network(), listening(), []
+    model.register_buffer("shift", torch.zeros(3))
+    net, optimizer = wrap(model, TWO_BITS), adam(model)
+    model.register_forward_pre_hook(lambda *_: seen.append([int(model.shift[0])]))
+    for number in range(9):
+        model.shift += number == 5 or (number, own_rank()) == (7, 0)
+        with patch.object(dist, "_broadcast_coalesced", wraps=dist._broadcast_coalesced) as broadcast:
+            step(net, optimizer)
+        seen[-1].append(broadcast.call_count)
+    return seen, said(), dict(model.state_dict())
+
+
 def registers_a_hook_late():
     net, calls = wrap(model := network(), TWO_BITS), []
     step(net, optimizer := adam(model))
@@ -188,7 +202,7 @@ def everything(combinations, features):
     results["sparse"] = [gradient_of(strategy, is_sparse=True) for strategy in (TWO_BITS, None)]
     results["unlike"] = [gradient_of_unlike_features(strategy) for strategy in (TWO_BITS, None)]
     results["two models"] = gradients_of_interleaved_models()
-    results["buffer"] = has_a_large_buffer()
+    results["buffer"], results["late buffer"] = has_a_large_buffer(), changes_a_buffer_late()
     for habits in combinations:
         results[str(habits)] = [train_with(habits, strategy) for strategy in (TWO_BITS, None)]
     for feature in features:
@@ -254,6 +268,14 @@ def test_large_features_do_not_hide_the_gradients_of_small_ones(ranks):
     assert errors[1:].max() < 0.3
     assert not ours[:, 0].any()
     assert_same_bits(ours, ranks[1]["unlike"][0])
+
+
+def test_no_pass_waits_for_buffers_until_they_have_differed(ranks):
+    (first, said, state), (second, _, other_state) = (rank["late buffer"] for rank in ranks)
+    assert first == [[0, 0]] * 5 + [[1, 0], [1, 0], [2, 0], [2, 2]]
+    assert second == [[0, 0]] * 5 + [[1, 0], [1, 0], [1, 0], [2, 2]]
+    assert said.count("different buffers in the last pass") == 1
+    assert_same_bits(state, other_state)
 
 
 def test_a_large_buffer_travels_only_if_it_differs(ranks):

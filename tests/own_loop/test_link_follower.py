@@ -1,5 +1,6 @@
 """When the ranks meet and measure the link, on a clock that only the test advances."""
 
+from functools import partial
 from types import SimpleNamespace
 
 from manyhands.own_loop.link import WorkersLink
@@ -21,7 +22,9 @@ def follow(steps, exchange_seconds=1.0, meeting_seconds=0.01):
         seen.measurements += 1
         return LINK._replace(exchange_seconds=exchange_seconds)
 
-    follower = LinkFollower(LINK, 0.1, gather=gather, measure=measure, clock=lambda: seen.now)
+    follower = LinkFollower(
+        LINK, 0.1, start_gather=lambda own: partial(gather, own), measure=measure, clock=lambda: seen.now
+    )
     for number, seconds in enumerate(steps, 1):
         seen.now += seconds
         if follower.after_step():

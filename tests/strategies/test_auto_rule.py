@@ -70,6 +70,26 @@ def test_an_unchanged_script_streams_only_if_compressed_gradients_are_clearly_wo
     assert unchanged(10, last_share=0.8).startswith("streaming-sgd")  # nothing hides a large embedding
 
 
+@pytest.mark.parametrize("workers", [8, 16, 64])
+def test_many_hosts_take_slices_and_spend_a_spare_link_on_the_way_back(workers):
+    choices = dict.fromkeys(unchanged(link / 4, workers=workers).partition("=")[2] for link in range(4, 17))
+    assert list(choices)[-2:] == ["eden:2,back=4", "eden:2"]
+
+
+def test_the_rule_counts_the_second_rounding_and_the_second_trip():
+    shares = [
+        expected_efficiency(AllReduce(compression=f"eden:2{way}"), 8) for way in ("", ",back=4", ",reduce=gather")
+    ]
+    assert shares == pytest.approx([0.92, 0.96, 0.96], abs=0.005)
+    assert "gather" not in unchanged(3, workers=4)
+    options = {"workers": 4, "latency": 0.03, "eden_seconds": 1e-3, "allowed": frozenset({"eden"})}
+    assert "gather" in chosen(1, **options).strategy
+
+
+def test_two_far_hosts_keep_one_set_of_weights():
+    assert "eden" in unchanged(10, latency=0.037, step_seconds=0.25)
+
+
 def test_an_unchanged_script_needs_thirteen_bytes_per_weight_to_stream():
     assert unchanged(30, free_memory=14e6).startswith("streaming-sgd")
     assert unchanged(30, free_memory=12e6).endswith("eden:1")

@@ -20,7 +20,8 @@ SQUARED_ERRORS = {1: 1 - 2 / pi, 2: 0.1175, 4: 0.01154}
 @pytest.fixture(autouse=True)
 def small_tensors_are_coded(monkeypatch):
     monkeypatch.setattr(eden_coder, "_exact_tensors", lambda shapes: set())
-    monkeypatch.setattr(eden_coder, "_parts", eden_coder._parts.__wrapped__)
+    for cached in ("_pieces", "_gathered_parts"):
+        monkeypatch.setattr(eden_coder, cached, getattr(eden_coder, cached).__wrapped__)
 
 
 def mean_of(bits, *vectors, shapes=None):

@@ -468,6 +468,7 @@ REVISIONS: dict[int, Revision] = {
     40: Revision("draws new clients, batches and noise after --pretrained on the same data", _repeated_its_draws),
     41: Revision("gives eden scales for all rows and columns, and sends its gradients during the backward pass", _eden),
     CODED_LABELS: Revision("finds the classes of yes-or-no models, and of labels in other forms", _corrects("labels")),
+    43: Revision("lets more than two workers with eden each average a slice, and sends its buckets directly", _eden),
 }
 
 

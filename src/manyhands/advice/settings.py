@@ -62,7 +62,7 @@ class Setting:
     @property
     def _compression(self) -> str:
         compression = self.strategy.compression
-        if isinstance(compression, Eden):
+        if isinstance(compression, Eden) and (self.is_from_rule or compression == Eden(compression.bits)):
             return f"{compression.bits}-bit"
         return compression.name if self.is_from_rule else str(compression)
 

@@ -127,6 +127,31 @@ class HalfRing(Collective):
 REDUCE_SCATTER, ALL_GATHER = HalfRing(0), HalfRing(1)
 
 
+@dataclass(frozen=True)
+class Slices(Collective):
+    """Each worker sends a slice straight to its owner, which sends the mean straight back to all.
+
+    The fields have the size of each worker's slice on these trips. `traffic` divides its numbers in their proportions.
+    """
+
+    there: tuple[int, ...]
+    back: tuple[int, ...]
+
+    def traffic(self, workers: int, numbers: float) -> list[Traffic]:
+        return [self._traffic_of(rank, numbers) for rank in range(workers)]
+
+    def _traffic_of(self, rank: int, numbers: float) -> Traffic:
+        there, back = self.there, self.back
+        unit, others = numbers / (sum(there) + sum(back)), [other for other in range(len(there)) if other != rank]
+        to = {other: unit * (there[other] + back[rank]) for other in others if there[other] or back[rank]}
+        received = sum(there[rank] + back[other] for other in others)
+        return Traffic(to, unit * received, sum(bool(there[other]) + bool(back[rank]) for other in others))
+
+    def as_gathered(self, numbers: int) -> int:
+        """Return the numbers of an all-gather that keeps a link as busy as the largest slice does."""
+        return numbers * len(self.there) * (max(self.there) + max(self.back)) // (sum(self.there) + sum(self.back))
+
+
 def _ring_traffic(workers: int, numbers: float, omitted: Sequence[int]) -> list[Traffic]:
     """In each phase, worker r sends all parts to the next worker, but not part r + ``omitted``."""
     each, longer = divmod(numbers, workers)

@@ -1,7 +1,7 @@
 """The coding of a node's messages. Statistics at the end of a vector always travel as they are."""
 
 from collections.abc import AsyncIterator, Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor
@@ -13,7 +13,7 @@ from manyhands.nodes.storage import Storage
 from manyhands.tasks.shapes import hooks_on
 from manyhands.updates.chunks import Piece
 from manyhands.updates.compression import Coder, Compression, MeanOver, Uncompressed, Use
-from manyhands.updates.eden import bits_in_buckets
+from manyhands.updates.eden import Eden
 from manyhands.updates.eden_coder import EdenCoder
 from manyhands.updates.effects import note_effect
 from manyhands.updates.exchange import Carrier, ChunkedMean, Update, WholeCarrier
@@ -82,13 +82,13 @@ class Compressor:
 
     def gradient_coder(self) -> EdenCoder | None:
         """Return the coder of `Node.mean_gradient`'s buckets, if they travel coded. Tensors with hooks get masks."""
-        if not (bits := bits_in_buckets(self.compression)) or len(self.workers) == 1:
+        if type(self.compression) is not Eden or len(self.workers) == 1:
             return None
         note_effect("compression")
         parameters = self.learner.state.parameters if self.learner else ()
         masked = frozenset(number for number, parameter in enumerate(parameters) if hooks_on(parameter)[0])
-        shapes, place = self.storage.layout.shapes, self.workers.index(self.rank)
-        return EdenCoder(shapes=shapes, bits=bits, seed=self.seed, worker=place, masked=masked)
+        coder = self.compression.coder(self.storage.layout.shapes, len(self.workers))
+        return replace(coder, seed=self.seed, worker=self.workers.index(self.rank), masked=masked)
 
     async def mean_pieces(
         self,
@@ -135,6 +135,10 @@ class Compressor:
             return await calls.all_combine(part, combine)
 
         with self.meter.compressing("mean", vector.numel()):
+            eden, place = self.compression, self.workers.index(self.rank)
+            if isinstance(eden, Eden) and eden.bits_back(len(self.workers)) and over == "workers":
+                self.meter.compressions[Use("add", vector.numel())] += 1
+                return await eden.mean_by_slices(vector, coder, place, calls.all_to_all, calls.all_combine)
             return await coder.mean(vector, all_reduce, all_combine, over)
 
     def _coder(self, stream: str, size: int, decay: float = 1.0) -> Coder:

@@ -786,8 +786,8 @@ class Node(ClusterCalls):
         if not (coder := self.compressor.gradient_coder()):
             return await self._mean_on_wire(gradient)
         with self.meter.compressing("mean", len(gradient)):
-            message = coder.encode(gradient * self.weighting.factor, next_count(self.state, CODED_STEPS))
-            return await self._all_combine(message, coder.mean_of)
+            step = next_count(self.state, CODED_STEPS)
+            return await coder.mean(gradient * self.weighting.factor, step, self._all_to_all, self._all_combine)
 
     def _mean_pieces(
         self, update: Update, collective: Collective, stream: str, decay: float, over: MeanOver

@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.optim import LBFGS
 
 from manyhands.clusters.processes.account import Timestamp
+from manyhands.clusters.processes.channel import BackgroundGather
 from manyhands.clusters.processes.ddp import sparse_bytes
 from manyhands.clusters.processes.notices import inform
 from manyhands.learner.state import checksum
@@ -25,7 +26,7 @@ from manyhands.own_loop.checks import ENDLESS, not_optimized
 from manyhands.own_loop.coding_time import eden_seconds
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.link import WorkersLink, measure_link
-from manyhands.own_loop.link_follower import LinkFollower, is_other_link
+from manyhands.own_loop.link_follower import Gathering, LinkFollower, is_other_link
 from manyhands.own_loop.mean import WorkersMean
 from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.steps.step import LoopStep
@@ -132,6 +133,7 @@ class StrategyChooser:
         self._changed_link: WorkersLink | None = None
         """the cause of a later trial, while that runs"""
         self._follower: LinkFollower | None = None
+        self._paces: BackgroundGather | None = None
         self._first_buffers: list[object] = []
         """their checksums after the trial's first step"""
         self._trial = ALL_REDUCE
@@ -216,7 +218,7 @@ class StrategyChooser:
         self._follower = self._follower or LinkFollower(
             link,
             self.choice.seconds_per_step,
-            gather=partial(self._job.gather, CALL, may_take_long=True),
+            start_gather=self._start_gather,
             measure=self._measure_again,
             clock=lambda: self._node.watch.now() / 1e9,
         )
@@ -224,6 +226,16 @@ class StrategyChooser:
         self._changed_link = self._follower.after_step()
         if meets:
             self._node.timer.lap("waiting", "for all")
+
+    def _start_gather(self, numbers: Sequence[float]) -> Gathering:
+        """Ranks that average each gradient have the numbers after the next step. Others must wait for each other."""
+        if not self._node.capabilities.keeps_replicas_equal:
+            return partial(self._job.gather, CALL, numbers, may_take_long=True)
+        everybody = self._node.links.groups[range(self._node.grid.world)]
+        assert everybody
+        self._paces = self._paces or BackgroundGather(everybody, len(numbers))
+        self._paces.start(numbers)
+        return self._paces.result
 
     def _measure_again(self) -> WorkersLink:
         self._node.await_mean()  # its messages would share the link

@@ -1,9 +1,8 @@
 """Notices that the link has changed since ``auto`` has made its choice."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from math import ceil
 from statistics import median
-from typing import Any
 
 from manyhands.own_loop.link import WorkersLink
 from manyhands.strategies.auto import TOLERATED_WAITING
@@ -18,13 +17,15 @@ OTHER_LINK = 1.3
 """the factor by which the time of an exchange must change"""
 MEETING_LATENCIES = 10
 SHORTEST_STEP = 1e-3
+Gathering = Callable[[], Sequence[Sequence[float]]]
 
 
 class LinkFollower:
     """The ranks compare their steps now and then, and measure the link if these have become slower.
 
     A faster link need not show in the steps, so they also measure it about once in a minute. All decisions follow from
-    what the ranks ``gather`` and ``measure`` together. ``step_seconds``: as expected on this ``link``.
+    what the ranks gather and ``measure`` together. ``step_seconds``: as expected on this ``link``. ``start_gather`` is
+    called a step before each meeting, and returns a function that gives the numbers of all ranks.
     """
 
     def __init__(
@@ -32,12 +33,13 @@ class LinkFollower:
         link: WorkersLink,
         step_seconds: float,
         *,
-        gather: Callable[[Any], list[Any]],
+        start_gather: Callable[[Sequence[float]], Gathering],
         measure: Callable[[], WorkersLink],
         clock: Callable[[], float],
     ) -> None:
         self._link, self._usual_step = link, step_seconds
-        self._gather, self._measure, self._clock = gather, measure, clock
+        self._start_gather, self._measure, self._clock = start_gather, measure, clock
+        self._gathering: Gathering = list
         self._steps: list[float] = []
         """the seconds of each since the last meeting"""
         self._step_began = self._measured_at = clock()
@@ -52,15 +54,19 @@ class LinkFollower:
     def after_step(self) -> WorkersLink | None:
         """Return the link if it has changed."""
         self._steps.append(self._clock() - self._step_began)
+        if self.meets_after_next_step:
+            self._gathering = self._start_gather(self._report())
         changed = self._meet() if len(self._steps) == self._interval else None
         self._step_began = self._clock()
         return changed
 
+    def _report(self) -> tuple[float, float, bool]:
+        is_overdue = self._clock() - self._measured_at > max(MOST_SECONDS, self._measuring_seconds / MEASURING_SHARE)
+        return median(self._steps[-FEWEST_STEPS:]), self._meeting_seconds, is_overdue
+
     def _meet(self) -> WorkersLink | None:
         began = self._clock()
-        is_overdue = began - self._measured_at > max(MOST_SECONDS, self._measuring_seconds / MEASURING_SHARE)
-        own = median(self._steps[-FEWEST_STEPS:]), self._meeting_seconds, is_overdue
-        steps, meetings, are_overdue = zip(*self._gather(own), strict=True)
+        steps, meetings, are_overdue = zip(*self._gathering(), strict=True)
         self._meeting_seconds = self._clock() - began
         step_seconds = max(steps)
         self._steps = []

@@ -16,7 +16,7 @@ from manyhands.strategies.diloco import DiLoCo
 from manyhands.strategies.local_sgd import LocalSGD
 from manyhands.strategies.streaming_sgd import StreamingSGD
 from manyhands.updates.compression import Uncompressed
-from manyhands.updates.eden import USUAL_BUCKET, VARIANCES, Eden
+from manyhands.updates.eden import BUCKETS, SLICES_CODE_LIKE, USUAL_BUCKET, USUAL_TILE, VARIANCES, Eden
 from manyhands.utils.config.units import format_seconds, format_size
 from manyhands.utils.errors import UserError
 
@@ -113,7 +113,7 @@ class TrainingConditions:
     compression_seconds: float | None = None
     """what e3m0 adds to the computation of one exchange; default: its time on one CPU core for each rank"""
     eden_seconds: float | None = None
-    """the same for eden, if it was measured"""
+    """the same for eden without slices, if it was measured"""
     eden_bytes: Mapping[int, int] | None = None
     """a worker's messages by their bits, with scales, exact tensors and sparse gradients; default: only the blocks"""
     backward: DdpConditions = DdpConditions(buckets=((1.0, 0.0),))
@@ -187,7 +187,7 @@ def choose(conditions: TrainingConditions) -> StrategyChoice:
     longest = (conditions.steps or ASSUMED_STEPS) // FEWEST_EXCHANGES
     choices = [every_step] if AllReduce.name in allowed else []
     if COMPRESSED in allowed:
-        choices += [_compressed(conditions, bits) for bits in VARIANCES]
+        choices += [_compressed(conditions, eden) for eden in _eden_choices(conditions.workers)]
     least_worth = WORTH_TWO_MODELS * max(choice.worth for choice in choices) if choices and conditions.ddp else 0
     prefers_diloco = conditions.optimizer_is_plain and conditions.workers <= FEW_WORKERS and DiLoCo.name in allowed
     if StreamingSGD.name in allowed and not prefers_diloco:
@@ -207,7 +207,7 @@ def expected_efficiency(strategy: Strategy, workers: int, *, is_adaptive: bool =
     if workers == 1 or strategy == AllReduce():
         return 1.0
     if isinstance(strategy.compression, Eden) and strategy == AllReduce(compression=strategy.compression):
-        return compressed_efficiency(strategy.compression.bits)
+        return compressed_efficiency(strategy.compression, workers)
     if type(strategy) is StreamingSGD:
         return streaming_efficiency(workers, strategy.period, strategy.overlap)
     if type(strategy) is LocalSGD and strategy.period != "epoch":
@@ -217,15 +217,24 @@ def expected_efficiency(strategy: Strategy, workers: int, *, is_adaptive: bool =
     return None
 
 
-def compressed_efficiency(bits: int) -> float:
-    """Like `efficiency`, for all-reduce with eden. Its noise averages out over the workers as that of samples does."""
-    return 1 / (1 + NOISE_COST * VARIANCES[bits])
+def compressed_efficiency(eden: Eden, workers: int) -> float:
+    """Like `efficiency`, for all-reduce with eden.
+
+    The noise of the workers' messages averages out as that of their samples does. That of the way back does not, so it
+    counts as much again.
+    """
+    noise = (1 + VARIANCES[eden.bits]) * (1 + VARIANCES.get(eden.bits_back(workers), 0)) - 1
+    return 1 / (1 + NOISE_COST * noise)
 
 
 def bucket_bytes(weights: int, gradient_bytes: int, workers: int, bandwidth: float, latency: float) -> float:
-    """The size of DDP's buckets for compressed gradients. Nothing hides the last one, but each needs a round trip."""
-    sending = (workers - 1) * _eden_bytes(weights, bits=2) / bandwidth
-    count = min(MOST_BUCKETS, ceil(sending / max(SHORTEST_MESSAGE, latency)))
+    """Return the size of DDP's buckets for compressed gradients. Nothing hides the last one, but each adds messages.
+
+    ``latency``: 0 unless each bucket waits for the one before, as with NCCL.
+    """
+    sending = 2 * (workers - 1) / workers * _eden_bytes(weights, bits=2) / bandwidth
+    most, trips = (BUCKETS, 2) if Eden().bits_back(workers) else (MOST_BUCKETS, 1)
+    count = min(most, ceil(sending / trips / max(SHORTEST_MESSAGE, latency)))
     return min(USUAL_BUCKET, gradient_bytes / count)
 
 
@@ -318,21 +327,40 @@ def _all_reduce(conditions: TrainingConditions) -> StrategyChoice:
     return StrategyChoice(strategy="all-reduce", reason=reason, seconds_per_step=seconds, worth=worth)
 
 
-def _compressed(conditions: TrainingConditions, bits: int) -> StrategyChoice:
-    others, ddp = conditions.workers - 1, conditions.ddp or conditions.backward
-    size = conditions.eden_bytes[bits] if conditions.eden_bytes else _eden_bytes(conditions.weights, bits)
-    messages = len(ddp.buckets)
-    sending = _after_backward_pass(ddp, others * (size + messages * MESSAGE_BYTES) / conditions.bandwidth)
-    waiting = sending + others * conditions.latency + _broadcast_seconds(conditions)
-    seconds = conditions.step_seconds + EDEN_WORK[bits] * _eden_seconds(conditions) + waiting
+def _eden_choices(workers: int) -> Iterator[Eden]:
+    """Yield each number of bits. Where it takes slices, also yield it without them, and with more bits back."""
+    for bits in VARIANCES:
+        yield (plain := Eden(bits))
+        if plain.bits_back(workers):
+            yield Eden(bits, reduce="gather")
+        if 2 * bits in VARIANCES and (finer := Eden(bits, back=2 * bits)).bits_back(workers):
+            yield finer
+
+
+def _compressed(conditions: TrainingConditions, eden: Eden) -> StrategyChoice:
+    workers, ddp = conditions.workers, conditions.ddp or conditions.backward
+    size, trips, coding = _message_bytes(conditions, eden.bits), 1, EDEN_WORK[eden.bits] * _eden_seconds(conditions)
+    if back := eden.bits_back(workers):
+        tile = max(USUAL_TILE, conditions.weights / len(ddp.buckets) / workers)
+        scales = 4 * conditions.weights / sqrt(tile)
+        size, trips = (size + _message_bytes(conditions, back) + 2 * scales) / workers, 2
+        coding = (coding + EDEN_WORK[back] * _eden_seconds(conditions)) / 2 * (1 + SLICES_CODE_LIKE) / (1 + workers)
+    messages = trips * len(ddp.buckets)
+    sending = _after_backward_pass(ddp, (workers - 1) * (size + messages * MESSAGE_BYTES) / conditions.bandwidth)
+    waiting = sending + trips * conditions.latency + _broadcast_seconds(conditions)
+    seconds = conditions.step_seconds + coding + waiting
     if ddp.is_processor_busy:
         seconds += messages * conditions.message_seconds
     return StrategyChoice(
-        strategy=f"{AllReduce.name}:compression={Eden.name}:{bits}",
+        strategy=f"{AllReduce.name}:compression={eden}",
         reason=f"{_times(conditions)}; this choice should wait {100 * waiting / seconds:.0f} % of the time",
         seconds_per_step=seconds,
-        worth=compressed_efficiency(bits) * _alone_seconds(conditions) / seconds,
+        worth=compressed_efficiency(eden, workers) * _alone_seconds(conditions) / seconds,
     )
+
+
+def _message_bytes(conditions: TrainingConditions, bits: int) -> float:
+    return conditions.eden_bytes[bits] if conditions.eden_bytes else _eden_bytes(conditions.weights, bits)
 
 
 def _after_backward_pass(ddp: DdpConditions, sending: float) -> float:

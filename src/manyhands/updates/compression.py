@@ -40,6 +40,8 @@ MeanOver = Literal["workers", "senders"]
 """what a mean of sparse messages divides each sum by: all workers, or those that have sent this number"""
 AllReduce = Callable[["Tensor"], Awaitable["Tensor"]]
 """returns the mean over all workers of a tensor that each of them passes"""
+AllToAll = Callable[["Tensor"], Awaitable["Sequence[Tensor]"]]
+"""gives each worker its row of a matrix [workers, m], and returns the row from each"""
 AllCombine = Callable[["Tensor", Callable[["Sequence[Tensor]"], "Tensor"]], Awaitable["Tensor"]]
 """returns what a function makes of the tensors of all workers, in the order of ranks"""
 

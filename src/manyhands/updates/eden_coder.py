@@ -1,26 +1,28 @@
 """Codes the gradients of a model with ``eden``, for the simulation, real processes and scripts alike.
 
-A message has the code of `eden_codes`, then the exact tensors and the notes in float32, and then the masks. What a
-tensor becomes does not depend on the others in its message, so DDP's buckets do not affect the result.
+Either each worker gathers the messages of all others, see `eden_parts`, or it averages a slice, see `eden_slices`.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import lru_cache, reduce
-from itertools import accumulate, compress
+from functools import lru_cache, partial
+from itertools import accumulate
 from math import prod
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor
+from torch.nn.utils.rnn import pad_sequence
 
 from manyhands.updates import chunks, eden_codes
-from manyhands.updates.eden_codes import SEED_BYTES
+from manyhands.updates.compression import AllCombine, AllToAll
 from manyhands.updates.eden_layout import CodedTensor
+from manyhands.updates.eden_parts import CodedPart, CodedPiece
+from manyhands.updates.eden_slices import Shape, SlicedPart, Tile, tiles_of
 from manyhands.utils import seeds
 
-Shape = tuple[int, ...]
+T = TypeVar("T")
+Part = CodedPart | SlicedPart
 SMALL, NARROW = 256, 8
 """A matrix with fewer numbers, or with fewer rows or columns, may travel exactly, as a vector may."""
 LEAST_EXACT_BYTES, EXACT_BITS = 2**13, 0.25
@@ -29,44 +31,11 @@ MOST_IN_VECTORS = 0.25
 """the share of the weights up to which coded vectors get a scale for each number. Beyond it, they get masks"""
 
 
-class CodedPart:
-    """Consecutive tensors of a vector that travel in one message, and some notes: exact numbers of the caller."""
+class Slicing(NamedTuple):
+    """How workers that each average a slice return its mean."""
 
-    def __init__(self, pieces: Sequence["_Piece"], start: int, bits: int, notes: int) -> None:
-        self._sizes = [prod(piece.tensor.shape) for piece in pieces]
-        self._are_exact = [piece.is_exact for piece in pieces]
-        self._are_masked = [piece.is_masked for piece in pieces]
-        self.span, self.notes = slice(start, start + sum(self._sizes)), notes
-        coded = [piece.tensor for piece in pieces if not piece.is_exact]
-        self._layout = eden_codes.layout_at(tuple(one._replace(start=one.start - start) for one in coded), bits)
-        exact_numbers = sum(compress(self._sizes, self._are_exact)) + notes
-        masks = (-(-size // 8) for size in compress(self._sizes, self._are_masked))
-        self._sections = [self._layout.message_bytes, 4 * exact_numbers, *masks]
-        self.message_bytes = sum(self._sections)
-
-    def encode(self, vector: Tensor, notes: Tensor, seed: int, message: Tensor) -> None:
-        """Write the message for the `span` of a vector of any floating type, and for the notes, float32."""
-        numbers = vector[self.span]
-        tensors = numbers.split_with_sizes(self._sizes)
-        code, exact, *masks = message.split_with_sizes(self._sections)
-        eden_codes.encode(numbers, self._layout, seed, code)
-        if len(exact):
-            exact.copy_(torch.cat([*compress(tensors, self._are_exact), notes[: self.notes]]).float().view(torch.uint8))
-        for tensor, mask in zip(compress(tensors, self._are_masked), masks, strict=True):
-            mask.copy_(eden_codes.packed(F.pad(tensor != 0, (0, -len(tensor) % 8)).view(8, -1)))
-
-    def decode_mean(self, messages: Tensor, vector: Tensor, notes: Tensor) -> None:
-        """Write the mean of the messages, uint8 [workers, bytes], to the `span` of a vector and to the notes."""
-        numbers = vector[self.span]
-        tensors = numbers.split_with_sizes(self._sizes)
-        codes, exact, *masks = messages.split_with_sizes(self._sections, dim=1)
-        eden_codes.decode_mean(codes, self._layout, numbers)
-        if exact.numel():
-            mean = reduce(torch.add, (row.clone().view(torch.float32) for row in exact)).mul_(1 / len(messages))
-            targets = [*compress(tensors, self._are_exact), notes[: self.notes]]
-            torch._foreach_copy_(targets, mean.split_with_sizes(list(map(len, targets))))
-        for tensor, mask in zip(compress(tensors, self._are_masked), masks, strict=True):
-            tensor.mul_(eden_codes.unpacked(reduce(torch.bitwise_or, mask)).flatten()[: len(tensor)])
+    workers: int
+    bits_back: int
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,6 +44,8 @@ class EdenCoder:
 
     shapes: tuple[Shape, ...]
     bits: int
+    slicing: Slicing | None = None
+    """None if each worker gathers the whole messages of all others"""
     seed: int = 0
     worker: int = 0
     masked: frozenset[int] = frozenset()
@@ -84,38 +55,55 @@ class EdenCoder:
     because long ones may be flattened parts of matrices"""
 
     def seed_of(self, step: int) -> int:
-        """Return the seed of all of this worker's messages in a step."""
+        """Return the seed of all of this worker's messages in a step, except for the means of slices."""
         return seeds.entropy(self.seed, "eden", self.worker, step)
 
-    def parts(self, numbers: Sequence[int], strides: Sequence[Shape | None] = ()) -> list[CodedPart]:
-        """Divide a vector that has the tensors with these numbers. The last part has a note for each tensor.
+    def seed_of_means(self, step: int) -> int:
+        """Return the seed for the way back. It is the same for all slices, so one process can code them together."""
+        return seeds.entropy(self.seed, "eden", "means", step)
+
+    def parts(self, numbers: Sequence[int], strides: Sequence[Shape | None] = ()) -> Sequence[Part]:
+        """Divide a vector that has the tensors with these numbers. The parts also carry a note for each tensor.
 
         ``strides``: of each tensor in the vector, if some are not contiguous.
         """
-        return _parts(self.shapes, self.bits, self.masked, self.is_gradient, tuple(numbers), tuple(strides))
+        order = tuple(strides) or (None,) * len(numbers)
+        if self.slicing:
+            return _sliced_parts(self._model, self.bits, self.slicing, tuple(numbers), order)
+        return _gathered_parts(self._model, self.bits, tuple(numbers), order)
 
     @property
-    def _whole(self) -> list[CodedPart]:
+    def _model(self) -> "_Model":
+        return _Model(self.shapes, self.masked, self.is_gradient)
+
+    @property
+    def whole(self) -> Sequence[Part]:
+        """The parts of a vector of the whole model."""
         return self.parts([number for number, shape in enumerate(self.shapes) if prod(shape)])
 
     @property
     def payload_bytes(self) -> int:
-        """The bytes for the whole model in any buckets. Like other headers, the seeds do not count."""
-        return sum(part.message_bytes - SEED_BYTES for part in self._whole)
+        """The bytes for the whole model in any buckets: of a message to gather, or of all slices there and back."""
+        return sum(part.payload_bytes for part in self.whole)
+
+    # ---- the whole model, where one process has the messages of all workers
 
     def encode(self, vector: Tensor, step: int) -> Tensor:
         """Return the messages for a vector of the whole model, as one tensor."""
-        parts, notes = self._whole, vector.new_zeros(len(self.shapes))
-        lengths = [part.message_bytes for part in parts]
+        return self._encode(self.whole, vector, step)
+
+    def _encode(self, parts: Sequence[Part], vector: Tensor, step: int) -> Tensor:
+        lengths, notes = [part.message_bytes for part in parts], vector.new_zeros(len(self.shapes))
         message = vector.new_empty(sum(lengths), dtype=torch.uint8)
         if not vector.is_meta:
+            numbers = vector.detach().contiguous()
             for part, section in zip(parts, message.split_with_sizes(lengths), strict=True):
-                part.encode(vector.detach(), notes, self.seed_of(step), section)
+                part.encode(numbers, notes, self.seed_of(step), section)
         return message
 
-    def mean_of(self, messages: Sequence[Tensor]) -> Tensor:
-        """Return the mean of the vectors that `encode` has got at some workers, float32."""
-        parts, mean = self._whole, messages[0].new_empty(sum(map(prod, self.shapes)), dtype=torch.float32)
+    def mean_of(self, messages: Sequence[Tensor], step: int = 0) -> Tensor:
+        """Return the mean of the vectors that `encode` has got at some workers, float32. Slices are rounded again."""
+        parts, mean = self.whole, self._empty_mean(messages[0])
         if mean.is_meta:
             return mean
         lengths, notes = [part.message_bytes for part in parts], mean.new_empty(len(self.shapes))
@@ -123,49 +111,131 @@ class EdenCoder:
             if message.shape != (sum(lengths),):  # it comes from another machine
                 raise RuntimeError(f"eden expected {sum(lengths)} bytes, not {list(message.shape)}")
         for part, sections in zip(parts, torch.stack(list(messages)).split_with_sizes(lengths, dim=1), strict=True):
-            part.decode_mean(sections, mean, notes)
+            if isinstance(part, CodedPart):
+                part.decode_mean(sections, mean, notes)
+            else:
+                part.decode(part.average_all(sections, self.seed_of_means(step)), mean, notes)
+        return mean
+
+    def rounded(self, vector: Tensor, step: int) -> Tensor:
+        """Return a vector as it reaches the owners of its slices."""
+        result, notes = self._empty_mean(vector), vector.new_empty(len(self.shapes))
+        for part in () if vector.is_meta else self.whole:
+            assert isinstance(part, SlicedPart)
+            part.decode_sent(self._encode([part], vector, step), result, notes)
+        return result
+
+    def _empty_mean(self, like: Tensor) -> Tensor:
+        return like.new_empty(sum(map(prod, self.shapes)), dtype=torch.float32)
+
+    # ---- the whole model, with a node's collective operations
+
+    async def mean(self, vector: Tensor, step: int, all_to_all: AllToAll, all_combine: AllCombine) -> Tensor:
+        """Return the mean of all workers' vectors, float32. Slices are padded to the longest one."""
+        if not self.slicing:
+            return await all_combine(self.encode(vector, step), self.mean_of)
+        parts = [part for part in self.whole if isinstance(part, SlicedPart)]
+        answers = []
+        for part in parts:
+            messages = self._encode([part], vector, step).split_with_sizes(part.bytes_there)
+            received = torch.stack(list(await all_to_all(pad_sequence(list(messages), batch_first=True))))
+            answers.append(received.new_zeros(max(part.bytes_back)))
+            if not vector.is_meta:
+                there, back = part.bytes_there[self.worker], part.bytes_back[self.worker]
+                part.average(self.worker, received[:, :there], self.seed_of_means(step), answers[-1][:back])
+        return await all_combine(torch.cat(answers), partial(self._decode_padded, parts))
+
+    def _decode_padded(self, parts: Sequence[SlicedPart], answers: Sequence[Tensor]) -> Tensor:
+        mean, start = self._empty_mean(answers[0]), 0
+        for part in [] if mean.is_meta else parts:
+            sections = [answer[start : start + size] for answer, size in zip(answers, part.bytes_back, strict=True)]
+            part.decode(torch.cat(sections), mean, mean.new_empty(len(self.shapes)))
+            start += max(part.bytes_back)
         return mean
 
 
 def bytes_by_bits(shapes: Iterable[Sequence[int]], uncoded: int = 0) -> dict[int, int]:
-    """Return the `EdenCoder.payload_bytes` of a model for each number of bits, plus some bytes."""
+    """Return the bytes of a model's message to gather for each number of bits, plus some bytes."""
     model = tuple(map(tuple, shapes))
     return {bits: EdenCoder(shapes=model, bits=bits).payload_bytes + uncoded for bits in eden_codes.LEVELS}
 
 
-class _Piece(NamedTuple):
-    """A tensor, or some rows of a large one."""
+class _Model(NamedTuple):
+    """What decides how each tensor travels; see `EdenCoder`."""
 
-    tensor: CodedTensor
-    is_exact: bool
-    is_masked: bool
+    shapes: tuple[Shape, ...]
+    masked: frozenset[int]
+    is_gradient: bool
+
+
+@lru_cache(maxsize=64)
+def _pieces(model: _Model) -> list[CodedPiece]:
+    """Return each tensor as one piece."""
+    shapes, pieces = model.shapes, []
+    exact, places = _exact_tensors(shapes), list(accumulate(map(prod, shapes), initial=0))
+    scales_vectors = sum(prod(shape) for shape in shapes if len(shape) < 2) <= MOST_IN_VECTORS * places[-1]
+    for number, shape in enumerate(shapes):
+        tensor = CodedTensor(shape or (1,), 0, places[number])
+        if model.is_gradient and len(tensor.shape) == 1 and scales_vectors:
+            tensor = tensor._replace(shape=(*tensor.shape, 1))
+        is_masked = number in model.masked or (model.is_gradient and len(tensor.shape) == 1)
+        pieces.append(CodedPiece(tensor, number in exact, is_masked and number not in exact))
+    return pieces
+
+
+@lru_cache(maxsize=64)
+def _tiles(model: _Model, workers: int) -> list[list[Tile]]:
+    return tiles_of(_pieces(model), workers)
 
 
 @lru_cache(maxsize=1024)
-def _parts(
-    shapes: tuple[Shape, ...],
-    bits: int,
-    masked: frozenset[int],
-    is_gradient: bool,
-    numbers: tuple[int, ...],
-    strides: tuple[Shape | None, ...],
+def _gathered_parts(
+    model: _Model, bits: int, numbers: tuple[int, ...], strides: tuple[Shape | None, ...]
 ) -> list[CodedPart]:
-    exact, places = _exact_tensors(shapes), list(accumulate(map(prod, shapes), initial=0))
-    scales_vectors = sum(prod(shape) for shape in shapes if len(shape) < 2) <= MOST_IN_VECTORS * places[-1]
-    groups: list[list[_Piece]] = []
+    pieces: list[CodedPiece] = []
     start = 0
-    for number, order in zip(numbers, strides or [None] * len(numbers), strict=True):
-        tensor, is_masked = CodedTensor(shapes[number] or (1,), start, places[number], order), number in masked
-        start += prod(tensor.shape)
-        if is_gradient and len(tensor.shape) == 1 and scales_vectors:
-            tensor = tensor._replace(shape=(*tensor.shape, 1), strides=None)
-        is_masked |= is_gradient and len(tensor.shape) == 1
-        for rows in _cut_between_rows(tensor):
-            if not groups or rows.start + prod(rows.shape) - groups[-1][0].tensor.start > chunks.GPU_CHUNK:
-                groups.append([])
-            groups[-1].append(_Piece(rows, number in exact, is_masked and number not in exact))
-    notes = len(numbers) if is_gradient else 0
-    return [CodedPart(group, group[0].tensor.start, bits, notes if group is groups[-1] else 0) for group in groups]
+    for number, order in zip(numbers, strides, strict=True):
+        whole = _pieces(model)[number]
+        tensor = whole.tensor._replace(start=start, strides=order)
+        pieces += [whole._replace(tensor=rows) for rows in _cut_between_rows(tensor)]
+        start += whole.size
+    groups = _in_chunks(pieces, [piece.size for piece in pieces])
+    notes = len(numbers) if model.is_gradient else 0
+    return [CodedPart(group, bits, notes if group is groups[-1] else 0) for group in groups]
+
+
+@lru_cache(maxsize=1024)
+def _sliced_parts(
+    model: _Model, bits: int, slicing: Slicing, numbers: tuple[int, ...], strides: tuple[Shape | None, ...]
+) -> list[SlicedPart]:
+    """A tensor's note goes to the owner of its last tile."""
+    tiles: list[tuple[Tile, int | None]] = []
+    start = 0
+    for index, (number, order) in enumerate(zip(numbers, strides, strict=True)):
+        whole, of_tensor = _pieces(model)[number], _tiles(model, slicing.workers)[number]
+        contiguous = tuple(prod(whole.tensor.shape[later:]) for later in range(1, len(whole.tensor.shape) + 1))
+        for tile in of_tensor:
+            has_note = model.is_gradient and tile is of_tensor[-1]
+            tiles.append((tile.within(start, order or contiguous), index if has_note else None))
+        start += whole.size
+    parts = []
+    for group in _in_chunks(tiles, [tile.piece.size for tile, _ in tiles]):
+        notes = [(index, tile.owner) for tile, index in group if index is not None]
+        parts.append(SlicedPart([tile for tile, _ in group], notes, slicing.workers, bits, slicing.bits_back))
+    return parts
+
+
+def _in_chunks(pieces: Sequence[T], sizes: Sequence[int]) -> list[list[T]]:
+    """Group consecutive pieces of these sizes, to limit the memory that coding needs."""
+    groups: list[list[T]] = []
+    held = 0
+    for piece, size in zip(pieces, sizes, strict=True):
+        if not groups or held + size > chunks.GPU_CHUNK:
+            groups.append([])
+            held = 0
+        groups[-1].append(piece)
+        held += size
+    return groups
 
 
 @lru_cache(maxsize=64)

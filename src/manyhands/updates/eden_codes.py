@@ -81,7 +81,13 @@ def layout_of(shapes: tuple[tuple[int, ...], ...], bits: int) -> CodeLayout:
 
 def code_bytes(shape: tuple[int, ...], bits: int) -> int:
     """Return what a tensor adds to a message."""
-    return _blocks(prod(shape)) * block_bytes(bits) + 2 * sum(eden_scales.matrix_shape(shape))
+    return _blocks(prod(shape)) * block_bytes(bits) + scale_bytes(shape)
+
+
+@lru_cache(maxsize=1024)
+def scale_bytes(shape: tuple[int, ...]) -> int:
+    """Return the part of `code_bytes` that is for the scales of rows and columns."""
+    return 2 * sum(eden_scales.matrix_shape(shape))
 
 
 def _blocks(size: int) -> int:

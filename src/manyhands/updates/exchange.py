@@ -26,6 +26,7 @@ from manyhands.updates.chunks import Piece, Sliced, assemble, chunk_length, chun
 from manyhands.updates.compression import (
     AllCombine,
     AllReduce,
+    AllToAll,
     ChunkedCompression,
     Coder,
     Feedback,
@@ -92,7 +93,7 @@ class WholeCarrier:
     """
 
     all_reduce: AllReduce
-    all_to_all: Callable[[Tensor], Awaitable[Sequence[Tensor]]]
+    all_to_all: AllToAll
     all_combine: AllCombine
     hold: Callable[[Tensor], Tensor]
 

@@ -86,7 +86,9 @@ SPECIAL: dict[type, st.SearchStrategy[Any]] = {
         st.booleans(),
     ),
     Portions: st.lists(st.integers(1, 100), min_size=1, max_size=5).map(lambda counts: Portions(portions(counts))),
-    Eden: st.builds(Eden, st.sampled_from([1, 2, 4])),
+    Eden: st.builds(
+        Eden, st.sampled_from([1, 2, 4]), reduce=st.sampled_from(["auto", "slices"]), back=st.sampled_from([None, 1, 4])
+    ),
     QSGD: st.builds(QSGD, st.integers(1, 2**15 - 1), st.integers(1, 10**9)),
     ScaledUpdate: attacks(ScaledUpdate, factor=AMOUNTS),
     SignFlip: attacks(SignFlip, scale=AMOUNTS),

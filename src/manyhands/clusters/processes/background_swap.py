@@ -37,7 +37,7 @@ class BackgroundSwaps:
 
     def start(self, message: Tensor, workers: Ranks, group: dist.ProcessGroup | None) -> Callable[[], Arrived]:
         """Give a vector to each worker of the ``group``. Returns a function that waits for theirs."""
-        host, waits = _copy_to_host(message)
+        host, waits = copy_to_host(message)
         if self.holds_back:
             self.release()
             self._is_released = Event()
@@ -89,7 +89,7 @@ class BackgroundSwaps:
         return leave
 
 
-def _copy_to_host(message: Tensor) -> tuple[Tensor, list[Callable[[], object]]]:
+def copy_to_host(message: Tensor) -> tuple[Tensor, list[Callable[[], object]]]:
     """Return the copy, and for a GPU a call that waits until it has made and copied the message."""
     if not message.is_cuda:
         return message.cpu(), []

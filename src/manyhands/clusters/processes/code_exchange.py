@@ -1,23 +1,26 @@
-"""Two ways in which hosts swap a message. Each begins the swap, and returns a function that completes it."""
+"""How hosts exchange the messages for a part of the gradient: directly over Gloo, or with NCCL's collectives."""
 
 from collections.abc import Callable
 from concurrent.futures import Future
-from itertools import count
-from typing import NamedTuple
-from weakref import WeakKeyDictionary
+from contextlib import nullcontext
+from functools import cache, partial
+from typing import NamedTuple, TypeVar
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from manyhands.clusters.processes.background_swap import copy_to_host
+from manyhands.clusters.processes.channel import Channel
 from manyhands.clusters.processes.heartbeat import show_progress
 from manyhands.clusters.processes.wire import in_thread, is_nccl
+from manyhands.updates.eden_coder import Part
+from manyhands.updates.eden_slices import SlicedPart
+from manyhands.utils.system.tensors import to_device
 
-FIRST_TAG, TAGS = 2**30, 2**16
-"""of messages in a script's group, far from those that a script would use"""
-_tags: "WeakKeyDictionary[dist.ProcessGroup, count[int]]" = WeakKeyDictionary()
-"""for all models in a group, because their messages can be under way together"""
-Coding = Callable[[Tensor], None]
-"""writes this host's message, or reads those of all hosts"""
+T = TypeVar("T")
+Arrival = Callable[[], Tensor]
+"""waits for the last messages of all hosts, and returns them one after another"""
 
 
 class HostGroups(NamedTuple):
@@ -31,51 +34,164 @@ class HostGroups(NamedTuple):
     def ranks_per_host(self) -> int:
         return self.own_host.size() if self.own_host else 1
 
+    @property
+    def between_hosts(self) -> dist.ProcessGroup | None:
+        """None unless this is the first rank of its host."""
+        if not self.own_host:
+            return self.everybody
+        return self.first_ranks if self.own_host.rank() == 0 else None
 
-def swap_collectively(groups: HostGroups, messages: Tensor, encode: Coding, decode: Coding) -> Callable[[], None]:
-    """Let the first rank of each host fill its row of the messages, uint8 [hosts, bytes], and gather the others.
 
-    It waits and decodes in autograd's thread, and not in callbacks. So all ranks make their collective operations in
-    the same order, and with NCCL only the GPU waits.
-    """
-    own_host, between, gathering = groups.own_host, groups.first_ranks if groups.own_host else groups.everybody, None
-    if between and (not own_host or own_host.rank() == 0):
-        encode(own := messages[between.rank()])
-        gathering = dist.all_gather(list(messages), own, between, async_op=True)
-        if is_nccl(between):
-            show_progress(gathering, between, messages.nbytes)
+class Parcel(NamedTuple):
+    """A part of this host's gradient, with all that its coding needs."""
 
-    def complete() -> None:
-        if gathering:
-            gathering.wait()
-        if own_host:
+    part: Part
+    hosts: int
+    vector: Tensor
+    notes: Tensor
+    seed: int
+    seed_of_means: int
+    on_arrival: Callable[[], None]
+
+    @property
+    def lengths(self) -> tuple[tuple[int, ...], ...]:
+        """The bytes of the first message to each host; and with slices, those of the second one from each."""
+        if isinstance(self.part, SlicedPart):
+            return self.part.bytes_there, self.part.bytes_back
+        return ((self.part.message_bytes,) * self.hosts,)
+
+    @property
+    def held_bytes(self) -> int:
+        """About the memory for its messages. It is the same at all ranks."""
+        return sum(map(sum, self.lengths))
+
+    def empty(self, size: int) -> Tensor:
+        return self.vector.new_empty(size, dtype=torch.uint8)
+
+    def encode(self) -> Tensor:
+        self.part.encode(self.vector, self.notes, self.seed, message := self.empty(self.part.message_bytes))
+        return message
+
+    def average(self, host: int, messages: Tensor) -> Tensor:
+        """Return a host's answer to the messages for its slice, on their device."""
+        assert isinstance(self.part, SlicedPart)
+        answer = messages.new_empty(self.part.bytes_back[host])
+        self.part.average(host, messages.view(self.hosts, self.part.bytes_there[host]), self.seed_of_means, answer)
+        return answer
+
+    def decode(self, messages: Tensor) -> None:
+        if isinstance(self.part, SlicedPart):
+            self.part.decode(messages, self.vector, self.notes)
+        else:
+            self.part.decode_mean(messages.view(self.hosts, -1), self.vector, self.notes)
+        self.on_arrival()
+
+
+class CodeExchange:
+    """Exchanges the parcels of each backward pass. All ranks must start the same ones in the same order."""
+
+    def __init__(self, groups: HostGroups, device: torch.device) -> None:
+        self._own_host, self._between = groups.own_host, groups.between_hosts
+        self.is_in_background = device.type == "cpu" and not groups.own_host
+        """whether threads do all the work, so that any thread may complete it"""
+        self._channels: list[tuple[object, list[Channel]]] = []
+        """for each parcel of the last pass: the lengths of its messages, and a channel for each trip"""
+        self._started = 0
+
+    def start(self, parcel: Parcel) -> Callable[[], object]:
+        """Begin to replace a part by its mean, without a wait for other ranks. Return what completes that."""
+        if not (between := self._between):
+            return partial(self._complete, parcel, partial(parcel.empty, sum(parcel.lengths[-1])))
+        if not sends_directly(between, parcel.vector.device):
+            return partial(self._complete, parcel, _start_collectives(between, parcel))
+        travel = partial(_send_directly, between.rank(), self._channels_for(between, parcel), parcel)
+        if self.is_in_background:
+            return _in_background(lambda: parcel.decode(travel(parcel.encode())))
+        message, waits = copy_to_host(parcel.encode())
+
+        def travel_from_device() -> Tensor:
+            for wait in waits:
+                wait()
+            return travel(message)
+
+        return partial(self._complete, parcel, _in_background(travel_from_device))
+
+    def end_pass(self) -> None:
+        del self._channels[self._started :]
+        self._started = 0
+
+    def _channels_for(self, group: dist.ProcessGroup, parcel: Parcel) -> list[Channel]:
+        """Those of the last pass have their receives posted. Other bits or buckets need new ones."""
+        place, lengths = self._started, parcel.lengths
+        self._started += 1
+        if place == len(self._channels) or self._channels[place][0] != lengths:
+            there, *back = lengths
+            incoming = [[there[group.rank()]] * parcel.hosts, *back]
+            self._channels[place : place + 1] = [(lengths, [Channel(group, trip) for trip in incoming])]
+        return self._channels[place][1]
+
+    def _complete(self, parcel: Parcel, arrival: Arrival) -> None:
+        """This runs in autograd's thread, so all ranks make their collective operations in the same order."""
+        messages = to_device(arrival(), parcel.vector.device)
+        if own_host := self._own_host:
             dist.broadcast(messages, dist.get_global_rank(own_host, 0), own_host)
-        decode(messages)
-
-    return complete
+        parcel.decode(messages)
 
 
-def swap_in_background(groups: HostGroups, messages: Tensor, encode: Coding, decode: Coding) -> Callable[[], None]:
-    """For hosts with one rank on the CPU: let a thread code the message, and send it directly to all others.
+def sends_directly(group: dist.ProcessGroup, device: torch.device) -> bool:
+    """Whether the messages for gradients on this device take the path for Gloo."""
+    return device.type == "cpu" or dist.get_backend(group) == "gloo"
 
-    Gloo's all-gather would go round a ring with a round trip at each host, and only two can run at once.
-    """
-    group = groups.everybody
-    assert group
-    future, tag, own = Future[None](), FIRST_TAG + next(_tags.setdefault(group, count())) % TAGS, group.rank()
-    others = [(own + distance) % len(messages) for distance in range(1, len(messages))]
+
+def _in_background(work: Callable[[], T]) -> Callable[[], T]:
+    future = Future[T]()
 
     def run() -> None:
         try:
-            transfers = [group.recv([messages[host]], host, tag) for host in others]
-            encode(messages[own])
-            transfers += [group.send([messages[own]], host, tag) for host in others]
-            for transfer in transfers:
-                transfer.wait()
-            decode(messages)
-            future.set_result(None)
-        except BaseException as error:  # whoever completes the swap gets it
+            future.set_result(work())
+        except BaseException as error:  # whoever asks for the result gets it
             future.set_exception(error)
 
     in_thread(run)
     return future.result
+
+
+def _send_directly(host: int, channels: list[Channel], parcel: Parcel, message: Tensor) -> Tensor:
+    """The path for Gloo. Its collectives would need a round trip for each hop, and only two can run at once."""
+    turns = [channel.begin_turn() for channel in channels]
+    if isinstance(parcel.part, SlicedPart):
+        turns[0].send(message.split_with_sizes(parcel.part.bytes_there))
+        message = parcel.average(host, turns[0].result())
+    turns[-1].send([message] * parcel.hosts)
+    return turns[-1].result()
+
+
+def _start_collectives(group: dist.ProcessGroup, parcel: Parcel) -> Arrival:
+    """The path for NCCL. Only the GPU waits, and a stream of its own averages the slice, beside the backward pass."""
+    message, arrived = parcel.encode(), parcel.empty(sum(parcel.lengths[-1]))
+    if isinstance(parcel.part, SlicedPart):
+        host, (there, back) = group.rank(), map(list, parcel.lengths)
+        pieces = parcel.empty(parcel.hosts * there[host])
+        scattering = dist.all_to_all_single(pieces, message, [there[host]] * parcel.hosts, there, group, async_op=True)
+        with torch.cuda.stream(_side_stream(message.device)) if message.is_cuda else nullcontext():
+            scattering.wait()
+            answers = parcel.average(host, pieces).repeat(parcel.hosts)
+            work = dist.all_to_all_single(arrived, answers, back, [back[host]] * parcel.hosts, group, async_op=True)
+    else:
+        pieces = arrived.view(parcel.hosts, -1)
+        work = dist.all_gather(list(pieces), message, group, async_op=True)
+    if is_nccl(group):
+        show_progress(work, group, parcel.held_bytes)
+    return partial(_after, work, arrived, [message, pieces])
+
+
+def _after(work: dist.Work, arrived: Tensor, in_use: list[Tensor]) -> Tensor:
+    """Wait for an operation. Until then, other streams need the tensors that are ``in_use``."""
+    work.wait()
+    in_use.clear()
+    return arrived
+
+
+@cache
+def _side_stream(device: torch.device) -> torch.cuda.Stream:
+    return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]

@@ -11,12 +11,11 @@ import torch.distributed as dist
 from torch import Tensor
 
 from manyhands.clusters.processes.accumulation import Accumulation
-from manyhands.clusters.processes.code_exchange import HostGroups, swap_collectively, swap_in_background
+from manyhands.clusters.processes.code_exchange import CodeExchange, HostGroups, Parcel
 from manyhands.nodes.node import Node
 from manyhands.tasks.shapes import hooks_on
 from manyhands.updates.compiled import code_kernels
-from manyhands.updates.eden_coder import CodedPart
-from manyhands.updates.eden_codes import SEED_BYTES
+from manyhands.updates.eden_coder import Part
 
 LEAST_ROOM = 2**22
 
@@ -42,14 +41,15 @@ class CodedMean:
         self._shapes = tuple(tuple(local(parameter).shape) for parameter in parameters)
         self.accumulation = Accumulation(parameters, node.state, local)
         device = parameters[0].device
-        self.is_in_background = device.type == "cpu" and not groups.own_host
+        self._exchange = CodeExchange(groups, device)
+        self.is_in_background = self._exchange.is_in_background
         """whether threads do the work, so that any thread may `complete` it"""
         has_hooks = torch.tensor([bool(hooks_on(one)[0]) for one in parameters], dtype=torch.float32, device="cpu")
         dist.all_reduce(has_hooks := has_hooks.to(device), group=groups.everybody)  # they may be at one rank only
         self._masked = frozenset(compress(count(), has_hooks.tolist()))
         self._room = max(LEAST_ROOM, sum(local(parameter).numel() for parameter in parameters))
         """the bytes of all messages that may be under way"""
-        self._under_way: deque[tuple[int, Callable[[], None]]] = deque()
+        self._under_way: deque[tuple[int, Callable[[], object]]] = deque()
         """the bytes that each exchange holds, and what completes it"""
         self._postponed: deque[Callable[[], object]] = deque()
 
@@ -60,8 +60,8 @@ class CodedMean:
         step: int,
         factor: float,
         on_arrival: Callable[[], None] = lambda: None,
-    ) -> int:
-        """Begin to replace the gradients in a vector by the mean of their multiples. Return the bytes of its messages.
+    ) -> Sequence[Part]:
+        """Begin to replace the gradients in a vector by the mean of their multiples. Return the parts that travel.
 
         ``on_arrival`` may be called from any thread.
         """
@@ -86,25 +86,18 @@ class CodedMean:
                 summing = dist.all_reduce(tensor.div_(own_host.size()), group=own_host, async_op=True)
                 self._run_in_order(summing.wait, waits=True)
 
-        def decode(part: CodedPart, messages: Tensor) -> None:
-            part.decode_mean(messages, vector, notes)
-            on_arrival()
-
         code_kernels(vector)  # so that no two threads load them
-        parts, swap = coder.parts(numbers, strides), swap_in_background if self.is_in_background else swap_collectively
-
-        def send(part: CodedPart, held: int) -> None:
-            while self._lacks_room(held):
-                self._under_way.popleft()[1]()
-            messages = vector.new_empty(len(self._node.workers), part.message_bytes, dtype=torch.uint8)
-            encode = partial(part.encode, vector, notes, coder.seed_of(step))
-            self._under_way.append((held, swap(self._groups, messages, encode, partial(decode, part))))
-
+        parts, seeds = coder.parts(numbers, strides), (coder.seed_of(step), coder.seed_of_means(step))
         for part in parts:
-            held = len(self._node.workers) * part.message_bytes
-            self._run_in_order(partial(send, part, held), waits=self._lacks_room(held))
+            parcel = Parcel(part, len(self._node.workers), vector, notes, *seeds, on_arrival)
+            self._run_in_order(partial(self._send, parcel), waits=self._lacks_room(parcel.held_bytes))
         self.then(partial(self.accumulation.add_back, numbers, gradients, notes))
-        return sum(part.message_bytes - SEED_BYTES for part in parts)
+        return parts
+
+    def _send(self, parcel: Parcel) -> None:
+        while self._lacks_room(parcel.held_bytes):
+            self._under_way.popleft()[1]()
+        self._under_way.append((parcel.held_bytes, self._exchange.start(parcel)))
 
     def _lacks_room(self, needed: int) -> bool:
         return bool(self._under_way) and needed + sum(size for size, _ in self._under_way) > self._room
@@ -123,6 +116,7 @@ class CodedMean:
         """Do the postponed work, and return a function that completes all that has begun."""
         while self._postponed:
             self._postponed.popleft()()
+        self._exchange.end_pass()
         under_way, self._under_way = self._under_way, deque()
         self.accumulation.has_new_means = True
 

@@ -22,15 +22,19 @@ from manyhands.clusters.processes.memory import trim_heap
 from manyhands.clusters.processes.wire import expecting, future_sum, in_thread
 from manyhands.learner.learner import Learner
 from manyhands.learner.mesh import Ranks
-from manyhands.nodes.collectives import ALL_GATHER, NATIVE, HalfRing, Native
+from manyhands.nodes.coded_traffic import as_collective
+from manyhands.nodes.collectives import ALL_GATHER, NATIVE, HalfRing, Native, Slices
 from manyhands.nodes.compressor import CODED_STEPS
 from manyhands.nodes.node import Node
 from manyhands.tasks.profile import Feature
 from manyhands.tasks.sampler import Batch
 from manyhands.updates.compression import next_count
 from manyhands.updates.eden import bits_in_buckets, coded_bucket_bytes
+from manyhands.updates.eden_coder import Part
 from manyhands.utils.system.machine_memory import freeing_at_once
 from manyhands.utils.system.tensors import trainable
+
+Counted = Native | HalfRing | Slices
 
 
 def data_parallel(
@@ -134,10 +138,10 @@ class GradientHook:
         if gradient.is_sparse:
             future = self._exact_mean(gradient, factor, on_arrival)
         else:
-            sent = mean.start(gradient, bucket.parameters(), self._step, factor, on_arrival)
-            self.coded_bytes += sent
+            parts = mean.start(gradient, bucket.parameters(), self._step, factor, on_arrival)
+            self.coded_bytes += sum(part.payload_bytes for part in parts)
             if self.is_counting:
-                count_gathered(self.node, sent // self.groups.ranks_per_host)
+                count_coded(self.node, parts, self.groups.ranks_per_host)
             self._futures.append(arrival := Future[Tensor]())
             mean.then(partial(arrival.set_result, gradient))
             future = arrival.then(lambda done: done.value())  # only so does an exception reach PyTorch as one
@@ -253,7 +257,7 @@ def count(node: Node, tensor: Tensor, ranks: Ranks, collective: Native | HalfRin
     count_numbers(node, tensor.numel(), tensor.itemsize, ranks, collective)
 
 
-def count_numbers(node: Node, numbers: int, itemsize: int, ranks: Ranks, collective: Native | HalfRing) -> None:
+def count_numbers(node: Node, numbers: int, itemsize: int, ranks: Ranks, collective: Counted) -> None:
     """`count` for a tensor that does not exist as a whole."""
     node.account.ledger.note_collective(*_traffic(node.rank, numbers, itemsize, ranks, collective))
 
@@ -261,6 +265,12 @@ def count_numbers(node: Node, numbers: int, itemsize: int, ranks: Ranks, collect
 def count_gathered(node: Node, size: int) -> None:
     """Count a message of so many bytes that each worker sends to all others."""
     count_numbers(node, len(node.workers) * size, 1, node.workers, ALL_GATHER)
+
+
+def count_coded(node: Node, parts: Sequence[Part], ranks_per_host: int = 1) -> None:
+    """Count this rank's share of its host's messages for these parts."""
+    collective, size = as_collective(parts, len(node.workers))
+    count_numbers(node, size // ranks_per_host, 1, node.workers, collective)
 
 
 def sparse_bytes(gradient: Tensor) -> int:
@@ -271,7 +281,7 @@ def sparse_bytes(gradient: Tensor) -> int:
 
 @lru_cache(maxsize=1024)
 def _traffic(
-    rank: int, numbers: int, itemsize: int, ranks: Ranks, collective: Native | HalfRing
+    rank: int, numbers: int, itemsize: int, ranks: Ranks, collective: Counted
 ) -> tuple[dict[int, int], int, int]:
     traffic = collective.traffic(len(ranks), numbers)[ranks.index(rank)]
     to = {ranks[place]: size for place, size in traffic.bytes_to(itemsize).items()}

@@ -16,13 +16,12 @@ from manyhands.clusters.simulated.devices import Devices
 from manyhands.clusters.simulated.local_steps import Pending
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.learner.mesh import Ranks
-from manyhands.nodes.collectives import ALL_GATHER, Collective, Native, sum_of_parts
-from manyhands.nodes.compressor import CODED_STEPS
+from manyhands.nodes.coded_traffic import as_collective
+from manyhands.nodes.collectives import ALL_GATHER, Collective, Native, Slices, sum_of_parts
 from manyhands.nodes.ledger import Ledger
 from manyhands.nodes.node import Node
 from manyhands.tasks.sampler import Batch
 from manyhands.updates.chunks import chunks
-from manyhands.updates.compression import next_count
 from manyhands.updates.eden_coder import EdenCoder
 from manyhands.updates.exchange import Update
 from manyhands.utils.system.spill import release_pages
@@ -55,6 +54,8 @@ class Computation:
     """the gradient and the loss"""
     coder: EdenCoder | None = None
     """None if the buckets travel exactly"""
+    step: int = 0
+    """the number of this one among the coded steps"""
 
 
 @dataclass(eq=False, slots=True)
@@ -73,7 +74,7 @@ class Arrival:
         if loss is not None:
             self.node.meter.note_loss(loss, len(self.brings.batch), self.brings.batch.number)
         if self.brings.coder:
-            return self.brings.coder.encode(gradient, next_count(self.node.state, CODED_STEPS))
+            return self.brings.coder.encode(gradient, self.brings.step)
         return self.node.compressor.rounded(gradient) if len(self.node.workers) > 1 else gradient
 
 
@@ -187,9 +188,13 @@ class CollectiveCalls:
         """Book the operation for each worker; returns when it ends (ns)."""
         last = max([arrival.ready for arrival in arrivals])
         collective, itemsize, parcels = self._parcels(arrivals, last)
-        times = [self._time(collective, parcel.numbers, itemsize) for parcel in parcels]
+        brings = arrivals[0].brings
+        if isinstance(brings, Computation) and brings.coder:
+            times, flight = self._coded_times(collective, parcels)
+        else:
+            times, flight = [self._time(collective, parcel.numbers, itemsize) for parcel in parcels], 0
         spans = schedule(parcels, times, last, self._costs.backend.collective_slowdown)
-        start, end = spans[-1]
+        start, end = spans[-1][0], spans[-1][1] + flight
         shares = self._shares_of(collective, sum(parcel.numbers for parcel in parcels), itemsize, len(parcels))
         load = self._load(collective, shares, sum(times))
         spans[-1] = start, self._processed(arrivals, collective, last, end, load)
@@ -198,6 +203,24 @@ class CollectiveCalls:
             self._book(arrival, spans, last)
             arrival.node.account.ledger.note_collective(share.to, share.bytes_received, share.messages)
         return max(spans[-1][1], last)
+
+    def _coded_times(self, collective: Collective, parcels: Sequence[Parcel]) -> tuple[list[int], int]:
+        """Return for how long each bucket of eden occupies the links, and for how long the last one flies on (ns).
+
+        Over Gloo, messages go straight to their hosts, and no bucket waits for the one before. NCCL runs one operation
+        at a time, and gathers around a ring.
+        """
+        sizes, trips = [parcel.numbers for parcel in parcels], 1
+        if isinstance(collective, Slices):
+            sizes, trips = list(map(collective.as_gathered, sizes)), 2
+        rings = [self._time(ALL_GATHER, size, 1) for size in sizes]
+        hops, empty_ring = len(self._workers) - 1, self._time(ALL_GATHER, 0, 1)
+        if self._profile.gpu and trips == 1:
+            return rings, 0
+        if self._profile.gpu:
+            return [ring - empty_ring + trips * empty_ring // hops for ring in rings], 0
+        handling = max(0, empty_ring - hops * self._costs.latency)
+        return [ring - empty_ring + trips * handling for ring in rings], trips * self._costs.latency
 
     def _load(self, collective: Collective, shares: Sequence[_Share], wire: int) -> float:
         """The cores that each worker would need to keep up with an operation that uses the wire for so long (ns)."""
@@ -240,8 +263,8 @@ class CollectiveCalls:
         node = arrivals[0].node
         readies = [max([self._ready(arrival, share) for arrival in arrivals]) for _, share in self._buckets]
         if brings.coder:
-            sizes = [len(self._workers) * size for size in message_sizes(self._buckets, brings.coder)]
-            return ALL_GATHER, 1, list(map(Parcel, sizes, readies))
+            collective, sizes = coded_buckets(self._buckets, brings.coder, len(self._workers))
+            return collective, 1, list(map(Parcel, sizes, readies))
         sizes = [size // 4 for size, _ in self._buckets]
         return Native(), (node.compressor.wire or node.initial_weights).itemsize, list(map(Parcel, sizes, readies))
 
@@ -293,7 +316,7 @@ class CollectiveCalls:
         if isinstance(brings, Vector):
             return brings.combine([arrival.brought() for arrival in arrivals] * self._alike)
         if brings.coder:
-            return brings.coder.mean_of([arrival.brought() for arrival in arrivals])
+            return brings.coder.mean_of([arrival.brought() for arrival in arrivals], brings.step)
         # Each gradient is freed when it has been added. Those of workers that stand for others have no values.
         gradient = total(arrival.brought() for arrival in arrivals).div_(len(arrivals))
         return gradient.to(arrivals[0].node.initial_weights.dtype)
@@ -316,10 +339,11 @@ def schedule(parcels: Sequence[Parcel], times: Sequence[int], last: int, slowdow
     return spans
 
 
-def message_sizes(buckets: Sequence[tuple[int, float]], coder: EdenCoder) -> list[int]:
-    """Divide the bytes of a worker's coded gradient among these buckets, in proportion to theirs."""
-    ends, payload = list(accumulate((size for size, _ in buckets), initial=0)), coder.payload_bytes
-    return [end - start for start, end in pairwise(payload * end // ends[-1] for end in ends)]
+def coded_buckets(buckets: Sequence[tuple[int, float]], coder: EdenCoder, workers: int) -> tuple[Collective, list[int]]:
+    """Return what carries a coded gradient, and its bytes for each of these buckets, in proportion to theirs."""
+    collective, payload = as_collective(coder.whole, workers)
+    ends = list(accumulate((size for size, _ in buckets), initial=0))
+    return collective, [end - start for start, end in pairwise(payload * end // ends[-1] for end in ends)]
 
 
 def _parts(arrivals: list[Arrival], numbers: int, last: int) -> list[Parcel]:

@@ -19,7 +19,7 @@ from manyhands.clusters.simulated.fabric import HOP_SECONDS, Fabric, Tier
 from manyhands.clusters.simulated.network import Channels, Flows, Network, round_ns
 from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile
 from manyhands.learner.mesh import Ranks
-from manyhands.nodes.collectives import Collective, HalfRing, Native, RingAllReduce, Traffic
+from manyhands.nodes.collectives import Collective, HalfRing, Native, RingAllReduce, Slices, Traffic
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.networks import is_shared, link_rate
@@ -147,7 +147,7 @@ def time_ns(collective: Collective, network: Network, hosts: Sequence[int], numb
 @lru_cache(maxsize=256)
 def traffic(collective: Collective, workers: int, numbers: float) -> list[Traffic]:
     """What each worker sends and receives, by rank: exact."""
-    if isinstance(collective, Native | RingAllReduce | HalfRing):
+    if isinstance(collective, Native | RingAllReduce | HalfRing | Slices):
         return collective.traffic(workers, numbers)
     return _run(collective, Network.star(1, 1.0), [0] * workers, int(numbers), itemsize=4)[1]
 

@@ -17,14 +17,14 @@ from typing import Any, TypeVar
 
 from torch import Tensor, nn
 
-from manyhands.clusters.simulated.collective_calls import Vector, equal_parts, message_sizes
+from manyhands.clusters.simulated.collective_calls import Vector, coded_buckets, equal_parts
 from manyhands.clusters.simulated.costs import exchange
 from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_loop
 from manyhands.clusters.simulated.node import SimulatedNode
 from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile
 from manyhands.learner.loss import Contrast, Objective
 from manyhands.learner.mesh import Axis
-from manyhands.nodes.collectives import NATIVE, Collective, Native, RingAllReduce
+from manyhands.nodes.collectives import NATIVE, Collective, Native, RingAllReduce, Slices
 from manyhands.nodes.message import Message
 from manyhands.runs.files import check_operations, read_part
 from manyhands.runs.folder import OPERATIONS, RunFolder
@@ -57,8 +57,8 @@ Operation = list[Any]
 from any node, and then says whether that has content. One without content, such as a request, may have to wait.
 ``["ask", [from, …]]``: let the next message from each of these nodes travel while this one goes on.
 ``["mean", time, [[size, lead], …], how]``: compute, and average vectors with all workers. Each is ready ``lead`` before
-the end of the computation. ``how`` is "native", "ring", "half" for one phase of a ring, or the operations of each
-worker.
+the end of the computation. ``how`` is "native", "ring", "half" for one phase of a ring, "direct" for an all-gather
+in one trip, "slices" for as many bytes in two trips, or the operations of each worker.
 ``["end"]``: wait until the cluster was evaluated.
 """
 T = TypeVar("T")
@@ -120,7 +120,9 @@ class RecordingNode(SimulatedNode):
         behind, width = (last + more) * loop.backward_share, (self.compressor.wire or self.weights).itemsize
         sizes, how = [size // 4 * width for size, _ in loop.buckets], "native"
         if coder := self.compressor.gradient_coder():
-            sizes, how = [len(self.workers) * size for size in message_sizes(loop.buckets, coder)], "half"
+            (collective, sizes), how = coded_buckets(loop.buckets, coder, len(self.workers)), "direct"
+            if isinstance(collective, Slices):
+                sizes, how = list(map(collective.as_gathered, sizes)), "slices"
             more, behind = more + self._coding_ns(), behind + self._coding_ns()
         buckets = [[size, floor(behind * (1 - done))] for size, (_, done) in zip(sizes, loop.buckets, strict=True)]
         self._note("mean", whole + more, buckets, how)

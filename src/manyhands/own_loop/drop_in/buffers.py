@@ -1,17 +1,25 @@
 """DDP's buffers on a slow link. PyTorch would send all of them in every step, and wait for them."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from zlib import crc32
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from manyhands.clusters.processes.channel import BackgroundGather
 from manyhands.nodes.layout import NORMS
 from manyhands.own_loop.digests import digest
 from manyhands.utils.system.tensors import acts_as, bytes_of
 
 LARGE = 2**14
 """bytes. Comparing costs a round trip and a wait for the GPU, and batch statistics always differ"""
+CAREFUL_PASSES = 4
+"""the first ones, which wait for the comparison of the buffers"""
+DIFFERED = (
+    "the ranks had different buffers in the last pass, because eden does not send buffers that have been equal. "
+    "From now on, they get those of rank 0 before each pass, as with DDP. To avoid both, change buffers at all ranks"
+)
 
 
 def without_equal(tensors: Sequence[Tensor], group: dist.ProcessGroup) -> list[Tensor]:
@@ -25,6 +33,39 @@ def without_equal(tensors: Sequence[Tensor], group: dist.ProcessGroup) -> list[T
     spreads = (extremes[0] != ~extremes[1]).tolist()
     equal = {tensor for tensor, spread in zip(large, spreads, strict=True) if not spread}
     return [tensor for tensor in tensors if tensor not in equal]
+
+
+class EqualBuffers:
+    """Spares a pass the wait for buffers that are equal at all ranks, as masks and tables of positions are.
+
+    The ranks compare a checksum during the pass. Once it has differed, they go back to PyTorch's way for good.
+    """
+
+    def __init__(self, everybody: dist.ProcessGroup, warn: Callable[[str], None]) -> None:
+        self._checksums, self._warn = BackgroundGather(everybody, 1), warn
+        self._passes, self.have_differed = 0, False
+
+    def may_differ(self, buffers: Sequence[Tensor]) -> bool:
+        """Return whether these must be sent before the coming pass. All ranks must call this together."""
+        self.finish()
+        if self.have_differed or not buffers:
+            return bool(buffers)
+        digests = torch.stack([digest(buffer).to(buffers[0].device) for buffer in buffers])
+        self._checksums.start([crc32(repr(digests.tolist()).encode())])
+        self._passes += 1
+        if self._passes > CAREFUL_PASSES or self._are_equal():
+            return False
+        self.have_differed = self._passes > 1  # before the first pass, rank 0 may have loaded a checkpoint
+        return True
+
+    def finish(self) -> None:
+        """Read the checksums of the last pass. They have arrived if its gradients have."""
+        if not self._are_equal():
+            self.have_differed = True
+            self._warn(DIFFERED)
+
+    def _are_equal(self) -> bool:
+        return len({checksum for (checksum,) in self._checksums.result()}) <= 1
 
 
 class EarlyStatistics:

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from manyhands.clusters.processes.code_exchange import HostGroups
+from manyhands.clusters.processes.code_exchange import HostGroups, sends_directly
 from manyhands.clusters.processes.ddp import GradientHook
 from manyhands.clusters.processes.heartbeat import FOREVER
 from manyhands.clusters.processes.notices import inform_on_host
@@ -208,7 +208,8 @@ def _prepare_choice(training: AutoTraining, arguments: Mapping[str, Any], gradie
             chooser.bucket_bytes = megabytes * 2**20
         elif not link.is_fast:
             weights = sum(map(Tensor.numel, trainable(model)))
-            training.bucket_bytes = bucket_bytes(weights, gradient_bytes, grid.workers, link.bandwidth, link.latency)
+            latency = 0 if sends_directly(_group_in(arguments), training.worker.weights.device) else link.latency
+            training.bucket_bytes = bucket_bytes(weights, gradient_bytes, grid.workers, link.bandwidth, latency)
             chooser.bucket_bytes = training.bucket_bytes
     if obstacle := _why_not_streaming(model):
         training.rule_out_streaming(obstacle)

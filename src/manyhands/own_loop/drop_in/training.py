@@ -22,7 +22,7 @@ from manyhands.nodes.collectives import NATIVE
 from manyhands.nodes.layout import NORMS
 from manyhands.own_loop.balance.balancer import Balancer
 from manyhands.own_loop.checks import parameters_of
-from manyhands.own_loop.drop_in.buffers import LARGE, EarlyStatistics
+from manyhands.own_loop.drop_in.buffers import LARGE, EarlyStatistics, EqualBuffers
 from manyhands.own_loop.drop_in.snapshots import SnapshotCheck
 from manyhands.own_loop.drop_in.states import Phase
 from manyhands.own_loop.run_logger import RunLogger
@@ -82,6 +82,7 @@ class DropInTraining(LoopHooks):
         """if the gradients may travel compressed"""
         self.statistics: EarlyStatistics | None = None
         """if they travel beside compressed gradients"""
+        self._equal_buffers: EqualBuffers | None = None
         self.bucket_bytes: float | None = None
         """None if PyTorch's buckets suit"""
         self.balancer: Balancer | None = None
@@ -110,6 +111,20 @@ class DropInTraining(LoopHooks):
 
     def send_statistics_early(self, group: dist.ProcessGroup) -> None:
         self.statistics = EarlyStatistics(self._weights.model, group)
+
+    @property
+    def buffers_have_differed(self) -> bool:
+        return bool(self._equal_buffers and self._equal_buffers.have_differed)
+
+    def awaited_buffers(self, buffers: Sequence[Tensor]) -> list[Tensor]:
+        """Return those that a pass with compressed gradients may have to wait for. All ranks must call this."""
+        early = set(self.statistics.buffers() if self.statistics else ())
+        others = [buffer for buffer in buffers if buffer not in early]
+        if not self._equal_buffers:
+            everybody = self._node.links.groups[range(self._node.grid.world)]
+            assert everybody
+            self._equal_buffers = EqualBuffers(everybody, self.worker.warn.for_all)
+        return others if self._equal_buffers.may_differ(others) else []
 
     # ---- forward passes
 
@@ -203,6 +218,8 @@ class DropInTraining(LoopHooks):
         self._node.booked_collectives += count_collectives() - self._collectives_before_gradients
         if share_buffers := self._share_buffers():
             share_buffers()
+        if self._equal_buffers:
+            self._equal_buffers.finish()
         self._count_bytes()
         self._end_step()
 

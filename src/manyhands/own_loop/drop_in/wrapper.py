@@ -103,7 +103,7 @@ class DistributedDataParallel(TorchDataParallel):
         self._has_statistics, self._has_other_buffers = training.kinds_of_buffers()
         if self._leaves_buffers:  # statistics are then buffers like any other
             self._has_statistics, self._has_other_buffers = False, True
-        if self._has_statistics and self.broadcast_buffers and not self._has_other_buffers:
+        if self._has_statistics and self.broadcast_buffers:
             training.send_statistics_early(self.process_group)
         self.require_forward_param_sync = self._has_other_buffers
 
@@ -147,7 +147,9 @@ class DistributedDataParallel(TorchDataParallel):
         if training and training.statistics and training.compresses:
             with training.broadcasting(training.statistics.buffers()):
                 training.statistics.finish()
-            self.require_forward_param_sync = False
+            if training.buffers_have_differed:
+                self._sync_buffers()  # type: ignore[no-untyped-call]
+            self.require_forward_param_sync = self._has_other_buffers
         elif self._has_statistics and self.will_sync_module_buffers():  # type: ignore[no-untyped-call]
             self._sync_buffers()  # type: ignore[no-untyped-call]
             self.require_forward_param_sync = self._has_other_buffers
@@ -159,7 +161,11 @@ class DistributedDataParallel(TorchDataParallel):
         def send() -> None:
             from manyhands.own_loop.drop_in.buffers import without_equal
 
-            needed = without_equal(tensors, self.process_group) if self._compresses else tensors
+            needed = tensors
+            if self._compresses:
+                if self._training and self._training.worker.is_running:
+                    needed = self._training.awaited_buffers(tensors)
+                needed = without_equal(needed, self.process_group)
             if not needed:
                 return
             with self._training.broadcasting(needed) if self._training else nullcontext():

@@ -11,7 +11,7 @@ from torch.autograd.graph import get_gradient_edge
 
 from manyhands.clusters.processes.code_exchange import HostGroups
 from manyhands.clusters.processes.coded_mean import CodedMean
-from manyhands.clusters.processes.ddp import GradientHook, count_gathered, data_parallel
+from manyhands.clusters.processes.ddp import GradientHook, count_coded, data_parallel
 from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.nodes.compressor import CODED_STEPS
 from manyhands.own_loop.steps.flat import VectorWindow
@@ -234,7 +234,7 @@ class GradientMean:
         with waiting(group=group):
             mean = self._of_shards = self._of_shards or CodedMean(node, parameters, HostGroups(group), local)
             step = next_count(node.state, CODED_STEPS)
-            count_gathered(node, mean.start(gradient, parameters, step, node.weighting.factor))
+            count_coded(node, mean.start(gradient, parameters, step, node.weighting.factor))
             mean.end_pass()()
         node.timer.lap("exposed", "gradient")
         return gradient

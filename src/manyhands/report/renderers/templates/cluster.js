@@ -195,6 +195,9 @@ function play(programs, workers, { bandwidth, latency, slow = {} }, backend) {
   // ---- collective operations: they begin when the last worker is ready, or part by part during the backward pass
 
   function collective(size, how) {
+    if (typeof how === "string" && TRIPS[how]) { // the parts overlap, so only the last one's latency shows
+      return (workers - 1) * (TRIPS[how] * backend.ring + size / workers / (bandwidth * backend.efficiency));
+    }
     const key = `${size} ${typeof how === "string" ? how : ""}`;
     if (!times.has(key)) {
       const delay = how === "native" ? backend.native : backend.ring;
@@ -218,7 +221,7 @@ function play(programs, workers, { bandwidth, latency, slow = {} }, backend) {
       return [start, end];
     });
     const work = how === "native" ? backend.processor * (workers - 1) : 0;
-    travels.at(-1)[1] = end = last + work + Math.max(0, end - last);
+    travels.at(-1)[1] = end = last + work + Math.max(0, end + (TRIPS[how] ?? 0) * latency - last);
     for (const { rank, ready, resume } of all) {
       book(rank, "waiting", ready, last, "for all");
       for (const [start, stop] of travels) {
@@ -285,6 +288,7 @@ function play(programs, workers, { bandwidth, latency, slow = {} }, backend) {
   return { spans, ends, starts, end: clock.now };
 }
 
+const TRIPS = { direct: 1, slices: 2 }; // of messages that go straight to their hosts
 const MOST = 20_000; // operations that are played; the rest of a longer epoch goes on at the last pace
 const SHOWN = 4; // steps, or the whole epoch if the nodes communicate later
 
