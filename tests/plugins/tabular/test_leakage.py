@@ -117,3 +117,11 @@ def test_a_comparison_counts_the_clients_and_repeats_the_warning(capsys):
     main(["compare", "--task", "d/logistic", "--strategy", "fedavg", "--epochs", "1", "--jobs", "1", "--out", "study"])
     assert "fedavg ×3: the test score may be too good" in capsys.readouterr().err
     assert any(Path("study").glob("fedavg-x3-*"))
+
+
+@pytest.mark.parametrize("copies", [30, 400])
+def test_copies_of_a_rare_class_count_however_few_its_rows_are(copies):
+    rows = table(5000, values=1000).assign(label=0)
+    rows.loc[:3, "label"] = 1
+    (warning,) = task_of({"train": pd.concat([rows, *[rows[:4]] * (copies + 1)]).sample(frac=1, random_state=1)}).notes
+    assert "train.csv repeats rows" in warning

@@ -71,6 +71,16 @@ def numbers(cells: Cells, decimal: str) -> Numbers:
     return _spelled_numbers(texts, decimal)[places]
 
 
+def are_plain_numbers(cells: Cells) -> bool:
+    """Whether all cells are empty or are finite numbers as Python writes them. This is much faster than to ask each."""
+    if not is_text(cells):
+        return False
+    try:
+        return not np.isinf(values := _floats(cells)).any() and not np.isnan(values).all()
+    except pa.ArrowInvalid:
+        return False
+
+
 def _floats(cells: Cells) -> Numbers:
     values, start = np.empty(len(cells)), 0
     for chunk in cells.chunks:  # one at a time, so that the column is not in memory twice

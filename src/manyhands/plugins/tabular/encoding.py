@@ -43,9 +43,10 @@ def aligned(rows: Rows, schema: Schema, options: Mapping[str, str]) -> DataTable
     return DataTable(rows, options, list(filter(None, used)), schema.missing)
 
 
-def inputs_of(table: DataTable, schema: Schema, rows: Places, encoding: Encoding) -> NDArray[Any]:
+def inputs_of(table: DataTable, schema: Schema, rows: Places, encoding: Encoding, advice: str = "") -> NDArray[Any]:
     """The model's inputs for some rows, [rows, schema.width]. Warns of missing cells and unknown categories.
 
+    ``advice`` ends the warning of such a category.
     Raises one UserError for all columns that the table lacks, or for all that have wrong cells.
     """
     own = _own_names(table.rows, schema)
@@ -55,14 +56,15 @@ def inputs_of(table: DataTable, schema: Schema, rows: Places, encoding: Encoding
     for column, name in zip(schema.inputs, own, strict=True):
         try:
             if column.categories:
-                values, missing = _categories(table, name, column, rows, "so it counts as none of them")
+                values, missing = _categories(table, name, column, rows, "so it counts as none of them", advice)
                 converted.append(values)
             else:
                 converted.append(_checked(table, name, column))
                 missing = np.isnan(converted[-1])
                 codes[name] = _new_placeholders(converted[-1][rows], column)
                 if _has_other_unit(column, converted[-1][rows[:: 1 + len(rows) // _AT_ONCE]]):
-                    warn([f"{table.rows.file}: '{name}' was near {column.mean:.3g} in training: check its unit"])
+                    near = f"'{name}' was near {column.mean:.3g} in training"
+                    table.warnings.add("unit", f"{table.rows.file}: {near}: check its unit")
                 if encoding.whole and (broken := converted[-1] % 1 != 0).any():
                     raise UserError(f"{table.cell(name, broken.argmax())} is not a whole number")
             if column.fill is not None and (count := np.count_nonzero(missing[rows])):
@@ -71,6 +73,7 @@ def inputs_of(table: DataTable, schema: Schema, rows: Places, encoding: Encoding
             problems.append(error)
     raise_all(problems, table.rows, "Correct such cells, or name those that mean missing with na=WORD+WORD")
     table.warn_of_placeholders(codes)
+    table.warnings.flush()
     if gaps:
         warn([f"{table.rows.file}: missing cells are filled in {listed(gaps)}"])
     inputs = np.empty((len(rows), schema.width), np.int64 if encoding.whole else np.float32)
@@ -128,6 +131,7 @@ def targets_of(
     name = table.rows.column("targets", [schema.target.name])
     if schema.classes:
         classes = _categories(table, name, schema.target, rows, "so its row does not count", advice)[0][rows]
+        table.warnings.flush()
         return classes, classes >= 0
     amounts = _checked(table, name, schema.target)[rows]
     return amounts[:, None], ~np.isnan(amounts)
@@ -161,10 +165,12 @@ def _categories(
     missing = names.missing & (places < 0)
     if len(unknown := rows[((places < 0) & ~missing)[names.places[rows]]]):
         known = f"is not one of {listed(column.categories, 4)}"
-        warn([f"{table.cell(name, unknown.min())} {known}, {result} ({len(unknown):,} in all){advice}"])
+        found = f"{table.cell(name, unknown.min())} {known}"
+        table.warnings.add(result, f"{found}, {result} ({len(unknown):,} in all){advice}")
     for text, place in zip(names.texts, places, strict=True):
         known = column.categories[place]
         if place >= 0 and None not in (whole(text), whole(known)) and without_decimals(text) != without_decimals(known):
-            warn([f"{table.rows.file}: {text!r} in '{name}' counts as {known!r}: check that the zeros mean nothing"])
+            found = f"{text!r} in '{name}' counts as {known!r}"
+            table.warnings.add("zeros", f"{table.rows.file}: {found}: check that the zeros mean nothing")
             break
     return places[names.places], missing[names.places]

@@ -19,12 +19,19 @@ Cells = NDArray[np.float32]
 
 _AT_ONCE = 100_000
 """inputs that are hashed together, so that they stay in the processor's cache"""
+_FEWEST_AT_ONCE = 256
+"""rows, so that a wide table does not go through its columns for every few rows"""
+_MOST_COLUMNS = 256
+"""from which the chance is estimated. Each is compared with all others"""
+_MOST_CLASSES, _JUDGED_CLASSES = 100, 10
+"""targets with more values are amounts; and so many classes are judged, those with the most shared rows"""
 _JUDGED, _COMPARED = 100, 4000
 """the chance is estimated for so many rows, from so many of the other set"""
 _FEWEST_ROWS, _LEAST_SHARE = 3, 0.01
 """fewer unexplained rows hardly change a score"""
-_MARGIN = 3
-"""how many times too low the estimate may be, since it misses some dependence between the columns"""
+_MARGIN, _MARGIN_OF_FEW = 3, 10
+"""how many times too low the estimate may be, since it misses some dependence between the columns. A verdict on a few
+rows needs more room"""
 _FEWEST_PAIRS, _MOST_PAIRS = 10, 300
 """of rows, which show that one column follows from another"""
 _FEW_VALUES, _ROUNDING = 100, 0.03
@@ -43,7 +50,7 @@ class HashedRows:
     def of(cls, samples: Samples, schema: Schema) -> "HashedRows":
         factors = np.random.default_rng(0).integers(2**64, size=len(schema.inputs) + 1, dtype=np.uint64)
         hashes = np.empty(len(samples), np.uint64)
-        step = 1 + _AT_ONCE // schema.width
+        step = max(_FEWEST_AT_ONCE, _AT_ONCE // schema.width)
         for start in range(0, len(samples), step):
             rows = slice(start, start + step)
             bits = _cells(samples, schema, rows).view(np.uint32)
@@ -83,8 +90,11 @@ class HashedRows:
         """Whether the other set has clearly more of these rows than the columns' few values explain.
 
         Chance repeats the likely rows, but copying repeats any. So most of the shared rows must be unlikely ones.
-        Equal rows count once, because one usual row, such as that with only zeros, is no sign of copies.
+        For that, equal rows count once, because one usual row, such as that with only zeros, is no sign of copies.
         """
+        return self._are_many_copied_from(other) or self._are_weighty_rows_copied_from(other)
+
+    def _are_many_copied_from(self, other: "HashedRows") -> bool:
         distinct = self._ascending[np.append(True, np.diff(self._ascending) > 0)]
         shared = distinct[other._has(distinct)]
         negligible = max(_FEWEST_ROWS, _LEAST_SHARE * len(distinct))
@@ -94,6 +104,34 @@ class HashedRows:
         chances = _chances(judged, other._cells_at(_random_places(len(other), _COMPARED)), len(other))
         unexplained_share = np.mean(_MARGIN * chances < len(shared) / len(distinct))
         return bool(unexplained_share > 0.5 and unexplained_share * len(shared) >= negligible)
+
+    def _are_weighty_rows_copied_from(self, other: "HashedRows") -> bool:
+        """Whether a few rows are copied that matter: because they are repeated, or because their class is rare."""
+        hashes, places, copies = np.unique(self.hashes, return_index=True, return_counts=True)
+        is_shared = other._has(hashes)
+        if is_shared.sum() < _FEWEST_ROWS:
+            return False
+        targets = np.concatenate([part.targets.numpy(force=True).ravel() for part in self.parts])[places]
+        classes = np.unique(targets)
+        by_class = [targets == label for label in classes] if len(classes) <= _MOST_CLASSES else []
+        groups = [group for group in by_class if is_shared[group].sum() >= _FEWEST_ROWS]
+        groups.sort(key=lambda group: -is_shared[group].mean())
+        groups = [np.ones(len(hashes), bool), *groups[:_JUDGED_CLASSES]]
+
+        judged = [np.flatnonzero(group & is_shared)[: _JUDGED // 4] for group in groups]
+        union = np.unique(np.concatenate(judged))
+        union = union[places[union].argsort()]
+        distinct = np.sort(np.unique(other.hashes, return_index=True)[1])  # copies would make their own values likely
+        sample = other._cells_at(distinct[_random_places(len(distinct), _COMPARED)])
+        chances = np.ones(len(hashes))
+        chances[union] = _chances(self._cells_at(places[union]), sample, len(other))
+        for group, rows in zip(groups, judged, strict=True):
+            is_unexplained = _MARGIN_OF_FEW * chances[rows] < is_shared[group].mean()
+            unexplained_rows = copies[rows[is_unexplained]].sum() * is_shared[group].sum() / len(rows)
+            are_enough = is_unexplained.mean() > 0.5 and is_unexplained.sum() >= _FEWEST_ROWS
+            if are_enough and unexplained_rows >= _LEAST_SHARE * copies[group].sum():
+                return True
+        return False
 
     def _places_of(self, hashes: NDArray[np.uint64]) -> NDArray[np.int64]:
         """The first row with each of these hashes, in ascending order."""
@@ -141,6 +179,9 @@ def _chances(rows: Cells, sample: Cells, size: int) -> NDArray[np.float64]:
     The larger of two estimates counts. One takes the columns as independent. The other allows for values that go
     together: it starts from the most similar row that is no copy, and leaves only its other cells to chance.
     """
+    if sample.shape[1] > _MOST_COLUMNS:  # those that vary most; with fewer columns, the chance is only higher
+        kept = np.sort((sample != np.roll(sample, 1, 0)).sum(0).argsort(kind="stable")[-_MOST_COLUMNS:])
+        rows, sample = rows.take(kept, 1), sample.take(kept, 1)
     row_bits, sample_bits = rows.view(np.uint32), sample.view(np.uint32)  # so that NaN equals NaN
     free = _free_columns(sample_bits)
     columns = np.ascontiguousarray(sample_bits.T[free])

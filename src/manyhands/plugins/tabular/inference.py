@@ -18,7 +18,7 @@ from manyhands.plugins.tabular.rows import Ambiguous
 from manyhands.plugins.tabular.summary import ColumnSummary, Kind, Sums
 from manyhands.plugins.tabular.table import DataTable, raise_all
 from manyhands.plugins.tabular.units import WITH_UNIT
-from manyhands.plugins.tabular.words import FEW, MISSING, TRUTHS, doubts, is_number, words_of
+from manyhands.plugins.tabular.words import FEW, TRUTHS, doubts, is_number, words_of
 from manyhands.tasks.spelling import listed
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.terminal import warn
@@ -28,6 +28,7 @@ _AMOUNT = re.compile(r"[-(<>~≤≥ ]*[\d.,]+([-)]| ?[a-zµ°][\w/]{0,5}| [A-Z][
 _READING = re.compile(rf"'?{_AMOUNT.pattern}|{WITH_UNIT.pattern}|\d+([/:]\d+)+")
 """also a blood pressure or a time of day"""
 _COMPACT_DATE = re.compile(r"(19|20)\d\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])")
+_PADDED = re.compile(r"0\d")
 _MILLENNIUM, _FIRST_DAYS = 365_000, (-25_569, -25_567)
 """in days from 1970. For a missing date, databases write the year 1 or 9999, 1899-12-30 or 1900-01-01"""
 
@@ -70,6 +71,7 @@ def kinds_of(table: DataTable, roles: Roles, advice: str) -> dict[str, Kind]:
     for column, kind in kinds.items():
         if kind == "category":
             _warn_of_names(table, column, classes=column == roles.target)
+    table.warnings.flush()
     if skipped := [f"'{name}' ({kind})" for name, kind in kinds.items() if kind in ("identifier", "text", "empty")]:
         warn([f"{table.rows.file}: the model does not learn from {listed(skipped)}"])
     return kinds
@@ -118,14 +120,14 @@ def _of_input(table: DataTable, column: str, roles: Roles) -> Kind:
         counts = table.names(column).counts()
         if not _are_varied(len(counts), counts.total()):
             return "category"
-    sample = _sample(table, column)
+    sample = table.sample(column)
     if not sample or not "".join([column, *sample]).strip(DELIMITERS):  # a spreadsheet has added its own delimiters
         return "empty"
     name, has_numbers = words_of(column), _are_mostly_numbers(table, column)
     if (not has_numbers or (_DATE.search(name) and len(sample[0]) == 8)) and _are_mostly_dates(sample):
         _warn_of_dates(table, column, sample)
         return "date"
-    if any(cell.lower() in TRUTHS for cell in sample) and not np.isinf(table.values(column, "boolean")).any():
+    if not TRUTHS.keys().isdisjoint(map(str.lower, sample)) and not np.isinf(table.values(column, "boolean")).any():
         truths = table.values(column, "boolean")
         is_ticked = np.isnan(truths).any() and np.nanmin(truths) == np.nanmax(truths)  # the mean would tick all rows
         return "category" if is_ticked else "boolean"
@@ -143,16 +145,23 @@ def _of_input(table: DataTable, column: str, roles: Roles) -> Kind:
         raise UserError(f"{table.rows.file}, '{column}' has {different:,} different texts")
     if is_varied and not (is_id or has_numbers) and all(map(_READING.fullmatch, sample)):
         found = f"cells such as {sample[0]!r} in '{column}' count as text"
-        warn([f"{table.rows.file}: {found}: to learn from them, write one plain number in each cell"])
+        table.warnings.add(
+            "text", f"{table.rows.file}: {found}: to learn from them, write one plain number in each cell"
+        )
         return "text"
     if is_varied or (is_id and not roles.are_chosen):
         return "text" if 2 * sum(" " in cell for cell in sample) > len(sample) else "identifier"
     if has_numbers:
         option = table.rows.option_for(column)
-        warn([f"{table.rows.file}: the numbers in '{column}' count as categories; otherwise add numbers={option}"])
+        table.warnings.add(
+            "categories",
+            f"{table.rows.file}: the numbers in '{column}' count as categories; otherwise add numbers={option}",
+        )
     elif different > 10 and all(map(_READING.fullmatch, sample)):
         found = f"cells such as {sample[0]!r} in '{column}' count as categories"
-        warn([f"{table.rows.file}: {found}: if they are amounts, write plain numbers, or all in one unit"])
+        table.warnings.add(
+            "readings", f"{table.rows.file}: {found}: if they are amounts, write plain numbers, or all in one unit"
+        )
     return "category"
 
 
@@ -175,21 +184,23 @@ def _are_amounts(table: DataTable, column: str, is_chosen: bool) -> bool:
     if is_chosen or len(known) < 10:
         return True
     subject, option = f"{table.rows.file}: '{column}'", table.rows.option_for(column)
-    first, sample = known[:5000], _sample(table, column)
+    first, sample = known[:5000], table.sample(column)
     different = len(np.unique(first)) if _are_whole(known) else 0
     is_unique, is_counter = different == len(first), _COUNTER.search(name) or SUBJECT.search(name)
     if (is_unique and is_counter) or (different > FEW and SUBJECT.search(name)):
         return False
     if all(map(_COMPACT_DATE.fullmatch, sample)):
-        warn([f"{subject} counts as an amount: if it has dates, write them as 2024-01-31, or put 'date' in its name"])
+        table.warnings.add(
+            "dates",
+            f"{subject} counts as an amount: if it has dates, write them as 2024-01-31, or put 'date' in its name",
+        )
     elif (is_unique and _are_like_identifiers(known)) or (is_counter and different > max(FEW, len(first) / 2)):
-        warn([f"{subject} looks like an identifier, but the model learns from it: if it is one, add skip={option}"])
-    elif (
-        any(re.match(r"0\d", cell) for cell in sample)
-        or _are_few_and_far(known)
-        or (_DIAGNOSIS.search(name) and np.ptp(known) > 1)
-    ):
-        warn([f"{subject} counts as an amount: if its numbers are codes, add categories={option}"])
+        table.warnings.add(
+            "identifier",
+            f"{subject} looks like an identifier, but the model learns from it: if it is one, add skip={option}",
+        )
+    elif any(map(_PADDED.match, sample)) or _are_few_and_far(known) or (_DIAGNOSIS.search(name) and np.ptp(known) > 1):
+        table.warnings.add("codes", f"{subject} counts as an amount: if its numbers are codes, add categories={option}")
     return True
 
 
@@ -211,10 +222,15 @@ def _warn_of_placeholders(table: DataTable, roles: Roles, kinds: Mapping[str, Ki
 
 def _warn_of_dates(table: DataTable, column: str, sample: Sequence[str]) -> None:
     if re.match(r"\d\d?\W\w+\W\d\d\b", sample[0]):
-        warn([f"{table.rows.file}: the years in '{column}' have two digits, so they count as 1969 to 2068"])
+        table.warnings.add(
+            "years", f"{table.rows.file}: the years in '{column}' have two digits, so they count as 1969 to 2068"
+        )
     days = table.values(column, "date")
     for row in np.flatnonzero(np.isfinite(days) & ((np.abs(days) > _MILLENNIUM) | np.isin(days, _FIRST_DAYS)))[:1]:
-        warn([f"{table.cell(column, row)} counts as a date: if it stands for a missing one, name it with na="])
+        table.warnings.add(
+            "missing date",
+            f"{table.cell(column, row)} counts as a date: if it stands for a missing one, name it with na=",
+        )
 
 
 def _are_few_and_far(values: Numbers) -> bool:
@@ -225,15 +241,6 @@ def _are_few_and_far(values: Numbers) -> bool:
     return bool(is_few and different[0] >= 100 and np.ptp(different) > 0.1 * different[0] and not are_round)
 
 
-def _sample(table: DataTable, column: str) -> list[str]:
-    """Cells from all over a column, without missing ones."""
-    own = table.cells(column)
-    spread = [own.slice(start, 10) for start in range(0, len(own), max(10, 10 * len(own) // SNIFFED))]
-    texts = [cell.strip() for part in spread for cell in cells.as_text(part).to_pylist()]
-    found = [cell for cell in texts if cell.lower() not in MISSING]
-    return found or [cell for cell in table.names(column).counts() if cell.lower() not in MISSING][:SNIFFED]
-
-
 def _different_cells(table: DataTable, column: str, is_chosen: np.ndarray) -> list[str]:
     """The first few texts in the chosen rows of a column, each once."""
     return list(pc.unique(cells.as_text(table.cells(column).filter(is_chosen)))[:SNIFFED].to_pylist())
@@ -241,12 +248,14 @@ def _different_cells(table: DataTable, column: str, is_chosen: np.ndarray) -> li
 
 def _are_mostly_numbers(table: DataTable, column: str) -> bool:
     """Counted by rows, or by different cells: most rows of a measurement can be "not done"."""
+    if table.is_plain(column):
+        return True
     if table.unit(column):  # a few sizes, such as 36 months and 60 months, are categories
         values = table.values(column, "number")
         others = _different_cells(table, column, np.isinf(values))
         has_other_units = any(_READING.fullmatch(cell.strip()) for cell in others)
         return not has_other_units and len(np.unique(values[np.isfinite(values)])) > 10
-    sample = _sample(table, column)
+    sample = table.sample(column)
     numbers = [cell for cell in sample if is_number(re.sub(r"[%$€£¥₹]", "", cell))]
     return 2 * len(numbers) > len(sample) or len(set(numbers)) > max(10, 0.75 * len(set(sample)))
 
@@ -263,7 +272,9 @@ def _are_whole(values: Numbers) -> bool:
 def _warn_of_names(table: DataTable, column: str, classes: bool) -> None:
     names = table.names(column)
     for name, doubt in islice(doubts(names.counts(), classes=classes), 3 if classes else 1):
-        warn([f"{table.cell(column, (names.places == names.texts.index(name)).argmax())} {doubt}"])
+        table.warnings.add(
+            "spelling", f"{table.cell(column, (names.places == names.texts.index(name)).argmax())} {doubt}"
+        )
 
 
 def summed_up(

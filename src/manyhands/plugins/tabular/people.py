@@ -35,6 +35,8 @@ _WITH_DIGITS = re.compile(r"(?!\d+-\d\d?-\d+$|(19|20)\d\d$)[\w#-]*\d[\w#-]*")
 """a cell such as P-017 or 4711, but no year or date"""
 _SEARCHED_CELLS = 500_000
 """from the top of a table, in which the columns are compared"""
+_MOST_KEYS = 40
+"""columns that are tried as the one with the people"""
 _FEWEST_PEOPLE, _HOURS = 10, 24
 """fewer values are categories, and up to 24 can be months or hours"""
 _FEWEST_NAMES = 3
@@ -101,11 +103,9 @@ def find_people(rows: Rows) -> People | None:
 def _by_cells(rows: Rows) -> People | None:
     """The rows of a person repeat other cells, too: a name, a weight or a diagnosis. This holds in any language."""
     names, codes = _coded(rows)
-    candidates = []
-    for place, column in enumerate(names):
-        different = int(codes[:, place].max()) + 1
-        if different < _FEWEST_PEOPLE or 1.5 * different > len(codes):
-            continue
+    candidates, sizes = [], codes.max(0) + 1
+    for place in _likely_keys(rows, names, codes):
+        column, different = names[place], int(sizes[place])
         texts = _top(rows, column)
         has_digits = all(map(_WITH_DIGITS.fullmatch, texts))
         if not texts or not (has_digits or all(text[0].isalpha() for text in texts)):
@@ -121,6 +121,22 @@ def _by_cells(rows: Rows) -> People | None:
     is_certain, *_, column = max(candidates)
     people = People.in_column(rows, column, is_certain=is_certain)
     return replace(people, may_be_amounts=_are_scattered_numbers(rows, column))
+
+
+def _likely_keys(rows: Rows, names: list[str], codes: NDArray[np.int32]) -> list[int]:
+    """The places of the columns whose values repeat as those of people do.
+
+    Each is compared with all others, so a wide table has only `_MOST_KEYS`: first those whose rows follow one another,
+    and then those that are nearest to an end of the table.
+    """
+    sizes, place_of = codes.max(0) + 1, {name: place for place, name in enumerate(rows.columns)}
+
+    def unlikelihood(place: int) -> tuple[bool, int]:
+        from_left = place_of[names[place]]
+        return not _are_adjacent(codes[:, place]), min(from_left, len(names) - 1 - from_left)
+
+    places = np.flatnonzero((sizes >= _FEWEST_PEOPLE) & (1.5 * sizes <= len(codes))).tolist()
+    return sorted(places, key=unlikelihood)[:_MOST_KEYS]
 
 
 def is_measured(rows: Rows, column: str) -> bool:
@@ -146,12 +162,12 @@ def _are_scattered_numbers(rows: Rows, column: str) -> bool:
 
 
 def _traits(rows: Rows, names: list[str], codes: NDArray[np.int32], place: int) -> int:
-    """How many other columns are the same in all rows of a person, if the column at this place names the people."""
+    """How many other columns, up to 2, are the same in all rows of a person, if this column names the people."""
     _, first_rows, sizes = np.unique(codes[:, place], return_index=True, return_counts=True)
     first_of_row = first_rows[codes[:, place]]
     repeats = np.flatnonzero(first_of_row != np.arange(len(codes)))
     constant = np.delete(np.arange(len(names)), place)
-    for some in (repeats[:SNIFFED], repeats):  # the first rows rule out most columns
+    for some in (repeats[:10], repeats[:SNIFFED], repeats):  # the first rows rule out most columns
         constant = constant[(codes[np.ix_(some, constant)] == codes[np.ix_(first_of_row[some], constant)]).all(0)]
 
     first_rows = first_rows[sizes > 1]
@@ -159,13 +175,14 @@ def _traits(rows: Rows, names: list[str], codes: NDArray[np.int32], place: int) 
     is_amount = np.isfinite(own).all()
     first_rows = first_rows[own.argsort(kind="stable")] if is_amount else first_rows
     traits = 0
-    for other in constant:
-        changes = np.count_nonzero(np.diff(codes[first_rows, other]))
+    changes = np.count_nonzero(np.diff(codes[np.ix_(first_rows, constant)], axis=0), axis=0)
+    for other in constant[changes >= max(_FEWEST_PEOPLE / 2, len(first_rows) / 5)]:
         values = cells.numbers(rows.columns[names[other]].take(first_rows), "point")
         is_monotonic = np.isfinite(values).all() and len(set(np.sign(np.diff(values))) - {0}) == 1
         is_derived = is_amount and is_monotonic  # such as the same weight in pounds
-        if changes >= max(_FEWEST_PEOPLE / 2, len(first_rows) / 5) and not is_derived:
-            traits += 1
+        traits += not is_derived
+        if traits > 1:  # more make no difference
+            break
     return traits
 
 

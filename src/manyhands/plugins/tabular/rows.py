@@ -110,7 +110,7 @@ class Rows:
 
         Raises UserError with the ``advice`` if no cell shows it, and it makes a difference.
         """
-        commas = [column for column in columns if may_have(self.columns[column], b",")]
+        commas = {column for column in columns if may_have(self.columns[column], b",")}
         if not commas and self.delimiter != ";":
             return "point"
         marked = [column for column in columns if column in commas or may_have(self.columns[column], b".")]

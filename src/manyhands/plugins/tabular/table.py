@@ -9,12 +9,14 @@ from functools import cached_property
 from pathlib import Path
 
 import numpy as np
+import pyarrow as pa
 from numpy.typing import NDArray
 
 from manyhands.plugins.tabular import cells
 from manyhands.plugins.tabular.cells import Numbers, Places
+from manyhands.plugins.tabular.column_warnings import ColumnWarnings
 from manyhands.plugins.tabular.files import split_name
-from manyhands.plugins.tabular.layout import StatedHeader
+from manyhands.plugins.tabular.layout import SNIFFED, StatedHeader
 from manyhands.plugins.tabular.readers import read_table
 from manyhands.plugins.tabular.rows import Ambiguous, Rows
 from manyhands.plugins.tabular.totals import without_subheaders
@@ -24,7 +26,7 @@ from manyhands.tasks.schema import LARGEST, Type
 from manyhands.tasks.spelling import listed, tidy
 from manyhands.tasks.suffixes import JSON_LINES, PARQUET
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.terminal import silenced, warn
+from manyhands.utils.system.terminal import silenced
 
 SPELLING = {"decimal": ("point", "comma"), "dates": tuple(cells.ORDERS), "header": (), "sheet": (), "na": ()}
 """the options that say how a file is written, with their values; empty if any text is allowed"""
@@ -109,6 +111,10 @@ class DataTable:
         self._values: dict[tuple[str, Type], Numbers] = {}
         self._names: dict[str, Names] = {}
         self._units: dict[str, str] = {}
+        self._plain: dict[str, bool] = {}
+        self._sample: tuple[str | None, list[str]] = None, []
+        """the last column of `sample`, and its result"""
+        self.warnings = ColumnWarnings(rows)
         self._placeholders: set[tuple[str, float]] = set()
 
     def with_missing(self, words: Sequence[str]) -> "DataTable":
@@ -125,8 +131,30 @@ class DataTable:
     def unit(self, column: str) -> str:
         """What follows the number in most cells of a column, such as kg; empty if there is no such thing."""
         if column not in self._units:
-            self._units[column] = "" if column in self.rows.nested else usual_unit(self.cells(column))
+            has_none = column in self.rows.nested or self.is_plain(column)
+            self._units[column] = "" if has_none else usual_unit(self.cells(column))
         return self._units[column]
+
+    def is_plain(self, column: str) -> bool:
+        """Whether a column has only plain numbers and empty cells."""
+        if column not in self._plain:
+            self._plain[column] = cells.are_plain_numbers(self.cells(column))
+        return self._plain[column]
+
+    def sample(self, column: str) -> list[str]:
+        """Cells from all over a column, without missing ones."""
+        if self._sample[0] != column:
+            texts = map(str.strip, cells.as_text(self.cells(column).take(self._sampled_rows)).to_pylist())
+            found = [cell for cell in texts if cell.lower() not in MISSING]
+            found = found or [cell for cell in self.names(column).counts() if cell.lower() not in MISSING][:SNIFFED]
+            self._sample = column, found
+        return self._sample[1]
+
+    @cached_property
+    def _sampled_rows(self) -> cells.Cells:
+        starts = np.arange(0, len(self.rows), max(10, 10 * len(self.rows) // SNIFFED))
+        rows = (starts[:, None] + np.arange(10)).ravel()
+        return pa.array(rows[rows < len(self.rows)])
 
     def _without_unit(self, column: str) -> cells.Cells:
         return without_unit(self.cells(column), self.unit(column))
@@ -192,13 +220,28 @@ class DataTable:
                 if (column, code) not in self._placeholders:
                     self._placeholders.add((column, code))
                     columns_of.setdefault(code, []).append(column)
+        if columns_of and self.warnings.is_wide:
+            columns_of = self._without_usual(columns_of, list(placeholders))
         for code, columns in columns_of.items():
             found = f"{_written(code)} is far from the other numbers in {listed(map(repr, columns), 3)}"
-            warn([f"{self.rows.file}: {found}: if it means missing, add na={self._option_for(code, columns)}"])
+            advice = f"if it means missing, add na={self._option_for(code, columns)}"
+            self.warnings.add("placeholder", f"{self.rows.file}: {found}: {advice}")
+
+    def _without_usual(self, columns_of: Mapping[float, list[str]], numeric: Sequence[str]) -> dict[float, list[str]]:
+        """Drop the codes that are ordinary in most other columns, as any brightness is among pixels."""
+        values = (self.values(column, "number") for column in numeric if self.is_plain(column))
+        ranges = np.array([(np.fmin.reduce(own), np.fmax.reduce(own)) for own in values]).reshape(-1, 2)
+
+        def is_usual(code: float) -> bool:
+            reaching = np.count_nonzero((ranges[:, 0] <= code) & (code <= ranges[:, 1])) - len(columns_of[code])
+            return 2 * reaching > len(ranges)
+
+        return {code: columns for code, columns in columns_of.items() if not is_usual(code)}
 
     def _option_for(self, code: float, columns: Sequence[str]) -> str:
         """The value of ``na`` that makes a number missing in these columns, and in no other if the list is short."""
-        others = (column for column in self.rows.columns if column not in (*columns, *self.rows.nested))
+        excepted = {*columns, *self.rows.nested}
+        others = (column for column in self.rows.columns if column not in excepted)
         if len(columns) > 1 and not any(code in self.values(column, "number") for column in others):
             return _written(code)
         entries = [f"{self.rows.option_for(column)}:{_written(code)}" for column in columns]

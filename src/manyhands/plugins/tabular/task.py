@@ -183,6 +183,8 @@ class TableFiles:
         self._has_subheaders = any(rows.has_subheaders for rows in read)
         self._sizes, self._files = list(map(len, read)), list(map(without_totals, read))
         self._missing = named.missing
+        self._least = 1
+        """the people who had to share a value for the `summary` to have it"""
         self._splits: dict[str, tuple[Places, Places, int]] = {}
         self._warn_of_unknown_columns()
 
@@ -200,6 +202,7 @@ class TableFiles:
         Unless that is 1, it has the words of a column only if they are few, or if the site itself names the column.
         """
         least = least or whole_option("least", self._options.get("least", LEAST), 10**9)
+        self._least = least
         roles, kinds, table = self._roles, self._kinds, self._table
         if least > 1 and is_number(roles.target) and "header" not in self._options:  # the names may be a sample
             raise UserError(f"say whether {table.rows.file} names its columns: add header=true or header=false")
@@ -303,6 +306,13 @@ class TableFiles:
         withheld = f"a client withholds a class that fewer than {self._options.get('least', LEAST)} people have"
         return f"; {withheld}: to keep it, list all with classes=A+B, or lower that number with least="
 
+    def _advice_on_rare_inputs(self) -> str:
+        """The end of the warning of a category that the schema lacks, if this table has withheld rare ones."""
+        if self._least == 1:
+            return ""
+        withheld = f"a client withholds a category that fewer than {self._least} people have"
+        return f"; {withheld}: to keep it, lower that number with least="
+
     def _advice_for_text(self) -> str:
         """The end of an error, with the task that fine-tunes a model if there is nothing but text to learn from."""
         rows, inputs = self._files[0], self._roles.inputs
@@ -334,7 +344,9 @@ class TableFiles:
         else:
             self._warn_of_other_columns(schema)
         train, test, tested = self._split(schema.target.name, schema.classes)
-        samples = partial(_samples, schema=schema, advice=self._advice_on_rare_classes())
+        samples = partial(
+            _samples, schema=schema, advice=self._advice_on_rare_classes(), of_inputs=self._advice_on_rare_inputs()
+        )
         if tested:
             parts = [*samples(tables[0], [train]), *samples(tables[1], [test])]
         else:
@@ -524,14 +536,19 @@ def groups_of(
     return [np.array([names[row] for row in part.tolist()]) for part in parts]
 
 
-def _samples(table: DataTable, parts: Sequence[Places], *, schema: Schema, advice: str) -> list[tuple[Samples, Places]]:
-    """For each part, the samples and their rows: those whose class the schema has."""
+def _samples(
+    table: DataTable, parts: Sequence[Places], *, schema: Schema, advice: str, of_inputs: str
+) -> list[tuple[Samples, Places]]:
+    """For each part, the samples and their rows: those whose class the schema has.
+
+    ``advice`` ends the warning of another class, and ``of_inputs`` that of another category.
+    """
     rows = np.concatenate(parts)
     targets, known = targets_of(table, schema, rows, advice)
     sizes = [int(own.sum()) for own in np.split(known, np.cumsum(list(map(len, parts)))[:-1])]
     if not all(sizes):
         raise UserError(f"{table.rows.file} has too few rows with one of the classes {listed(schema.classes)}")
-    wholes = inputs_of(table, schema, rows[known], Encoding()), targets[known], rows[known]
+    wholes = inputs_of(table, schema, rows[known], Encoding(), of_inputs), targets[known], rows[known]
     pieces = [np.split(one, np.cumsum(sizes)[:-1]) for one in wholes]
     return [(Samples.of((inputs, targets)), own) for inputs, targets, own in zip(*pieces, strict=True)]
 
