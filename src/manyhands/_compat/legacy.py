@@ -90,6 +90,8 @@ class Legacy:
             task = _with_first_tests(task, specification.test_samples)
         if self._began_before(revisions.TEST_LOADERS) and task.collate and not at_sites:
             task = _with_one_collate(task)
+        if self._began_before(revisions.UNWRAPPED):
+            task = replace(task, unwraps=False)
         if self._began_before(revisions.CODED_LABELS):
             task = replace(task, codes_labels=False)
         elif isinstance(task.metrics, Guess) and primary_metric_of(self.record) == LOSS:  # its target was a loss

@@ -28,6 +28,7 @@ from manyhands.tasks.batches import TARGETS, map_tensors, target_key, targets_of
 from manyhands.tasks.profile import Traits
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
+from manyhands.tasks.wrappers import inner_model
 from manyhands.utils import seeds
 from manyhands.utils.config.own_code import in_one_line, is_own_fault
 from manyhands.utils.errors import RunError, UserError
@@ -263,7 +264,7 @@ class _Forward(NamedTuple):
 
     @staticmethod
     def of(model: nn.Module) -> "_Forward":
-        model = getattr(model, "_orig_mod", model)  # torch.compile passes everything on
+        model = inner_model(model)  # stored runs keep their wrappers, which pass everything on
         if "base_model" in model._modules and hasattr(model, "get_base_model"):  # and so does peft
             model = model.get_base_model()  # type: ignore[operator]
         if isinstance(model, torch.jit.ScriptModule):

@@ -21,6 +21,7 @@ from manyhands.runs.shorter import copy_state
 from manyhands.studies.grid import StudyPlan, factors, labels
 from manyhands.studies.jobs import count_jobs, side_by_side
 from manyhands.studies.left_out import other_options
+from manyhands.tasks.labels import LabelScore
 from manyhands.tasks.names import is_fine_tuning, plain_name
 from manyhands.tasks.partition import Iid, Partition
 from manyhands.tasks.registry import load_task, outline_task, recorded_task
@@ -37,7 +38,7 @@ from manyhands.trainer.run_record import describe_copy
 from manyhands.trainer.specification import Specification, with_defaults
 from manyhands.trainer.trainer import Trainer, describe_failure
 from manyhands.utils.errors import BusyError, RunError, UserError
-from manyhands.utils.measures import LOSS
+from manyhands.utils.measures import ACCURACY, Measure
 from manyhands.utils.system import terminal
 from manyhands.utils.system.capacity import most_processes
 
@@ -153,7 +154,7 @@ def _plan(study: StudyPlan, tasks: StudyTasks, out: Path) -> "list[_Planned]":
     """The distinct runs of a study; raises UserError if one is impossible."""
     wanted = [_Planned.of(one, tasks.of(one, out), checks_code=not tasks.has_begun) for one in study.specifications]
     tasks.has_begun = True
-    wanted = _with_stored_labels(wanted, study.target, out)
+    wanted = _as_stored(wanted, study.target, out)
     check_compared([(one.specification, one.task) for one in wanted])
     for one in wanted:
         one.task.metrics[0].check_target(study.target, "--target")
@@ -161,20 +162,23 @@ def _plan(study: StudyPlan, tasks: StudyTasks, out: Path) -> "list[_Planned]":
     return list({one.identity: one for one in [*wanted, *chosen]}.values())
 
 
-def _with_stored_labels(planned: "list[_Planned]", target: float | None, out: Path) -> "list[_Planned]":
-    """Plan the runs without their coding of labels, if the folder has some from a release that lacked it.
+def _as_stored(planned: "list[_Planned]", target: float | None, out: Path) -> "list[_Planned]":
+    """Plan the runs without their coding of labels and with their wrappers, if the folder has them in that form.
 
-    Those have no accuracy. So they are trained again if the study asks for one, or if a new run needs the classes.
+    Such runs have no accuracy. So they are trained again if the study asks for one, or if a new run needs the classes.
     """
-    coded = [one for one in planned if "labels" in one.task.corrected]
-    if not coded or any(target is not None and one.task.metrics[0] != LOSS for one in coded):
+    coded = [one for one in planned if {"labels", "wrappers"} & {*one.task.corrected}]
+    leading = [one.task.metrics[0] for one in coded if "labels" in one.task.corrected]
+    if not coded or (target is not None and any(map(_needs_coding, leading))):
         return planned
     records = _Kept.read(out, ()).records.values()
     stored = [(one, record) for one in coded for record in records if one.has_options_of(record)]
     if not stored or not all(one.why_not(record) for one, record in stored):
         return planned
     shared = {one.preparations for one in coded}
-    plain = {own: Preparations(replace(own.task, codes_labels=False), keeps_loaded=False) for own in shared}
+    plain = {
+        own: Preparations(replace(own.task, codes_labels=False, unwraps=False), keeps_loaded=False) for own in shared
+    }
     with suppress(UserError):
         again = [
             _Planned.of(one.specification, plain.get(one.preparations, one.preparations), checks_code=False)
@@ -183,6 +187,10 @@ def _with_stored_labels(planned: "list[_Planned]", target: float | None, out: Pa
         if any(one.has_options_of(record) and not one.why_not(record) for one in again for record in records):
             return again
     return planned
+
+
+def _needs_coding(metric: Measure) -> bool:
+    return metric == ACCURACY or isinstance(getattr(metric, "of", None), LabelScore)
 
 
 def _load(name: str, augment: bool, data_dir: Path | None, out: Path) -> Task:

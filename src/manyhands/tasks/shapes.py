@@ -13,6 +13,7 @@ from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 
 from manyhands.tasks.keras_models import is_keras_model
+from manyhands.tasks.wrappers import compiled_again, inner_model
 from manyhands.utils import seeds
 
 M = TypeVar("M", bound=nn.Module)
@@ -42,7 +43,7 @@ def takes_inputs(build: Callable[[], nn.Module], count: int) -> bool:
             if declared := getattr(module, "inputs", None):
                 return len(declared) == count
             return count <= MOST_INPUTS
-        parameters = inspect.signature(module.forward).parameters.values()
+        parameters = inspect.signature(inner_model(module).forward).parameters.values()
         required = [one for one in parameters if one.default is one.empty and one.kind == one.POSITIONAL_OR_KEYWORD]
         return count > 1 and len(required) == count
     return False
@@ -91,6 +92,7 @@ def copy_of(module: M, change: Callable[[Tensor], Tensor] | None = None) -> M:
     twin = deepcopy(module, copies)
     for original, parameter in zip(module.parameters(), twin.parameters(), strict=True):
         with_hooks(parameter, hooks_on(original))
+    compiled_again(twin)
     return twin
 
 

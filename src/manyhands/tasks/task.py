@@ -30,6 +30,7 @@ from manyhands.tasks.rollouts import Acting
 from manyhands.tasks.schema import Encoding, Schema
 from manyhands.tasks.shapes import copy_of, takes_inputs, without_weights
 from manyhands.tasks.sources import NO_DATA, Indices, Items, NoData, Samples, Source
+from manyhands.tasks.wrappers import inner_model
 from manyhands.utils import seeds
 from manyhands.utils.config.keywords import explaining_keywords
 from manyhands.utils.config.own_code import blaming
@@ -49,8 +50,9 @@ def _changed(build: Callable[[], nn.Module], change: Callable[[nn.Module], nn.Mo
 
 def _like(optimizer: Any, original: nn.Module, model: nn.Module) -> Any:
     """The optimizer of a model, for a copy of this model."""
-    copies = dict(model.named_parameters())
-    replacements = {id(parameter): copies[name] for name, parameter in original.named_parameters() if name in copies}
+    copies = dict(inner_model(model).named_parameters())
+    originals = inner_model(original).named_parameters()
+    replacements = {id(parameter): copies[name] for name, parameter in originals if name in copies}
     return deepcopy(optimizer, replacements)
 
 
@@ -139,9 +141,11 @@ class Task:
     """the names of the clients, if each has its own dataset; `groups` then has their numbers"""
     inferred_clients: tuple[str, ...] = field(default=(), repr=False)
     """the parts of the data whose equally long pairs are taken as clients"""
-    corrected: tuple[Literal["classes", "accents", "labels"], ...] = field(default=(), repr=False)
+    corrected: tuple[Literal["classes", "accents", "labels", "wrappers"], ...] = field(default=(), repr=False)
     """what was changed in the data: the numbers of classes, or accents that were characters of their own. ``labels``:
-    the targets count as labels, although they are no plain class numbers"""
+    the targets count as labels, although they are no plain class numbers. ``wrappers``: the model has lost them"""
+    unwraps: bool = field(default=True, repr=False)
+    """false for a stored run whose model has kept the wrapper of ``torch.compile`` or ``DataParallel``"""
     codes_labels: bool = field(default=True, repr=False)
     """false for a stored run in which only plain class numbers were labels"""
     study_target: float | None = field(default=None, repr=False)
@@ -261,7 +265,7 @@ class Task:
     def _outline(self) -> nn.Module:
         """A model that shows of which kind it is. It may have no weights."""
         with blaming(f"the model of {self.name} cannot be made"):
-            return without_weights(self.model)
+            return inner_model(without_weights(self.model))
 
     def _take_values(self) -> None:
         """Expand short forms: one value stands for a tuple of one, and a number of classes for their numbers."""

@@ -15,13 +15,11 @@ from manyhands.runs.folder import weights_file
 from manyhands.runs.tensor_file import TensorFile
 from manyhands.tasks.schema import SCHEMA, Schema
 from manyhands.tasks.task import Task
+from manyhands.tasks.wrappers import without_prefixes
 from manyhands.trainer.earlier_runs import run_of
 from manyhands.trainer.weight_files import State, is_safetensors, read_weights
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.paging import is_paging
-
-WRAPPERS = ("module.", "_orig_mod.")
-"""what DDP and torch.compile put before the names of a model's tensors"""
 
 
 def with_pretrained_weights(factory: ModelFactory, path: Path) -> Task:
@@ -71,23 +69,17 @@ def _load(model: Module, state: State) -> Module:
 
 def _stored_names(stored: State, expected: State) -> dict[str, str]:
     """Return the stored name for each tensor of the model that has one. Tied weights need only be stored once."""
-    by_plain_name = {_without_wrappers(name): name for name in stored}
+    by_plain_name = {without_prefixes(name): name for name in stored}
     ties = defaultdict(list)
     for name, tensor in expected.items():
         ties[id(tensor)].append(name)
 
     names = {}
     for name, tensor in expected.items():
-        candidates = [name, *(by_plain_name.get(_without_wrappers(tied)) for tied in (name, *ties[id(tensor)]))]
+        candidates = [name, *(by_plain_name.get(without_prefixes(tied)) for tied in (name, *ties[id(tensor)]))]
         if found := next((candidate for candidate in candidates if candidate and candidate in stored), None):
             names[name] = found
     return names
-
-
-def _without_wrappers(name: str) -> str:
-    while name.startswith(WRAPPERS):
-        name = name.partition(".")[2]
-    return name
 
 
 def _differences(stored: State, names: Mapping[str, str], expected: State) -> Iterator[str]:

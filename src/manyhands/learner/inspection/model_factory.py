@@ -23,6 +23,7 @@ from manyhands.tasks.batches import describe
 from manyhands.tasks.keras_models import adapt, check_backend, is_keras_model
 from manyhands.tasks.shapes import copy_of, emptied, has_weights, on_meta
 from manyhands.tasks.task import Task
+from manyhands.tasks.wrappers import inner_model, unwrapped, without_prefixes
 from manyhands.utils import seeds
 from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import UserError
@@ -56,8 +57,15 @@ def model_factory_of(task: Task) -> ModelFactory:
     if not isinstance(module, nn.Module) or has_weights(module):
         task = task.with_model(copy_of)  # it may return the same layers each time
         if isinstance(module, nn.Module):
-            originals = tuple((path, layer) for path, layer in module.named_modules() if not list(_tensors(layer)))
+            layers = (inner_model(module) if task.unwraps else module).named_modules()
+            originals = tuple((path, layer) for path, layer in layers if not list(_tensors(layer)))
         module = copy_of(module) if isinstance(module, nn.Module) else build(task)
+    if task.unwraps and inner_model(module) is not module:
+        has_own_code = any(map(callable, (task.step, task.test_step, task.update, task.optimizer)))
+        unwrap = partial(unwrapped, keeps_names=has_own_code)
+        statistics = tuple(map(without_prefixes, task.statistics))
+        task = replace(task.with_model(unwrap), statistics=statistics, corrected=(*task.corrected, "wrappers"))
+        module = unwrap(module)
     if is_keras_model(module):
         task, module = adapt(task, module)
     elif any(map(is_keras_model, module.modules())):
