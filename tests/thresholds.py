@@ -55,7 +55,7 @@ LOWERED: dict[str, dict[str, int]] = {
     "own_loop.steps.flat": {"PIECE": 64, "GPU_PIECE": 64},
     "own_loop.checkpoints.disks": {"CHUNK": 4096},
     "own_loop.checkpoints.replicas": {"SMALL": 1},
-    "nodes.node": {"READ_TOGETHER": 3},
+    "nodes.meter": {"READ_TOGETHER": 3},
     "nodes.trace": {"LIMIT": 20},
     "clusters.payload": {"LARGE": 64, "MOST_SHARED": 3},
     "clusters.processes.account": {"UNBOOKED": 3},
