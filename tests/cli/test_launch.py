@@ -486,6 +486,20 @@ def test_nccl_gets_exactly_the_interface_and_stays_in_a_tunnel(interfaces, print
 
 
 @pytest.mark.slow
+@pytest.mark.linux
+def test_a_leftover_choice_of_an_interface_is_overridden_or_named(interfaces, printed, refusal, monkeypatch):
+    interfaces.update(lo=["127.0.0.1"], eth0=["10.0.0.1"])
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    assert "with your GLOO_SOCKET_IFNAME=lo, no other machine can join" in printed()
+    assert "your GLOO" not in printed("--address 127.0.0.1")
+    overridden = printed("--address 10.0.0.1")
+    assert "ignoring your GLOO_SOCKET_IFNAME=lo" in overridden
+    assert "env GLOO_SOCKET_IFNAME=eth0" in overridden
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "eth9")
+    assert "eth9 has no address here" in refusal("--hosts 2 train.py")
+
+
+@pytest.mark.slow
 def test_wsl_needs_a_network_that_others_can_reach(interfaces, refusal, printed, monkeypatch):
     interfaces.update(eth0=["172.30.98.229"], wg0=["10.8.0.1"])
     monkeypatch.setattr(network, "is_behind_wsl_nat", lambda: True)

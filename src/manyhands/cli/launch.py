@@ -287,6 +287,9 @@ def _settings(
             _override_loopback(options)
         addresses.check_chosen_interfaces()
         address = addresses.private_address()
+        if ip_address(address).is_loopback:
+            variable = f"GLOO_SOCKET_IFNAME={os.environ['GLOO_SOCKET_IFNAME']}"
+            terminal.warn([f"with your {variable}, no other machine can join: unset it, and start again"], always=True)
     if not ip_address(address).is_loopback:
         _override_loopback(options)
         addresses.check_chosen_interfaces()
@@ -370,9 +373,6 @@ def _invite(options: Launch, settings: "HostSettings", command: ScriptCommand) -
     if settings.supervision:
         options.say(TRUST)
         return
-    if ip_address(settings.address).is_loopback and not options.address:
-        variable = f"GLOO_SOCKET_IFNAME={os.environ['GLOO_SOCKET_IFNAME']}"
-        terminal.warn([f"with your {variable}, no other machine can join: unset it, and start again"], always=True)
     others = [address for address in addresses.usable_addresses() if address != settings.address]
     if others and not options.address:
         options.say(f"if the others reach this machine at {' or '.join(others)}, give that as --address")

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from manyhands.clusters.launch import last_words
 from manyhands.clusters.launch.place import Place
 from manyhands.utils.system.import_hooks import after_import
+from manyhands.utils.system.threads import wait_for_gloo_at_exit
 
 SITE = str(Path(__file__).with_name("site"))
 PATCHES = "MANYHANDS_PATCHES"
@@ -39,6 +40,7 @@ def reach_children(variables: MutableMapping[str, str]) -> None:
 
 
 def prepare() -> None:
+    wait_for_gloo_at_exit()
     if place := Place.claim():
         last_words.record(place.folder, place.rank)
     after_import("torch", _patch_torch)

@@ -35,6 +35,7 @@ from manyhands.own_loop.watchdog import Watchdog, break_waits
 from manyhands.utils.errors import OptionName, RunError, UserError, brief
 from manyhands.utils.system import launcher
 from manyhands.utils.system.device import synchronize
+from manyhands.utils.system.threads import wait_for_gloo_at_exit
 
 TERMINATED = Ending("stopped by SIGTERM", interrupted=True)
 
@@ -497,6 +498,7 @@ def watch_exit() -> None:
             job.end(job.ending_for(error)._replace(steps=0))
 
     sys.excepthook = report
+    wait_for_gloo_at_exit()
     atexit.register(_end_unfinished)
 
 

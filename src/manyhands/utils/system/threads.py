@@ -1,12 +1,22 @@
 """Work that goes on in another thread."""
 
+import atexit
+import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import cache
+from pathlib import Path
 from typing import TypeVar
 
 T = TypeVar("T")
+
+GLOO_THREAD = b"(pt_gloo_runloop)"
+"""the name of the threads that run Gloo's collective operations, as /proc shows it"""
+LONGEST_EXIT, NAP = 5.0, 0.01
+"""seconds"""
 
 
 @contextmanager
@@ -34,3 +44,33 @@ def in_background(act: Callable[[], T]) -> Future[T]:
 
     threading.Thread(target=run, daemon=True).start()
     return outcome
+
+
+@cache
+def wait_for_gloo_at_exit() -> None:
+    """Let Gloo's threads free the tensors of their last operations before Python ends. Call this before other handlers.
+
+    They need the GIL for that. If one still waits for it, or for a busy core, Python ends that thread, and C++ aborts
+    the process: "terminate called without an active exception". ``destroy_process_group`` is no remedy while a DDP
+    model holds the group.
+    """
+    atexit.register(_wait_for_gloo)
+
+
+def _wait_for_gloo() -> None:
+    """A thread that waits for the GIL wakes up when this one naps. So two looks in a row must find all asleep."""
+    if "torch.distributed" not in sys.modules:
+        return
+    deadline, idle_looks = time.monotonic() + LONGEST_EXIT, 0
+    while idle_looks < 2 and time.monotonic() < deadline:
+        time.sleep(NAP)
+        idle_looks = 0 if _is_gloo_busy() else idle_looks + 1
+
+
+def _is_gloo_busy() -> bool:
+    """Whether one of its threads runs, or waits for a core. Only Linux tells; elsewhere, the naps must do."""
+    for thread in Path("/proc/self/task").glob("*"):
+        with suppress(OSError):  # the thread has ended
+            if (thread / "stat").read_bytes().partition(GLOO_THREAD)[2].startswith((b" R", b" D")):
+                return True
+    return False
