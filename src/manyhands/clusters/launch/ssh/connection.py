@@ -20,7 +20,8 @@ from manyhands.clusters.launch.ssh.host_list import SshHost
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.threads import in_background
 
-NOTICE = re.compile("manyhands: (?!warning|error)")
+NOTICE = re.compile("manyhands: (?!warning|error|.*this host)")
+"""the start of a line that means the same, whichever host gives it"""
 
 
 class SharedOutput:
