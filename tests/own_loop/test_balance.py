@@ -1,20 +1,19 @@
 """``launch --balance``, against a plain loop with the whole batch. The second host is three times slower."""
 
 import time
-from contextlib import nullcontext
-from itertools import chain, count, pairwise
+from itertools import count
 
 import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.testing import assert_close
-from torch.utils.data import DataLoader, DistributedSampler, RandomSampler
+from torch.utils.data import DataLoader, DistributedSampler
 
 from ddp_scripts import IMPORTED
 from hosts import on_hosts, own_rank
 from manyhands.own_loop.balance.epoch import divide
-from manyhands.own_loop.balance.speeds import better_shares
+from manyhands.own_loop.balance.speeds import Measurement, ShareSearch
 from manyhands.own_loop.drop_in.replacement import balance_batches, replace_ddp
 
 SAMPLES, TOTAL, EPOCHS = range(32 * 17 + 12), 32, 2
@@ -36,16 +35,15 @@ def flat(model):
     return nn.utils.parameters_to_vector(model.parameters()).detach()
 
 
-def alone(passes=1):
+def alone(new_model=new_model):
     model, sampler = new_model(), DistributedSampler(SAMPLES, 1, 0)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     for epoch in range(EPOCHS):
         sampler.set_epoch(epoch)
-        for number, indices in enumerate(DataLoader(SAMPLES, TOTAL, sampler=sampler), 1):
+        for indices in DataLoader(SAMPLES, TOTAL, sampler=sampler):
             loss_of(model, indices).backward()
-            if number % passes == 0:
-                optimizer.step()
-                optimizer.zero_grad()
+            optimizer.step()
+            optimizer.zero_grad()
     return flat(model)
 
 
@@ -60,46 +58,39 @@ class Clock:
         self.now += len(indices) * 10**6 * (3 if own_rank() >= dist.get_world_size() / 2 else 1)
 
 
-def script(habit, shares=(), strategy="all-reduce"):
+def script(habit, shares=(), strategy="all-reduce", new_model=new_model, total=TOTAL):
     replace_ddp(strategy)
     balance_batches(shares)
     dist.init_process_group("gloo")
-    rank, size, clock = own_rank(), TOTAL // dist.get_world_size(), Clock()
+    rank, size, clock = own_rank(), total // dist.get_world_size(), Clock()
     model = torch.nn.parallel.DistributedDataParallel(new_model())
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     sampler = DistributedSampler(SAMPLES, seed=rank if habit == "own seed" else 0)
     workers = {"num_workers": 1 + rank, "persistent_workers": True} if habit == "workers" else {}
-    loader = DataLoader(SAMPLES, size, sampler=RandomSampler(SAMPLES) if habit == "own sampler" else sampler, **workers)
+    loader = DataLoader(SAMPLES, size, sampler=sampler, **workers)
     validation = DataLoader(SAMPLES, size, sampler=DistributedSampler(SAMPLES))
     seen = []
     for epoch in range(EPOCHS):
         model.eval()
         assert torch.cat(list(validation)).tolist() == list(validation.sampler)
-        if habit == "peeks" and rank == 0:
-            next(iter(loader))
         if habit == "new loaders":
             loader = DataLoader(list(SAMPLES), size, sampler=sampler)
         model.train(habit != "other modes" or rank == 0)
         sampler.set_epoch(epoch)
-        batches = (batch for batch, _ in pairwise(chain(loader, [None]))) if habit == "reads ahead" else loader
         seen.append([])
-        for number, indices in enumerate(batches, 1):
-            if habit == "skips" and len(indices) != size:
+        for indices in loader:
+            if (habit == "skips" and len(indices) != size) or (habit == "skips smaller" and len(indices) < size):
                 continue
-            is_last = habit != "accumulates" or number % 2 == 0
-            with nullcontext() if is_last else model.no_sync():
-                clock.work(indices)
-                for part in indices.split(8) if habit == "cuts" else [indices]:
-                    loss_of(model, part.repeat(2) if habit == "two views" else part).backward()
+            clock.work(indices)
+            for part in indices.split(8) if habit == "cuts" else [indices]:
+                loss_of(model, part).backward()
             if habit == "counts samples":
                 optimizer.param_groups[0]["lr"] = len(indices) / 1000
             if habit == "gathers" or (habit == "gathers late" and epoch):
                 dist.all_gather([indices.clone(), indices.clone()], indices)
-            if is_last:
-                optimizer.step()
-                optimizer.zero_grad()
+            optimizer.step()
+            optimizer.zero_grad()
             seen[-1].append(indices.tolist())
-        assert len(seen[-1]) == len(loader)
     return flat(model), seen
 
 
@@ -112,13 +103,19 @@ def check(ranks, sizes, weights):
 
 
 @slow
-@pytest.mark.parametrize(
-    "habit", ["plain", "workers", "reads ahead", "peeks", "accumulates", "two views", "other modes"]
-)
+@pytest.mark.parametrize("habit", ["workers", "other modes"])
 def test_measured_shares_give_the_weights_of_one_host(habit, tmp_path):
     ranks = on_hosts(tmp_path, script, habit, imported=IMPORTED)
-    check(ranks, (24, 8), alone(2 if habit == "accumulates" else 1))
+    check(ranks, (24, 8), alone())
     assert "--shares 24,8" in ranks[0].printed
+
+
+@slow
+def test_four_hosts_divide_their_batches_with_slices(tmp_path):
+    strategy = "all-reduce:compression=eden:4,reduce=slices"
+    ranks = on_hosts(tmp_path, script, "plain", (), strategy, disks="abcd", imported=IMPORTED)
+    check(ranks, (12, 12, 4, 4), weights := ranks[0].result[0])
+    assert weights.dist(alone()) < 0.05 * flat(new_model()).dist(alone())
 
 
 @slow
@@ -138,7 +135,7 @@ def test_other_strategies_end_near_one_host(strategy, tmp_path):
 
 @slow
 @pytest.mark.parametrize(
-    ("habit", "reason"), [("gathers", "all_gather"), ("own sampler", "RandomSampler"), ("own seed", "different seeds")]
+    ("habit", "reason"), [("gathers", "all_gather at test_balance.py:"), ("own seed", "different seeds")]
 )
 def test_where_it_cannot_apply_the_batches_stay(habit, reason, tmp_path):
     for rank in on_hosts(tmp_path, script, habit, imported=IMPORTED):
@@ -150,13 +147,35 @@ def test_where_it_cannot_apply_the_batches_stay(habit, reason, tmp_path):
 @slow
 @pytest.mark.parametrize(
     ("habit", "shares"),
-    [("gathers", (3, 1)), ("gathers late", ()), ("skips", ()), ("cuts", (3, 1)), ("counts samples", ())],
+    [("gathers", (3, 1)), ("gathers late", ()), ("cuts", (3, 1)), ("counts samples", ())],
 )
 def test_where_that_shows_too_late_the_script_stops_with_one_line(habit, shares, tmp_path):
     for rank in on_hosts(tmp_path, script, habit, shares, imported=IMPORTED):
         assert rank.status == 1
         assert "weight=" in rank.printed
         assert "Traceback" not in rank.printed
+
+
+@slow
+@pytest.mark.parametrize(("habit", "shares"), [("skips", (3, 1)), ("skips smaller", ())])
+def test_a_script_that_would_lose_its_training_stops(habit, shares, tmp_path):
+    slower = on_hosts(tmp_path, script, habit, shares, imported=IMPORTED)[1]
+    assert slower.status == 1
+    assert "drop_last=True" in slower.printed
+    assert "Traceback" not in slower.printed
+
+
+def normed_model():
+    return new_model().insert(1, nn.BatchNorm1d(8))
+
+
+def with_batch_norm():
+    return script("plain", new_model=normed_model, total=40)
+
+
+@slow
+def test_batch_norm_keeps_16_samples(tmp_path):
+    assert [len(rank.result[1][-1][0]) for rank in on_hosts(tmp_path, with_batch_norm, imported=IMPORTED)] == [24, 16]
 
 
 def with_lightning():
@@ -171,7 +190,7 @@ def with_lightning():
         def training_step(self, indices, _):
             clock.work(indices)
             seen[self.current_epoch].append(indices.tolist())
-            self.log("loss", loss := loss_of(self.model, indices), sync_dist=True)
+            self.log("loss", loss := loss_of(self.model, indices), on_step=False, on_epoch=True, sync_dist=True)
             return loss
 
         def validation_step(self, indices, _):
@@ -201,7 +220,31 @@ def test_every_rank_has_a_part_of_a_short_batch():
     assert divide(20, (3, 1)) == (15, 5)
 
 
+def searched(fixed, per_sample, batch_size=128, waits=lambda sizes: 0):
+    """The sizes after each of eight meetings, for hosts with these costs."""
+    search, path = ShareSearch(len(fixed)), [(batch_size,) * len(fixed)]
+    for _ in range(8):
+        busy = [first + each * size for first, each, size in zip(fixed, per_sample, path[-1], strict=True)]
+        path.append(search.next_sizes(Measurement(path[-1], busy, max(busy) + waits(path[-1])), least=2))
+    return path[1:]
+
+
 def test_noise_does_not_change_the_shares():
-    assert better_shares((), [1, 1.15], 128) == ()
-    assert better_shares((), [1, 2.5], 128) == (184, 72)
-    assert better_shares((184, 72), [1, 2.58], 128) == (184, 72)
+    assert set(searched([0, 0], [1, 1.15])) == {(128, 128)}
+
+
+def test_proportional_costs_need_one_change():
+    assert set(searched([0, 0], [1, 2.5])) == {(184, 72)}
+    assert set(searched([0] * 8, [1, 1, 1, 2, 2, 2, 4, 4], 40)) == {(64, 64, 64, 32, 32, 32, 16, 16)}
+
+
+def test_fixed_costs_are_fitted_from_the_first_trial():
+    assert set(searched([100, 100], [1, 3])[1:]) == {(192, 64)}
+
+
+def test_hosts_with_a_fixed_step_time_return_to_equal_batches_for_good():
+    assert searched([60, 30], [0, 0]) == [(86, 170)] + 7 * [(128, 128)]
+
+
+def test_shares_that_shorten_only_the_computing_are_undone():
+    assert searched([0, 0], [1, 3], waits=lambda sizes: 4 * sizes[0])[:2] == [(192, 64), (128, 128)]

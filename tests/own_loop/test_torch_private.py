@@ -8,8 +8,10 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.autograd.graph import get_gradient_edge
+from torch.distributed import _functional_collectives as functional
 from torch.utils.checkpoint import checkpoint
 
+from hosts import on_hosts
 from manyhands.own_loop import torch_private as private
 
 
@@ -156,3 +158,24 @@ def test_compiles_ddp_itself():
     assert not private.compiles_ddp_itself()
     with torch._dynamo.config.patch(optimize_ddp="python_reducer"):
         assert private.compiles_ddp_itself()
+
+
+def test_all_batch_norms_have_one_base():
+    assert issubclass(nn.BatchNorm2d, private.BatchNorm)
+    assert issubclass(nn.SyncBatchNorm, private.BatchNorm)
+
+
+def calls_of_functional_sum():
+    dist.init_process_group("gloo")
+    calls = []
+
+    def wrap(name, operator):
+        return lambda group, *arguments: calls.append((name, group.size())) or operator(group, *arguments)
+
+    private.wrap_functional_collectives(wrap)
+    return functional.all_reduce(torch.ones(1), "sum", dist.group.WORLD).item(), calls
+
+
+@pytest.mark.slow
+def test_functional_collectives_can_be_wrapped(tmp_path):
+    assert on_hosts(tmp_path, calls_of_functional_sum)[0].result == (2, [("all_reduce", 2)])

@@ -15,6 +15,7 @@ from torch._C._distributed_c10d import Store as Store
 from torch.amp.grad_scaler import GradScaler
 from torch.autograd import Variable
 from torch.autograd.graph import Node
+from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves as tree_leaves
 from torch.utils._pytree import tree_map as tree_map
@@ -109,6 +110,8 @@ def copy_each(targets: list[Tensor], sources: Sequence[Tensor]) -> None:
 
 # ---- modules, optimizers and scalers
 
+BatchNorm = _BatchNorm
+
 
 def original_module(model: nn.Module) -> nn.Module:
     """The module that ``torch.compile`` has wrapped, or else the model itself."""
@@ -170,3 +173,38 @@ def count_collectives() -> int:
         return int(dist.distributed_c10d._get_default_group()._get_sequence_number_for_group())  # type: ignore[attr-defined]
     except (AttributeError, RuntimeError, ValueError):
         return 0
+
+
+# ---- all process groups
+
+_LIBRARIES: list[torch.library.Library] = []
+"""Their kernels last only while they live."""
+
+
+def wrap_functional_collectives(wrap: Callable[[str, Callable[..., Any]], Callable[..., Any]]) -> None:
+    """Replace each collective operator by ``wrap(name, operator)``. Both take the group before the usual arguments.
+
+    Compiled code and ``DTensor`` communicate through these operators.
+    """
+    library = torch.library.Library("_c10d_functional", "IMPL")  # type: ignore[no-untyped-call]
+    _LIBRARIES.append(library)
+    later_keys = torch._C._dispatch_keyset_full_after(torch._C.DispatchKey.BackendSelect)
+
+    def replace(name: str, operator: Any, place_of_group: int) -> None:
+        wrapped = wrap(name, lambda _, keys, *args, **kwargs: operator.redispatch(keys & later_keys, *args, **kwargs))
+
+        def kernel(keys: Any, *args: Any, **kwargs: Any) -> Any:
+            group = args[place_of_group]
+            if isinstance(group, str):
+                group = dist.distributed_c10d._resolve_process_group(group)  # type: ignore[arg-type]
+            return wrapped(group, keys, *args, **kwargs)
+
+        library.impl(name, kernel, "BackendSelect", with_keyset=True)  # type: ignore[no-untyped-call]
+
+    for full_name in torch._C._dispatch_get_all_op_names():
+        namespace, _, name = full_name.partition("::")
+        if namespace == library.ns and "." not in name:
+            operator = getattr(torch.ops._c10d_functional, name).default
+            arguments = [argument.name for argument in operator._schema.arguments]
+            if "group_name" in arguments:
+                replace(name, operator, arguments.index("group_name"))

@@ -1,10 +1,10 @@
-"""Agrees on the shares of each batch with the other ranks, and weights the gradients."""
+"""Divides the batches while every rank can account for its passes, and weights the gradients."""
 
 import atexit
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
@@ -14,14 +14,18 @@ from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 from torch.optim import Optimizer
 
-from manyhands.clusters.processes.account import Timer, Timestamp
 from manyhands.clusters.processes.notices import inform_on_host, notify_on_host
+from manyhands.own_loop.balance.account import BatchAccount
 from manyhands.own_loop.balance.collectives import Collective, Collectives
-from manyhands.own_loop.balance.epoch import Epoch, Part, Shares, Source, divide
+from manyhands.own_loop.balance.epoch import LOCK, Epoch, Shares, Sizes
 from manyhands.own_loop.balance.loaders import LoaderCallbacks, Loaders
-from manyhands.own_loop.balance.speeds import better_shares, usual_seconds
-from manyhands.own_loop.balance.tracker import BatchTracker
+from manyhands.own_loop.balance.script_line import script_line
+from manyhands.own_loop.balance.skips import SkipCheck
+from manyhands.own_loop.balance.speeds import Measurement, ShareSearch
+from manyhands.own_loop.balance.timing import StepClock
+from manyhands.own_loop.balance.votes import Votes
 from manyhands.own_loop.steps.hooks import uncompiled
+from manyhands.own_loop.torch_private import BatchNorm
 from manyhands.own_loop.worker import Worker
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system.tensors import trainable
@@ -30,6 +34,9 @@ BY_HAND = "divide the batches yourself, and give the shares as weight= to manyha
 WARM_UP, FIRST_MEETING = 2, 6
 """steps. The meetings then become rarer, down to one in `LONGEST_PAUSE` seconds"""
 LONGEST_PAUSE = 30.0
+STREAMING_VOTES = 16
+"""steps between two votes of hosts that do not wait for each other in each step"""
+LEAST_FOR_BATCH_NORM = 16
 NOTABLE = 0.2
 """the change of a rank's batch that is worth another line"""
 
@@ -37,56 +44,54 @@ NOTABLE = 0.2
 class _Report(NamedTuple):
     """What a rank tells the others at a meeting."""
 
-    obstacle: str
-    step_seconds: float
-    sample_seconds: float | None = None
+    objection: str
+    mean_seconds: float
+    """of a step since the last meeting"""
+    times: tuple[float, float] | None = None
+    """from `StepClock.read`"""
     order: tuple[int, ...] = ()
-    claims: int | None = None
-    """of its epoch; None if the next one has begun"""
-    issued: int = 0
-    read_ahead: int = 0
-    shares: Shares = ()
-    is_cut_again: bool = False
+    issued: int | None = None
+    """batches of its epoch; None if the next one has begun"""
+    in_loader: int = 0
+    """batches that are issued, but not delivered"""
     rates: tuple[str, ...] = ()
     """of its optimizers"""
 
 
-def _damage(reports: Sequence[_Report]) -> str:
-    """What has gone wrong because of divided batches; empty if nothing is known to."""
-    if len({report.rates for report in reports}) > 1:
-        return "the ranks have different learning rates, perhaps because each counts its own samples"
-    if any(report.is_cut_again for report in reports):
-        return "the ranks cut their batches into different passes"
-    if len({report.claims for report in reports}) == 1 < len({report.shares for report in reports}):
-        return "only some ranks have divided this epoch, perhaps because the others began it in evaluation mode"
-    return ""
-
-
 class Balancer(LoaderCallbacks):
-    """One for all DDP models of a process. ``stated``: the shares of the hosts or ranks; none to measure them."""
+    """One for all DDP models of a process. ``stated``: the shares of the hosts or ranks; none to measure them.
 
-    def __init__(self, loaders: Loaders, collectives: Collectives, stated: Sequence[float]) -> None:
+    The ranks change their shares only at a meeting. In between, each step has a vote, with which any rank can call one.
+    """
+
+    def __init__(self, loaders: Loaders, stated: Sequence[float]) -> None:
         self._loaders, world = loaders, dist.get_world_size()
         if stated and world % len(stated):
             raise UserError(f"--shares has {len(stated)} numbers for {world} ranks: give one for each host or rank")
         self._shares: Shares = tuple(share for share in stated for _ in range(world // len(stated)))
         self._is_stated = self._has_divided = bool(stated)
-        self._is_off = False
-        self._obstacle = ""
+        self._is_off = self._has_batch_norm = False
+        self._objection = ""
+        """that the other ranks have yet to hear"""
+        self._told: set[str] = set()
         self._accumulators = WeakKeyDictionary[nn.Module, list[Any]]()
         """autograd's nodes for each model, which keep their hooks only while they live"""
         self._workers: list[Worker] = []
-        self._tracker = BatchTracker(loaders, self._is_in_training_mode)
         self.optimizers = WeakSet[Optimizer]()
+        self.clock, self._search, self._votes = StepClock(), ShareSearch(world), Votes()
+        self._account = BatchAccount(loaders, self._object_to)
+        self._skips = SkipCheck(self._account, self._votes, self.give_up)
+        self._training_modes: list[bool] = []
+        """of the models in the last step"""
         self._steps, self._next_meeting = 0, 1 if stated else FIRST_MEETING
-        self._settled_at: int | None = None
         self._last_meeting = 0, time.monotonic()
-        self._sample_seconds: list[float] = []
-        self._busy = self._in_collectives = 0
-        """nanoseconds, until the last step and until now"""
-        self._shown: Sequence[int] = ()
-        loaders.callbacks, collectives.around = self, self._around_collective
-        atexit.register(self._explain_crash)
+        self._last_new_batch = 0, 0
+        """the step, and the account's number"""
+        self._settled_at: int | None = None
+        self._shown: Sizes = ()
+        loaders.callbacks, Collectives.around = self, self._around_collective
+        Collectives.patch()
+        atexit.register(self._at_exit)
 
     @property
     def is_settling(self) -> bool:
@@ -99,88 +104,135 @@ class Balancer(LoaderCallbacks):
         """``worker``: None if PyTorch trains this model without a run."""
         if dist.get_world_size() == 1:
             inform_on_host("--balance has nothing to divide, because there is only one rank")
-            self._is_off = True
+            self._is_off, self._shares = True, ()
         elif not worker:
             self.give_up("no strategy can train its model")
         elif any(isinstance(layer, nn.SyncBatchNorm) for layer in wrapper.modules()):
             self.give_up("its SyncBatchNorm mixes the gradients of the ranks before they can be weighted")
         if worker:
             self._workers.append(worker)
+        self._has_batch_norm |= any(isinstance(layer, BatchNorm) for layer in wrapper.modules())
         nodes = self._accumulators[wrapper] = [get_gradient_edge(parameter).node for parameter in trainable(wrapper)]
         for node in nodes:
             if earlier := node.metadata.get(__name__):  # the model has had another wrapper
                 earlier.remove()
             node.metadata[__name__] = node.register_prehook(partial(self._weigh, worker))
 
-    def _weigh(self, worker: Worker | None, gradients: tuple[Tensor | None]) -> tuple[Tensor] | None:
-        factor = self._tracker.part.factor if self._tracker.part else 1.0
-        if worker and worker.node.capabilities.has_shared_weights:  # the mean of the hosts has its own factor
-            factor = factor / worker.node.weighting.factor if worker.node.grid.ranks_per_worker > 1 else 1.0
-        return None if factor == 1 or gradients[0] is None else (gradients[0] * factor,)
+    def _modes(self) -> list[bool]:
+        return [wrapper.get_submodule("module").training for wrapper in self._accumulators]
+
+    # ---- stepping aside
+
+    def _object_to(self, reason: str) -> None:
+        """Note what this rank cannot account for. It may have taken its last step, so it does not wait to say so."""
+        if self._is_off or self._objection or reason in self._told:
+            return
+        self._objection = reason
+        if self._has_divided:
+            self._tell(reason, keeps_shares=self._is_stated)
+
+    def _tell(self, reason: str, *, keeps_shares: bool) -> None:
+        if keeps_shares and reason not in self._told:
+            notify_on_host(f"--shares may change the result of this script, because {reason}. To be sure, {BY_HAND}")
+        elif not keeps_shares and (self._is_stated or not self._told):
+            notify_on_host(f"--balance cannot help this script, because {reason}. It gets equal batches: {BY_HAND}")
+        self._told.add(reason)
 
     def give_up(self, reason: str) -> None:
         """Give all later epochs equal parts. All ranks must call this."""
         if not self._is_off:
-            notify_on_host(f"--balance cannot help this script, because {reason}. It gets equal batches: {BY_HAND}")
+            self._tell(reason, keeps_shares=False)
         self._is_off, self._shares = True, ()
+        self._skips.cancel()
 
     def lose_run(self, reason: str) -> None:
-        """Give up unless there are shares already, because nobody measures without a run."""
-        if not self._shares:
+        """Give up unless the shares are stated, because the ranks cannot meet without a run."""
+        if not self._is_stated:
             self.give_up(reason)
 
-    # ---- epochs and passes
-
-    def _is_in_training_mode(self) -> bool:
-        return any(wrapper.get_submodule("module").training for wrapper in self._accumulators)
-
-    def shares_for(self, source: Source) -> Shares:
-        """Those of a new epoch. Stated ones may limit a device's memory, so they do not wait for its first pass."""
-        return self._shares if self._tracker.is_for_training(source, in_doubt=self._is_stated) else ()
-
-    @uncompiled
-    def before_pass(self, inputs: object) -> None:
-        """Call this before each forward pass with gradients."""
-        self._tracker.before_pass(inputs)
-
-    def after_epoch(self, epoch: Epoch) -> None:
-        """Stop a rank that has skipped all its divided batches, and so would leave the others waiting."""
-        if self._tracker.has_trained_divided or sum(bool(part.shares) for part in epoch.unclaimed) <= FIRST_MEETING:
-            return
-        advice = f"If it skips those of another size, use drop_last=True instead; or {BY_HAND}"
-        if epoch.claims and all(part.shares for part in epoch.unclaimed):
-            raise UserError(f"the script has not trained on the batches of --balance. {advice}") from None
-        notify_on_host(f"the script has not yet trained on the batches of --balance. {advice}")
-
-    @contextmanager
-    def _around_collective(self, call: Collective) -> Iterator[None]:
-        """Keep it from hanging, and its waits from counting as work."""
-        timer = self._leader.node.timer if self._leader else None
-        began = timer and timer.timestamp()
-        if self._has_divided and call.has_unequal_sizes():
-            raise UserError(f"with --balance, the script's {call.name} gets tensors of different sizes: {BY_HAND}")
-        is_trial = not (self._has_divided or self._loaders.is_evaluating)
-        if is_trial and self._tracker.part and call.follows_batch(self._tracker.part.size):
-            self._obstacle = f"its {call.name} has a tensor of the batch's size"
-        yield
-        if timer and began:
-            self.note_wait(timer, began)
-
-    def note_wait(self, timer: Timer, began: Timestamp) -> None:
-        """This rank has waited for others until now, although its ledger books that as computing."""
-        timer.later(partial(self._book_collective, began, timer.timestamp()))
-
-    def _book_collective(self, began: Timestamp, ended: Timestamp, now: Timestamp) -> None:
-        self._in_collectives += ended.before(now) - began.before(now)
-
-    def _explain_crash(self) -> None:
+    def _at_exit(self) -> None:
         error = getattr(sys, "last_value", None)
-        is_early = self._settled_at is None or self._steps <= self._settled_at
+        is_early = self._search.is_in_trial or self._settled_at is None or self._steps <= self._settled_at
         is_of_script = isinstance(error, Exception) and not isinstance(error, UserError | RunError)
-        if self._has_divided and is_early and is_of_script:
+        if error is None:
+            self._skips.at_exit()
+        elif self._has_divided and is_early and is_of_script:
             notify_on_host(
                 "--balance had just changed the batch sizes. If that has filled the memory, give --shares. If the "
                 f"script needs a fixed size, {BY_HAND}"
+            )
+
+    # ---- loaders
+
+    def before_epoch(self, epoch: Epoch) -> None:
+        """Divide an epoch that begins like the training. Any other waits for a meeting after its first passes."""
+        if epoch.source.is_for_training:
+            if self._modes() == self._training_modes:
+                self._apply_shares(epoch, 0)
+        elif self._is_stated and self._shares and any(self._modes()):  # they may limit a device's memory
+            latest = self._account.epoch
+            if not latest or latest.source.sampler.shuffle == epoch.source.sampler.shuffle:
+                self._apply_shares(epoch, 0)
+        if self._is_stated and epoch.shares:
+            self._skips.note_stated_epoch(epoch)
+
+    def _apply_shares(self, epoch: Epoch, first_batch: int) -> None:
+        if not self._skips.is_waiting:
+            epoch.change(self._shares, first_batch)
+        elif max(1, first_batch) < epoch.full_batches:  # a script may skip a short batch, or only look at the first
+            epoch.change(self._shares, max(1, first_batch))
+
+    def before_request(self, epoch: Epoch | None) -> None:
+        if self._skips.is_in_training_thread:
+            self._account.note_request(epoch)
+        self._skips.check()
+        if not (epoch and epoch.shares):
+            return
+        if epoch.is_complete:
+            if self._is_stated:
+                self._skips.note_stated_epoch(epoch)
+        elif self._skips.is_skipping(epoch) and any(batch.is_divided for batch in epoch.unclaimed()):
+            self._object_to(f"its loop{epoch.line} does not train on all its batches")
+            if not epoch.claimed:  # an evaluation, which no meeting will interrupt
+                epoch.change((), len(epoch.issued))
+
+    # ---- passes
+
+    @uncompiled
+    def before_forward(self, wrapper: nn.Module, inputs: object) -> None:
+        """Call this before each forward pass with gradients."""
+        self._account.before_forward(wrapper, inputs)
+        self._skips.after_claim()
+
+    @uncompiled
+    def after_forward(self, outputs: object) -> None:
+        self._account.after_forward(outputs)
+
+    def _weigh(self, worker: Worker | None, gradients: tuple[Tensor | None]) -> tuple[Tensor] | None:
+        self._account.note_gradient()
+        factor = self._account.factor
+        if worker and worker.node.capabilities.has_shared_weights:  # the mean of the hosts has its own factor
+            factor = factor / worker.node.weighting.factor if worker.node.grid.ranks_per_worker > 1 else 1.0
+        return None if factor == 1 or gradients[0] is None else (gradients[0] * factor,)
+
+    @contextmanager
+    def _around_collective(self, call: Collective) -> Iterator[None]:
+        """Account for a call of the script. Keep it from hanging, and its waits from counting as work."""
+        self._skips.check()
+        timer = self._leader.node.timer if self._leader else None
+        began = timer and timer.timestamp()
+        if call.tensors:
+            self._check_talk(call)
+        yield
+        if timer and began:
+            self.clock.note_wait(timer, began)
+
+    def _check_talk(self, call: Collective) -> None:
+        self._account.note_talk(call)
+        batch = self._account.forward.batch
+        if self._has_divided and call.would_fail(batch.size if batch and batch.is_divided else None):
+            raise UserError(
+                f"with --balance, the script's {call.name}{script_line()} gets tensors of different sizes: {BY_HAND}"
             )
 
     # ---- steps
@@ -193,92 +245,130 @@ class Balancer(LoaderCallbacks):
 
     def after_backward(self, worker: Worker) -> None:
         """Call this at all ranks after each backward pass outside of ``no_sync``."""
-        self._tell_share(worker)
+        node, batch = worker.node, self._account.batch
+        if batch and batch.is_full:  # streaming SGD, auto and the status line need the share of this host
+            host_size = sum(batch.sizes[rank] for rank in node.grid.row)
+            node.weighting.factor = node.grid.workers * host_size / sum(batch.sizes)
         if self._is_off or worker is not self._leader:
             return
-        self._steps += 1
-        self._tracker.after_step()
-        timer = worker.node.timer
-        timer.lap("compute", "gradient")
-        timer.later(partial(self._book_step, worker, self._steps, self._tracker.part))
-        if self._steps == self._next_meeting:
-            timer.catch_up()
-            with self._tracker.epoch.lock if self._tracker.epoch else nullcontext():
-                told = worker.job.gather("the balancing of its batches", tuple(self._report()), may_take_long=True)
-                self._decide([_Report(*report) for report in told])
-            timer.lap("waiting", "for all")
+        self._steps, self._training_modes = self._steps + 1, self._modes()
+        has_shares = batch is not None and batch.sizes == batch.epoch.full_sizes(self._shares)
+        self.clock.end_step(worker, self._workers, counts=has_shares and self._steps > WARM_UP)
+        if batch and has_shares and (batch.is_divided or self._settled_at):
+            self._show(batch.sizes)
+        if self._account.new_batches > self._last_new_batch[1]:
+            self._last_new_batch = self._steps, self._account.new_batches
+        self._vote(worker)
 
-    def _tell_share(self, worker: Worker) -> None:
-        """Streaming SGD, ``auto`` and the status line need the share of this host."""
-        node = worker.node
-        node.weighting.factor = 1.0
-        if self._tracker.epoch and self._tracker.part and (shares := self._tracker.part.shares):
-            sizes = divide(len(shares) * self._tracker.epoch.batch_size, shares)
-            node.weighting.factor = node.grid.workers * sum(sizes[rank] for rank in node.grid.row) / sum(sizes)
+    def _vote(self, leader: Worker) -> None:
+        """Read the last step's votes, meet if they or the schedule call for it, and vote again."""
+        node = leader.node
+        self._votes.connect()
+        is_vote = self._steps % (STREAMING_VOTES if node.capabilities.has_shared_weights else 1) == 0
+        votes = self._votes.collect() if is_vote else []
+        is_consistent = len({checksum for _, checksum in votes}) <= 1
+        if self._steps == self._next_meeting or not is_consistent or any(calls for calls, _ in votes):
+            self._meet(leader, is_consistent=is_consistent)
+        if is_vote and self._has_divided and not self._is_off:
+            self._votes.cast([self._calls_meeting(), self._account.take_checksum()])
+        node.timer.lap("waiting", "for all")
 
-    def _book_step(self, leader: Worker, step: int, part: Part | None, _: Timestamp) -> None:
-        """Note the seconds per sample, without the other models' exchanges, which the leader books as computing."""
-        others = [worker.node.account.ledger for worker in self._workers if worker is not leader]
-        waits = self._in_collectives + sum(ledger.exposed + ledger.waiting for ledger in others)
-        before, self._busy = self._busy, leader.node.account.ledger.compute - waits
-        if part and part.shares == self._shares and step > WARM_UP and self._busy > before:
-            self._sample_seconds.append((self._busy - before) / 1e9 / part.size)
+    def _calls_meeting(self) -> bool:
+        epoch = self._account.epoch
+        lacks_shares = epoch and epoch.shares != self._shares and len(epoch.issued) < epoch.full_batches
+        return bool(self._objection or lacks_shares)
+
+    def _show(self, sizes: Sizes) -> None:
+        if self._shown and all(abs(new / old - 1) < NOTABLE for new, old in zip(sizes, self._shown, strict=True)):
+            return
+        self._shown, shares = sizes, ",".join(map(str, sizes))
+        inform_on_host(f"step {self._steps:,}: the ranks divide each batch of {sum(sizes)} as with --shares {shares}")
 
     # ---- meetings
 
+    def _meet(self, leader: Worker, *, is_consistent: bool) -> None:
+        """All ranks have the same reports, and so come to the same decision."""
+        leader.node.timer.catch_up()
+        with LOCK:
+            told = leader.job.gather("the balancing of its batches", tuple(self._report()), may_take_long=True)
+            reports = [_Report(*report) for report in told]
+            if self._settled_at is None:
+                self._settled_at = self._steps + max(report.in_loader for report in reports) + 1
+            issued = [report.issued for report in reports if report.issued is not None]
+            epoch, are_in_same_epoch = self._account.epoch, len(issued) == len(reports)
+            self._heed(reports, is_consistent=is_consistent, can_change=are_in_same_epoch)
+            if epoch and are_in_same_epoch:
+                epoch.source.is_for_training = True
+                self._choose_shares(epoch, reports)
+                if self._shares != epoch.shares:
+                    self._apply_shares(epoch, max(issued))
+        pause = min(self._steps, int(LONGEST_PAUSE / max(1e-4, *(report.mean_seconds for report in reports))))
+        self._next_meeting = self._steps + (FIRST_MEETING if self._search.is_in_trial else max(FIRST_MEETING, pause))
+
     def _report(self) -> _Report:
-        (steps, began), epoch = self._last_meeting, self._tracker.epoch
+        (steps, began), epoch = self._last_meeting, self._account.epoch
         self._last_meeting = self._steps, time.monotonic()
-        step_seconds = (time.monotonic() - began) / (self._steps - steps)
+        mean_seconds = (time.monotonic() - began) / (self._steps - steps)
         if not epoch:
-            return _Report(self._loaders.why_none, step_seconds)
+            return _Report(self._loaders.why_none, mean_seconds)
+        if self._steps - self._last_new_batch[0] >= FIRST_MEETING:
+            self._object_to(f"it trains on batches that it has kept, and not on new ones from its loader{epoch.line}")
         groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
         return _Report(
-            obstacle=self._obstacle or self._tracker.obstacle(self._steps),
-            step_seconds=step_seconds,
-            sample_seconds=usual_seconds(self._sample_seconds),
+            objection=self._objection,
+            mean_seconds=mean_seconds,
+            times=self.clock.read(),
             order=epoch.order,
-            claims=None if epoch.has_successor else epoch.claims,
-            issued=epoch.issued,
-            shares=epoch.shares,
-            is_cut_again=epoch.is_cut_again,
+            issued=None if epoch.has_successor else len(epoch.issued),
+            in_loader=len(epoch.issued) - epoch.delivered,
             rates=tuple(sorted({f"{float(group.get('lr') or 0):.4g}" for group in groups})),
-            read_ahead=epoch.issued - epoch.delivered + len(epoch.unclaimed),
         )
 
-    def _decide(self, reports: list[_Report]) -> None:
-        """All ranks have the same reports, and so come to the same decision."""
-        if self._has_divided and (damage := _damage(reports)):
-            raise UserError(f"with --balance, {damage}: change that, or {BY_HAND}")
-        pause = LONGEST_PAUSE / max(1e-4, *(report.step_seconds for report in reports))
-        self._next_meeting += max(FIRST_MEETING, min(self._steps, int(pause)))
-        if self._settled_at is None:
-            self._settled_at = self._steps + max(report.read_ahead for report in reports) + 1
-        if obstacle := next(filter(None, (report.obstacle for report in reports)), ""):
-            self.give_up(obstacle)
-        epoch, claims = self._tracker.epoch, {report.claims for report in reports}
-        if not epoch or len(claims) > 1 or None in claims:  # they may not be in the same epoch
+    def _heed(self, reports: list[_Report], *, is_consistent: bool, can_change: bool) -> None:
+        """Warn, give up or stop, if any rank has an objection or the ranks differ."""
+        objection = next((report.objection for report in reports if report.objection), "")
+        if not all(report.order for report in reports):
+            if self._steps >= FIRST_MEETING:  # the first steps may be a warm-up
+                self.give_up(objection)
             return
-        if len({report.order for report in reports}) > 1:
+        if len({report.rates for report in reports}) > 1:
+            objection = "its ranks have different learning rates"
+            if self._has_divided:
+                raise UserError(f"with --balance, {objection}, perhaps because each counts its own samples: {BY_HAND}")
+        if can_change and len({report.order for report in reports}) > 1:
             self.give_up("the loaders of its ranks have different seeds, lengths or batch sizes")
-        self._tracker.confirm(epoch.source)
-        seconds = [report.sample_seconds for report in reports if report.sample_seconds]
-        if len(seconds) == len(reports):
-            self._sample_seconds = []
-            if not (self._is_stated or self._is_off):
-                self._shares = better_shares(self._shares, seconds, epoch.batch_size)
-        if self._shares != epoch.shares:
-            epoch.change(self._shares, max(report.issued for report in reports))
-        self._has_divided |= bool(self._shares)
-        if not self._is_off:
-            self._show(epoch.batch_size, len(reports))
+        elif not is_consistent:
+            objection = objection or "its ranks do not make the same passes over the same batches"
+            if self._is_stated:
+                raise UserError(f"--shares cannot weight the batches of this script, because {objection}: {BY_HAND}")
+            self._account.allows_repeats = False
+        if objection and self._is_stated:
+            self._objection = ""
+            self._tell(objection, keeps_shares=True)
+        elif objection and (can_change or not self._has_divided):
+            self.give_up(objection)
+        else:
+            self._objection = objection  # for the next meeting
 
-    def _show(self, batch_size: int, world: int) -> None:
-        sizes = divide(world * batch_size, self._shares or (1,) * world)
-        if self._shown and all(abs(new / old - 1) < NOTABLE for new, old in zip(sizes, self._shown, strict=True)):
-            return
-        self._shown = sizes
-        inform_on_host(
-            f"step {self._steps:,}: the ranks divide each batch of {sum(sizes)} as with --shares "
-            f"{','.join(map(str, sizes))}"
-        )
+    def _choose_shares(self, epoch: Epoch, reports: list[_Report]) -> None:
+        sizes, times = epoch.full_sizes(self._shares), [report.times for report in reports if report.times]
+        least = 2 if epoch.batch_size > 2 else 1
+        if self._has_batch_norm:
+            least = min(LEAST_FOR_BATCH_NORM, epoch.batch_size)
+        if self._is_stated and self._has_batch_norm and min(sizes) < least:
+            self._object_to(f"its batch norm gets only {min(sizes)} samples at one rank")
+        elif not self._is_stated and least == epoch.batch_size:
+            needer = "its batch norm" if self._has_batch_norm else "a pass"
+            self.give_up(f"{needer} needs each rank's whole batch of {least}")
+        elif not self._is_stated and epoch.full_batches < 2:
+            self.give_up(f"its loader{epoch.line} has fewer than two full batches")
+        if not (self._is_off or self._is_stated) and len(times) == len(reports):
+            self.clock.restart()
+            busy_seconds, step_seconds = zip(*times, strict=True)
+            new_sizes = self._search.next_sizes(Measurement(sizes, busy_seconds, max(step_seconds)), least)
+            if self._search.has_undone:
+                inform_on_host(f"step {self._steps:,}: --balance undoes its last change, which has saved no time")
+            if new_sizes != sizes:
+                self._shares = new_sizes if min(new_sizes) < max(new_sizes) else ()
+                self._has_divided = True
+                self._skips.expect(new_sizes)

@@ -1,46 +1,58 @@
-"""The patch of a script's own collective operations. With tensors of different sizes, they would hang or crash."""
+"""Watches what the script sends through any process group, whichever function it calls."""
 
-import inspect
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from functools import wraps
-from typing import Any, NamedTuple
+from functools import cache
+from traceback import walk_stack
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from manyhands.own_loop.steps.hooks import uncompiled
+from manyhands.own_loop.torch_private import tree_leaves, wrap_functional_collectives
 from manyhands.utils.system.device import is_recording
 
-GATHERS = ("all_gather", "all_gather_into_tensor", "all_gather_single", "gather")
-OTHERS = ("all_reduce", "reduce", "broadcast", "barrier", "all_gather_object", "broadcast_object_list")
-FOR_WEIGHTS = ("manyhands.", "torch.nn.", "torch.distributed.algorithms.", "torch.distributed.optim.")
+FOR_WEIGHTS = ("manyhands.", "torch.nn.parallel.", "torch.distributed.algorithms.", "torch.distributed.optim.")
 """callers whose tensors do not depend on the batch"""
+BETWEEN = ("torch.distributed.", "torch._")
+"""modules that only pass a call on"""
+MOST_FOR_LOG = 7
+"""numbers in one sum"""
 
 
 class Collective(NamedTuple):
     """One call by the script."""
 
     name: str
-    tensor: Tensor | None
-    """that must have the same size at all ranks"""
-    group: Any
+    tensors: list[Tensor]
+    """the outputs, and then the inputs; none for a barrier"""
+    group: dist.ProcessGroup
 
-    def follows_batch(self, size: int) -> bool:
-        """Whether the tensor's shape looks as if it came from a batch of this size."""
-        if self.tensor is None or self.tensor.numel() <= 1:
-            return False
-        if self.name in GATHERS:
-            return size in self.tensor.shape or len(self.tensor) % size == 0
-        return len(self.tensor) == size >= 8  # a few numbers are usually metrics
+    @property
+    def is_sum(self) -> bool:
+        return self.name in ("all_reduce", "reduce")
 
-    def has_unequal_sizes(self) -> bool:
-        """All ranks of the group must call this. It takes a round trip, unless they only add up one number."""
-        tensor = self.tensor
-        if tensor is None or (tensor.numel() == 1 and self.name not in GATHERS):
-            return False
-        if is_recording(tensor.device):
+    @property
+    def may_be_for_log(self) -> bool:
+        """Whether it has only a few sums, one number of each rank, or pickled objects."""
+        tensor = self.tensors[-1]
+        return tensor.dtype == torch.uint8 or tensor.numel() <= (MOST_FOR_LOG if self.is_sum else 1)
+
+    def would_fail(self, divided_size: int | None) -> bool:
+        """Return whether the ranks' tensors differ in size, with which the call would hang or crash.
+
+        All ranks of the group must call this. It takes a round trip, unless they only add up or broadcast one number.
+        ``divided_size``: this rank's part of the present batch, if that is divided.
+        """
+        tensor = self.tensors[-1]
+        if self.name.startswith(("send", "recv")):  # the other side may not be listening yet
+            return tensor.shape[:1] == (divided_size,) and tensor.numel() > 1
+        is_one_number = tensor.numel() == 1 and (self.is_sum or self.name == "broadcast")
+        expects_unequal = self.name.startswith("all_to_all") or len({one.shape for one in self.tensors[:-1]}) > 1
+        if is_one_number or expects_unequal or is_recording(tensor.device):
             return False
         extremes = torch.tensor([tensor.numel(), -tensor.numel()], dtype=torch.int64, device=tensor.device)
         dist.all_reduce(extremes, dist.ReduceOp.MAX, self.group)
@@ -48,28 +60,49 @@ class Collective(NamedTuple):
 
 
 class Collectives:
-    """Making this object patches the functions of `torch.distributed`."""
+    """The patch of ``ProcessGroup``. A process has only one."""
 
-    def __init__(self) -> None:
-        self.around: Callable[[Collective], AbstractContextManager[None]] | None = None
-        """the block in which each call runs"""
-        for name in (*GATHERS, *OTHERS):
-            if usual := getattr(dist, name, None):
-                setattr(dist, name, self._watched(name, usual))
+    around: ClassVar[Callable[[Collective], AbstractContextManager[None]] | None] = None
+    """the block in which each call of the script runs"""
 
-    def _watched(self, name: str, usual: Callable[..., Any]) -> Callable[..., Any]:
-        parameters = list(inspect.signature(usual).parameters)
+    @staticmethod
+    @cache
+    def patch() -> None:
+        """Wrap each method that starts a ``Work``, and the operators that reach a group without Python."""
+        for name in list(vars(dist.ProcessGroup)):
+            method = getattr(dist.ProcessGroup, name)
+            signature = (method.__doc__ or "") if callable(method) else ""
+            if any(line.endswith("Work") for line in signature.splitlines() if "->" in line):
+                setattr(dist.ProcessGroup, name, _watched(name, method))
+        wrap_functional_collectives(_watched)
 
-        @wraps(usual)
-        def watched(*args: Any, **kwargs: Any) -> Any:
-            if torch.compiler.is_compiling() or not self.around:
-                return usual(*args, **kwargs)
-            if sys._getframe(1).f_globals.get("__name__", "").startswith(FOR_WEIGHTS):
-                return usual(*args, **kwargs)
-            given = dict(zip(parameters, args, strict=False)) | kwargs
-            expects_unequal = len({output.shape for output in given.get("tensor_list", ())}) > 1
-            tensor = None if expects_unequal else given.get("tensor", given.get("input_tensor"))
-            with self.around(Collective(name, tensor, given.get("group"))):
-                return usual(*args, **kwargs)
 
-        return watched
+def _watched(name: str, usual: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a function whose first argument is the group."""
+    name = name.strip("_").replace("allto", "all_to_").replace("allg", "all_g").replace("allr", "all_r")
+
+    @uncompiled
+    def watched(group: dist.ProcessGroup, *args: Any, **kwargs: Any) -> Any:
+        around = Collectives.around
+        if not around or _calling_module().startswith(FOR_WEIGHTS):
+            return usual(group, *args, **kwargs)
+        tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
+        if any(tensor.is_meta for tensor in tensors):  # the compiler is tracing
+            return usual(group, *args, **kwargs)
+        with around(Collective(name, tensors, group)):
+            work = usual(group, *args, **kwargs)
+            is_blocking = any(not getattr(options, "asyncOp", True) for options in (*args, *kwargs.values()))
+            if is_blocking and work is not None:  # the caller would wait only after the block
+                work.wait()
+            return work
+
+    return watched
+
+
+def _calling_module() -> str:
+    for frame, _ in walk_stack(sys._getframe()):
+        module: str = frame.f_globals.get("__name__", "")
+        is_patch = module in (__name__, wrap_functional_collectives.__module__)
+        if not is_patch and (module.startswith(FOR_WEIGHTS) or not module.startswith(BETWEEN)):
+            return module
+    return ""

@@ -1,11 +1,10 @@
 """One pass through a ``DataLoader`` with a ``DistributedSampler``. The total batches stay, and only their cuts move."""
 
 import threading
-from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from copy import copy
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from torch.utils.data import BatchSampler, DistributedSampler
 
@@ -13,27 +12,47 @@ from manyhands.runs.pace import apportion
 
 Shares = tuple[float, ...]
 """of the ranks, in any unit; empty for the sampler's own equal parts"""
-
-
-class Part(NamedTuple):
-    """What a rank has of one total batch."""
-
-    size: int
-    factor: float
-    """its size, divided by the mean size of all ranks"""
-    shares: Shares
+Sizes = tuple[int, ...]
+"""the samples that each rank has of a total batch"""
+LOCK = threading.RLock()
+"""held while the ranks agree on a change, because another thread may read the loader"""
 
 
 @lru_cache(maxsize=64)
-def divide(total: int, shares: Shares, least: int = 1) -> tuple[int, ...]:
-    """The samples of each rank. Even shares give even parts wherever equal parts are even, because mixup needs that."""
-    if all(number % 2 == 0 for number in (*shares, total / len(shares))):
-        return tuple(2 * pairs for pairs in apportion(total // 2, shares))
-    sizes = apportion(total, shares)
+def divide(total: int, shares: Shares, least: int = 1) -> Sizes:
+    """Return the ranks' parts. Even shares give even parts wherever equal parts are even, because mixup needs that."""
+    unit = 2 if all(number % 2 == 0 for number in (*shares, total / len(shares))) else 1
+    sizes = [unit * units for units in apportion(total // unit, shares)]
     while min(sizes) < min(least, total // len(shares)):
-        sizes[sizes.index(max(sizes))] -= 1
-        sizes[sizes.index(min(sizes))] += 1
+        sizes[sizes.index(max(sizes))] -= unit
+        sizes[sizes.index(min(sizes))] += unit
     return tuple(sizes)
+
+
+class CutBatch(NamedTuple):
+    """One total batch, and how the ranks share it."""
+
+    epoch: "Epoch"
+    number: int
+    sizes: Sizes
+
+    @property
+    def size(self) -> int:
+        """The samples of this rank."""
+        return self.sizes[self.epoch.source.sampler.rank]
+
+    @property
+    def factor(self) -> float:
+        """The weight of this rank's gradient, which is 1 for equal parts."""
+        return self.size * len(self.sizes) / sum(self.sizes)
+
+    @property
+    def is_full(self) -> bool:
+        return sum(self.sizes) == len(self.sizes) * self.epoch.batch_size
+
+    @property
+    def is_divided(self) -> bool:
+        return min(self.sizes) < max(self.sizes)
 
 
 class Source:
@@ -44,6 +63,8 @@ class Source:
         self.batches, self.sampler = batches, batches.sampler
         self.epoch: Epoch | None = None
         """the latest; None if that has begun without gradients"""
+        self.is_for_training = False
+        """whether all ranks have trained on it"""
 
     def __iter__(self) -> Iterator[list[int]]:
         return self.epoch.issue() if self.epoch else iter(self.batches)
@@ -53,87 +74,77 @@ class Source:
 
 
 class Epoch:
-    """The loader *issues* indices to its workers, *delivers* their batch to the script, and a pass *claims* it."""
+    """The loader *issues* indices to its workers, *delivers* their batch to the script, and a pass *claims* it.
 
-    def __init__(self, source: Source, shares: Shares) -> None:
-        self.source, self._batches, self._sampler = source, source.batches, source.sampler
-        self.batch_size, self._changes = source.batches.batch_size, {0: shares}
-        self.lock = threading.RLock()
-        """held while the ranks agree on a change, because another thread may read the loader"""
+    ``line``: where the script has begun it.
+    """
+
+    def __init__(self, source: Source, line: str) -> None:
+        self.source, self.line, self.batch_size = source, line, source.batches.batch_size
         self.order: tuple[int, ...] = ()
         """the same at all ranks, if they have the same total batches"""
-        self.issued = self.delivered = self.claims = 0
-        self.has_ended = False
-        self._in_loader, self.unclaimed = deque[Part](), deque[Part]()
-        self._newest = self._current = Part(self.batch_size, 1.0, ())
-        self._claimed = {self.batch_size: self._newest}
-        """the last part of each size. The script's own size may also come from another loader"""
-        self._shows_sizes = True
-        """whether the model's input has always had a row for each sample"""
-        self._read_ahead = self._smaller_passes = 0
+        self.issued: list[CutBatch] = []
+        self.delivered = self.claimed = 0
+        self.requests = 0
+        """how often the script has asked for a batch since the last claim"""
+        self.is_released = False
+        """whether the script has let go of its iterator"""
+        self.by_size: dict[int, CutBatch] = {}
+        """the first batch of each size at this rank"""
+        self._changes: dict[int, Shares] = {0: ()}
+
+    @property
+    def full_batches(self) -> int:
+        return len(self.source.sampler) // self.batch_size
+
+    @property
+    def is_complete(self) -> bool:
+        return self.delivered == len(self.source)
+
+    @property
+    def is_open(self) -> bool:
+        return not (self.is_complete or self.is_released)
+
+    @property
+    def is_abandoned(self) -> bool:
+        return self.is_released and not self.is_complete
 
     @property
     def has_successor(self) -> bool:
-        return self.has_ended and self.source.epoch not in (self, None)
-
-    @property
-    def is_cut_again(self) -> bool:
-        """Whether the script makes several passes of each batch."""
-        return self._smaller_passes > 1.5 * self.delivered
+        return self.is_complete and self.source.epoch not in (self, None)
 
     @property
     def shares(self) -> Shares:
-        """The latest, which may not apply yet."""
+        """The latest shares, which may not apply yet."""
         return self._changes[max(self._changes)]
 
+    def unclaimed(self) -> Iterator[CutBatch]:
+        """Yield the delivered batches that wait for their pass, the oldest first."""
+        if not self.is_abandoned:
+            yield from (self.issued[number] for number in range(self.claimed, self.delivered))
+
+    def full_sizes(self, shares: Shares) -> Sizes:
+        """Return the ranks' parts of a full batch."""
+        world = self.source.sampler.num_replicas
+        return divide(world * self.batch_size, shares or (1,) * world)
+
     def change(self, shares: Shares, first_batch: int) -> None:
-        self._changes[first_batch] = shares
+        earlier = {number: old for number, old in self._changes.items() if number < first_batch}
+        self._changes = earlier | {first_batch: shares}
 
     def issue(self) -> Iterator[list[int]]:
         """Yield this rank's indices for each batch."""
-        whole, rank, world = copy(self._sampler), self._sampler.rank, self._sampler.num_replicas
+        whole = copy(self.source.sampler)
+        rank, world = whole.rank, whole.num_replicas
         whole.rank, whole.num_replicas, whole.num_samples = 0, 1, whole.total_size
         self.order = whole.total_size, self.batch_size, whole.seed + whole.epoch if whole.shuffle else -1
         shares: Shares = ()
-        for total_batch in BatchSampler(whole, world * self.batch_size, self._batches.drop_last):
-            with self.lock:
-                shares = self._changes.get(self.issued, shares)
-                self.issued += 1
-            own = self._cut(total_batch, shares) if shares else total_batch[rank::world]
-            self._in_loader.append(Part(len(own), world * len(own) / len(total_batch), shares))
-            yield own
-
-    def _cut(self, total_batch: Sequence[Any], shares: Shares) -> list[int]:
-        usual_sizes = divide(len(shares) * self.batch_size, shares)
-        sizes = divide(len(total_batch), shares, least=min(2, *usual_sizes))  # batch norm needs two samples
-        start = sum(sizes[: self._sampler.rank])
-        return list(total_batch[start : start + sizes[self._sampler.rank]])
-
-    def deliver(self) -> None:
-        with self.lock:
-            self._newest = self._in_loader.popleft()
-            self.unclaimed.append(self._newest)
-            self.delivered += 1
-
-    def claim(self, rows: int | None) -> Part:
-        """The part for a pass whose input has so many rows. That need not be the newest, if the script reads ahead."""
-        with self.lock:
-            self.claims += 1
-            part = self._part_with(rows) if self._shows_sizes else None
-            if not part:
-                part, self._shows_sizes = self._newest, False
-                self.unclaimed.clear()
-                self._smaller_passes += rows is not None and rows < part.size
-            self._current = self._claimed[part.size] = part
-            return part
-
-    def _part_with(self, rows: int | None) -> Part | None:
-        if any(part.size == rows for part in self.unclaimed):
-            while (part := self.unclaimed.popleft()).size != rows:
-                pass  # the script has skipped it
-            self._read_ahead = max(self._read_ahead, len(self.unclaimed))
-            return part
-        if self.has_ended and rows:  # the script has kept its batches
-            return self._claimed.get(rows)
-        is_further_pass = rows == self._current.size and len(self.unclaimed) <= self._read_ahead
-        return self._current if is_further_pass else None
+        for number, indices in enumerate(BatchSampler(whole, world * self.batch_size, self.source.batches.drop_last)):
+            with LOCK:
+                shares = self._changes.get(number, shares)
+                least = min(self.full_sizes(shares))  # the script and its batch norm can take that many
+                batch = CutBatch(self, number, divide(len(indices), shares or (1,) * world, least))
+                self.issued.append(batch)
+                self.by_size.setdefault(batch.size, batch)
+            start = sum(batch.sizes[:rank])
+            yield indices[start : start + batch.size] if batch.is_divided else indices[rank::world]

@@ -8,17 +8,18 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
-from manyhands.own_loop.balance.epoch import Epoch, Shares, Source
+from manyhands.own_loop.balance.epoch import LOCK, Epoch, Source
+from manyhands.own_loop.balance.script_line import script_line
 
 
 class LoaderCallbacks:
-    """What the loaders ask and tell. These answers apply until the script has made a DDP model."""
+    """What the loaders tell. Nothing happens until the script has made a DDP model."""
 
-    def shares_for(self, source: Source) -> Shares:
-        return ()
+    def before_epoch(self, epoch: Epoch) -> None:
+        """Give an epoch that begins with gradients its shares."""
 
-    def after_epoch(self, epoch: Epoch) -> None:
-        pass
+    def before_request(self, epoch: Epoch | None) -> None:
+        """Note that the script asks this epoch for a batch; with None, that it begins any loader."""
 
 
 def why_indivisible(loader: DataLoader[Any]) -> str:
@@ -45,28 +46,27 @@ class Loaders:
         self.callbacks = LoaderCallbacks()
         self.why_none = "it does not take its batches one by one from PyTorch's DataLoader"
         """about the last loader that could not be divided"""
-        self.is_evaluating = False
-        """whether an epoch without gradients has begun since the last call of `take_active`"""
-        self._active: dict[Epoch, None] = {}
+        self.epochs: list[Epoch] = []
+        """that a pass may have its batch from, in the order of their latest requests"""
         self._sources = WeakKeyDictionary[DataLoader[Any], Source]()
         usual = DataLoader.__iter__
         DataLoader.__iter__ = lambda loader: self._begin_epoch(loader, usual)  # type: ignore[method-assign]
 
-    def take_active(self) -> list[Epoch]:
-        """The epochs that have delivered a batch since the last call, with the latest delivery last."""
-        active, self._active, self.is_evaluating = self._active, {}, False
-        return list(active)
-
     def _begin_epoch(self, loader: DataLoader[Any], usual: Callable[[DataLoader[Any]], Any]) -> Any:
         has_gradients = torch.is_grad_enabled()
-        self.is_evaluating |= not has_gradients
+        self.callbacks.before_request(None)
+        with LOCK:  # an epoch that has ended without a pass was an evaluation
+            self.epochs = [epoch for epoch in self.epochs if epoch.is_open or epoch.claimed or epoch.shares]
         if reason := why_indivisible(loader):
             if has_gradients:
-                self.why_none = reason
+                self.why_none = reason + script_line()
             return usual(loader)
         batches: Any = loader.batch_sampler
         source = self._sources.setdefault(loader, Source(batches))
-        source.epoch = epoch = Epoch(source, self.callbacks.shares_for(source)) if has_gradients else None
+        with LOCK:
+            source.epoch = epoch = Epoch(source, script_line()) if has_gradients else None
+            if epoch:
+                self.callbacks.before_epoch(epoch)
         vars(loader)["batch_sampler"] = source
         try:
             iterator = usual(loader)
@@ -74,10 +74,11 @@ class Loaders:
             vars(loader)["batch_sampler"] = batches
         return _Deliveries(iterator, epoch, self) if epoch else iterator
 
-    def note_delivery(self, epoch: Epoch) -> None:
-        epoch.deliver()
-        self._active.pop(epoch, None)
-        self._active[epoch] = None
+    def note_request(self, epoch: Epoch) -> None:
+        with LOCK:
+            epoch.requests += 1
+            self.epochs = [other for other in self.epochs if other is not epoch and not other.is_abandoned] + [epoch]
+            self.callbacks.before_request(epoch)
 
 
 class _Deliveries:
@@ -96,11 +97,11 @@ class _Deliveries:
         return len(self._iterator)
 
     def __next__(self) -> Any:
+        self._loaders.note_request(self._epoch)
         try:
-            batch = next(self._iterator)
-        except StopIteration:
-            self._epoch.has_ended = True
-            self._loaders.callbacks.after_epoch(self._epoch)
-            raise
-        self._loaders.note_delivery(self._epoch)
-        return batch
+            return next(self._iterator)
+        finally:  # after an error, the loader goes on with the next batch too
+            self._epoch.delivered = min(self._epoch.delivered + 1, len(self._epoch.issued))
+
+    def __del__(self) -> None:
+        self._epoch.is_released = True

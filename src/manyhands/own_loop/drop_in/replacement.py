@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 import torch.nn.parallel.distributed
 
 from manyhands.clusters.processes.notices import inform_on_host
-from manyhands.own_loop.balance.collectives import Collectives
 from manyhands.own_loop.balance.loaders import Loaders
 from manyhands.own_loop.drop_in.wrapper import DistributedDataParallel
 
@@ -41,13 +40,16 @@ def replace_ddp(strategy: str, out: str | None = None, use_file: str = "") -> No
 
 def balance_batches(shares: Sequence[float]) -> None:
     """Let the ranks divide each total batch by these shares or, without any, by their speeds."""
-    loaders, collectives = Loaders(), Collectives()
+    loaders = Loaders()
 
     @cache
     def get_balancer() -> "Balancer":
         from manyhands.own_loop.balance.balancer import Balancer
 
-        inform_on_host("--balance patches DataLoader and weights the gradients; the loss must be a mean")
-        return Balancer(loaders, collectives, shares)
+        inform_on_host(
+            "--balance patches DataLoader and weights the gradients. The loss must be a mean, and len(batch) differs "
+            "between the ranks"
+        )
+        return Balancer(loaders, shares)
 
     DistributedDataParallel.get_balancer = staticmethod(get_balancer)

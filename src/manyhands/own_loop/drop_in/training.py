@@ -205,7 +205,7 @@ class DropInTraining(LoopHooks):
                     self._compare_snapshots()
                 if self.balancer:
                     if self._last_gradient:
-                        self.balancer.note_wait(self._node.timer, self._last_gradient)
+                        self.balancer.clock.note_wait(self._node.timer, self._last_gradient)
                     self.balancer.after_backward(self.worker)
                 self._after_synced_pass()
 

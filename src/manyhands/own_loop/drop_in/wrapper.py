@@ -111,8 +111,14 @@ class DistributedDataParallel(TorchDataParallel):
         """Call the model. A pass with gradients is a part of a training step."""
         if self._training and torch.is_grad_enabled():
             self._training.call_uncompiled(self._step_aside_for_graph)
-        if self._balancer and torch.is_grad_enabled():
-            self._balancer.before_pass((inputs, kwargs))
+        if not (self._balancer and torch.is_grad_enabled()):
+            return self._forward_in_run(inputs, kwargs)
+        self._balancer.before_forward(self, (inputs, kwargs))
+        outputs = self._forward_in_run(inputs, kwargs)
+        self._balancer.after_forward(outputs)
+        return outputs
+
+    def _forward_in_run(self, inputs: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         training = self._training
         if not (training and training.follows_forward()):
             return super().forward(*inputs, **kwargs)  # type: ignore[no-untyped-call]
