@@ -8,6 +8,7 @@ specification no ``kernels``, and a checkpoint has no checksum. The later form d
 options whose defaults do what it did, and by the digests of the package's own files.
 """
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from math import ceil, sqrt
@@ -70,6 +71,11 @@ def migrated_specification(stored: Json) -> Json:
     """A specification in today's form. Outside a ``run.json`` it has no format, so its fields must tell its age."""
     stored = _after([_rename_executor, _stream_fragments], stored)
     return _after([_keep_methods, _keep_scaled_rate, _evaluate_untrained], stored) if _is_first(stored) else stored
+
+
+def with_eden_bits(strategy: str) -> str:
+    """Return the text of a strategy in today's form. Earlier versions left out the default bits of eden."""
+    return re.sub(r"\bcompression=eden(?=,|$)", "compression=eden:2", strategy)
 
 
 def with_former_options(strategy: Json) -> Json:
