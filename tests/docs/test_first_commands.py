@@ -7,7 +7,7 @@ import pytest
 from page_checks import RUN, name
 from pages import HOW_TOS, blocks, run, runnable
 
-WITHOUT_OUTPUT = {"fine-tune", "multi-node", "privacy", "resume", "two-machines"}
+WITHOUT_OUTPUT = {"fine-tune", "privacy", "resume"}
 """the how-tos that do not show yet what their first command prints"""
 
 
