@@ -87,7 +87,8 @@ def test_the_rule_counts_the_second_rounding_and_the_second_trip():
 
 
 def test_two_far_hosts_keep_one_set_of_weights():
-    assert "eden" in unchanged(10, latency=0.037, step_seconds=0.25)
+    assert "eden" in unchanged(10, latency=0.06, step_seconds=0.25)
+    assert "streaming" in unchanged(10, latency=0.15, step_seconds=0.25)
 
 
 def test_an_unchanged_script_needs_thirteen_bytes_per_weight_to_stream():

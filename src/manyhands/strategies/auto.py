@@ -60,6 +60,8 @@ EDEN_WORK = {1: 0.9, 2: 1.0, 4: 1.4}
 """by bits: the processor's time for coding and sending, against that with two"""
 WORTH_TWO_MODELS = 1.15
 """the factor by which streaming SGD must raise the worth, before an unchanged script gets a second set of weights"""
+TOLERATED_LATENCY = 0.2
+"""the share of a step for which such a script may wait for a far host, without that counting towards this factor"""
 MESSAGE_BYTES = 400
 """that each message adds on the link: Gloo announces it in both directions, and TCP acknowledges that"""
 MOST_BUCKETS, SHORTEST_MESSAGE = 16, 4e-3
@@ -188,7 +190,8 @@ def choose(conditions: TrainingConditions) -> StrategyChoice:
     choices = [every_step] if AllReduce.name in allowed else []
     if COMPRESSED in allowed:
         choices += [_compressed(conditions, eden) for eden in _eden_choices(conditions.workers)]
-    least_worth = WORTH_TWO_MODELS * max(choice.worth for choice in choices) if choices and conditions.ddp else 0
+    margin = WORTH_TWO_MODELS * (1 + min(conditions.latency / max(conditions.step_seconds, 1e-9), TOLERATED_LATENCY))
+    least_worth = margin * max(choice.worth for choice in choices) if choices and conditions.ddp else 0
     prefers_diloco = conditions.optimizer_is_plain and conditions.workers <= FEW_WORKERS and DiLoCo.name in allowed
     if StreamingSGD.name in allowed and not prefers_diloco:
         streaming = _without_needless_delay([*_streaming_choices(conditions, longest)])
