@@ -151,6 +151,13 @@ class ConnectedNode(Node):
             return SoleCarrier()
         if not isinstance(collective, Native):
             return super()._carrier(coder, collective)
+        return self._native_carrier()
+
+    async def _all_to_all(self, rows: Tensor) -> Sequence[Tensor]:
+        finish = await self._native_carrier().start_all_to_all(rows)
+        return await finish()
+
+    def _native_carrier(self) -> ProcessCarrier:
         group = self.links.group_for(self.workers, self.initial_weights)
         return ProcessCarrier(self, group, self.links.wire, self.reused_parts, self.timer, self._book_collective)
 
