@@ -169,6 +169,20 @@ def test_messages_that_were_asked_for_keep_their_order(wire: Wire) -> None:
     assert torch.equal(take()[0], torch.full((1,), len(sizes) - 1))
 
 
+@pytest.mark.slow
+def test_a_receive_that_is_posted_early_takes_only_a_tensor_of_its_size(wire: Wire) -> None:
+    """Each message is a right or a wrong guess at the next. The same bytes may have another type and shape."""
+    length = SMALL // 4 + 64
+    kinds = [[(length,)]] * 3 + [[(2, length // 2)], [(length + 1,)], [(length,), (5,), (length,)]] * 2 + [[(length,)]]
+    for number, shapes in enumerate(kinds):
+        sent = tuple(torch.randn(shape).view((torch.float32, torch.int32)[number % 2]) for shape in shapes)
+        wire.ask(1, lambda: 0)
+        wire.send(1, Kind.DATA, *sent)
+        arriving = wire.arriving(1)
+        assert_same(sent, arriving.result()[1] if arriving else wire.receive_tensors(wire.receive_header(1)))
+    assert 4 * length in [len(content) for _, content in wire._posted[1]]
+
+
 def test_no_other_thread_receives_for_apples_gpu(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wire, "device", torch.device("mps"))
     (large,) = there_and_back(wire, torch.ones(SMALL))
@@ -193,6 +207,7 @@ def test_libuv_receives_exactly_as_much_as_was_sent(wire: Wire, sizes: list[int]
         return [call.args[0].nbytes for each in calls for call in each.call_args_list]
 
     sent = tuple(map(torch.randn, sizes))
+    there_and_back(wire, *sent)  # takes receives that earlier tests have left posted
     with (
         mock.patch.object(dist, "isend", wraps=dist.isend) as isend,
         mock.patch.object(dist, "irecv", wraps=dist.irecv) as irecv,
