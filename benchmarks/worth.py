@@ -86,8 +86,8 @@ FASTEST = format_rate(RATES[1])
 class Benchmark:
     """The runs of one job. Each method first looks for its answer in the folder."""
 
-    def __init__(self, name: str, folder: Path) -> None:
-        self.name, self.job = name, JOBS[name](folder / name)
+    def __init__(self, name: str, folder: Path, kind: type[Job] | None = None) -> None:
+        self.name, self.job = name, (kind or JOBS[name])(folder / name)
         self.losses, self.runs = Results(folder / "losses.jsonl"), Results(folder / "runs.jsonl")
 
     def loss_alone(self, steps: int, lr: float, seed: int) -> float:
@@ -153,7 +153,7 @@ class Benchmark:
     def measure_loss(self, pool: ProcessPool, case: Case, seed: int) -> None:
         way = self.stated_way(case, self.job.step_seconds / case.hosts)
         run = pool.call(train_on_host, type(self.job), self.job.folder, self._training(way, case, seed), True)[0]
-        self._add(case, seed, {"loss": run["loss"], "strategy": run["strategy"]})
+        self.add(case, seed, {"loss": run["loss"], "strategy": run["strategy"]})
 
     def measure_time(self, pool: ProcessPool, case: Case, seed: int, warms_up: bool) -> None:
         """The speed of a machine drifts, so one host is timed directly before and after the run."""
@@ -174,13 +174,13 @@ class Benchmark:
             "seconds_alone": job.steps * (before + after) / 2,
             "drift": after / before,
         }
-        self._add(case, seed, results[0] | times)
+        self.add(case, seed, results[0] | times)
 
     def _training(self, way: str, case: Case, seed: int) -> Training:
         device_seconds = SLEEP * case.hosts if case.sleeps else 0.0
         return Training(way, self.job.steps, self.best_rate(self.job.steps), seed, case.hosts, device_seconds)
 
-    def _add(self, case: Case, seed: int, run: dict) -> None:
+    def add(self, case: Case, seed: int, run: dict) -> None:
         self.runs.add(
             job=self.name, hosts=case.hosts, link=case.link, way=case.way, sleeps=case.sleeps, seed=seed, **run
         )

@@ -73,6 +73,11 @@ class Job:
     def optimizer(self, parameters: list[nn.Parameter], lr: float) -> torch.optim.Optimizer:
         return torch.optim.AdamW(parameters, lr, fused=True)
 
+    def scheduler(self, optimizer: torch.optim.Optimizer, steps: int) -> torch.optim.lr_scheduler.LRScheduler:
+        return torch.optim.lr_scheduler.LambdaLR(
+            optimizer, lambda step: min((step + 1) / (WARM_UP * steps), (1 + cos(pi * step / steps)) / 2)
+        )
+
     def prepare(self, data: Path) -> None:
         if not (self.folder / "samples.pt").exists():
             self.folder.mkdir(exist_ok=True)
@@ -86,10 +91,8 @@ class Job:
         torch.manual_seed(training.seed)
         model, steps, (inputs, targets) = self.model().train(), training.steps, self.samples[0]
         optimizer = self.optimizer([weight for weight in model.parameters() if weight.requires_grad], training.lr)
-        scheduler = torch.optim.lr_scheduler.LambdaLR(
-            optimizer, lambda step: min((step + 1) / (WARM_UP * steps), (1 + cos(pi * step / steps)) / 2)
-        )
-        batches = [rows.chunk(training.shares)[rank % training.shares] for rows in self._batches(training)]
+        scheduler = self.scheduler(optimizer, steps)
+        batches = [rows.chunk(training.shares)[rank % training.shares] for rows in self.batches(training)]
         torch.manual_seed(100 * training.seed + rank)
         if training.device_seconds:
             SleepingDevice(model, training.device_seconds / training.shares)
@@ -101,7 +104,7 @@ class Job:
                 scheduler.step()
         return Trained(model, wrapped.seconds, wrapped.strategy)
 
-    def _batches(self, training: Training) -> Iterator[Tensor]:
+    def batches(self, training: Training) -> Iterator[Tensor]:
         generator = torch.Generator().manual_seed(training.seed)
         epochs = (torch.randperm(len(self.samples[0][0]), generator=generator) for _ in count())
         return islice((rows for order in epochs for rows in order.split(self.batch)[:-1]), training.steps)
@@ -163,6 +166,22 @@ class Cnn(Job):
 
     def optimizer(self, parameters: list[nn.Parameter], lr: float) -> torch.optim.Optimizer:
         return torch.optim.SGD(parameters, lr, momentum=0.9, weight_decay=5e-4)
+
+
+class WideGpt(Gpt):
+    batch = 64
+
+
+class WideCnn(Cnn):
+    batch = 128
+
+
+def with_batch_for(hosts: int, kind: type[Job]) -> type[Job]:
+    """Return the GPT or the CNN with a batch that so many hosts can divide."""
+    for candidate in (kind, {Gpt: WideGpt, Cnn: WideCnn}[kind]):
+        if candidate.batch % hosts == 0:
+            return candidate
+    raise SystemExit(f"{hosts} hosts cannot divide a batch of {kind.batch} or {candidate.batch} samples")
 
 
 class MiniLm(Job):

@@ -9,6 +9,7 @@ from functools import partial
 from unittest.mock import patch
 
 import torch.distributed as dist
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
@@ -21,6 +22,12 @@ from manyhands.strategies import parse_strategy
 
 UNCHANGED = {"unchanged": "auto", **{f"eden:{bits}": f"all-reduce:compression=eden:{bits}" for bits in (1, 2, 4)}}
 """the ways that run the DDP script as `manyhands launch` does, and its --strategy"""
+SCRIPT = "script with "
+"""makes such a way of any strategy that follows it"""
+POWERSGD_START = 2
+"""the fewest steps without compression that PyTorch allows"""
+_kept_groups: list[dist.ProcessGroup] = []
+"""PowerSGD's callbacks hold their group. If one is the last to drop it, Gloo's thread joins itself and aborts"""
 
 
 @dataclass
@@ -70,9 +77,9 @@ def end_launched() -> str:
 
 
 @contextmanager
-def unchanged(way: str, model: Module, optimizer: Optimizer, steps: int) -> Iterator[Wrapped]:
+def unchanged(strategy: str, model: Module, optimizer: Optimizer, steps: int) -> Iterator[Wrapped]:
     with launcher_variables(), timed(model) as wrapped:
-        wrapped.model = manyhands.DistributedDataParallel(model, strategy=UNCHANGED[way])
+        wrapped.model = manyhands.DistributedDataParallel(model, strategy=strategy)
         yield wrapped
         wrapped.strategy = end_launched()
 
@@ -99,9 +106,18 @@ def ddp(model: Module, optimizer: Optimizer, steps: int) -> Iterator[Wrapped]:
 
 
 @contextmanager
-def powersgd(model: Module, optimizer: Optimizer, steps: int) -> Iterator[Wrapped]:
+def bf16(model: Module, optimizer: Optimizer, steps: int) -> Iterator[Wrapped]:
+    """DDP refuses the hook by its name unless it has NCCL, but Gloo can add such numbers too."""
     with ddp(model, optimizer, steps) as wrapped:
-        state = PowerSGDState(None, matrix_approximation_rank=1, start_powerSGD_iter=10, min_compression_rate=0.5)
+        wrapped.model.register_comm_hook(None, lambda group, bucket: bf16_compress_hook(group, bucket))
+        yield wrapped
+
+
+@contextmanager
+def powersgd(model: Module, optimizer: Optimizer, steps: int, start: int = 10) -> Iterator[Wrapped]:
+    with ddp(model, optimizer, steps) as wrapped:
+        _kept_groups.append(dist.group.WORLD)
+        state = PowerSGDState(None, matrix_approximation_rank=1, start_powerSGD_iter=start, min_compression_rate=0.5)
         wrapped.model.register_comm_hook(state, powerSGD_hook)
         yield wrapped
 
@@ -126,10 +142,13 @@ def torchft(model: Module, optimizer: Optimizer, steps: int) -> Iterator[Wrapped
         yield wrapped
 
 
-WAYS = {way.__name__: way for way in (alone, ddp, powersgd, accelerate, torchft)}
-WAYS |= {way: partial(unchanged, way) for way in UNCHANGED}
+WAYS = {way.__name__: way for way in (alone, ddp, bf16, powersgd, accelerate, torchft)}
+WAYS |= {way: partial(unchanged, strategy) for way, strategy in UNCHANGED.items()}
+WAYS["early-powersgd"] = partial(powersgd, start=POWERSGD_START)
 
 
 def way_of(name: str) -> Callable[[Module, Optimizer, int], AbstractContextManager[Wrapped]]:
-    """One of the `WAYS`, or else `manyhands.distribute` with this strategy."""
+    """One of the `WAYS`, a `SCRIPT`, or else `manyhands.distribute` with this strategy."""
+    if name.startswith(SCRIPT):
+        return partial(unchanged, name.removeprefix(SCRIPT))
     return WAYS.get(name) or partial(ours, name)
