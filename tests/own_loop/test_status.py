@@ -2,8 +2,11 @@
 
 import json
 import os
+import random
 import time
+from functools import partial
 from types import SimpleNamespace
+from unittest.mock import create_autospec
 
 import pytest
 import torch
@@ -12,7 +15,10 @@ from tqdm import tqdm
 
 from emulated_gpu import emulated_gpu
 from hosts import on_hosts, own_rank
-from manyhands import UserError, distribute
+from manyhands import DistributedDataParallel, UserError, distribute
+from manyhands.clusters.processes.coded_mean import CodedMean
+from manyhands.own_loop.job import ScriptJob
+from manyhands.own_loop.watchers.slowed_passes import PassSlowdown, is_plain
 from manyhands.runs.pace import read_pace
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("nothing_stays")]
@@ -52,6 +58,7 @@ def test_the_line_and_the_folder_name_a_slow_host(tmp_path):
     assert pace.line(30) in fast.printed
     assert fast.printed.count("keep its steps") == 1
     assert fast.printed.count("weight=0.75, weight=0.25") == 1
+    assert "slows the others: it takes 3.0 times as long per step" in fast.printed
     assert all(line.startswith("manyhands: ") for line in fast.printed.splitlines() if "throughput" in line)
     assert "throughput" not in slow.printed
 
@@ -81,6 +88,59 @@ def test_work_that_only_one_rank_does_now_and_then_makes_no_slow_host(tmp_path):
     pace = read_pace(tmp_path / "a/run")
     assert [host["seconds"] for host in pace.hosts] == pytest.approx([0.12, 0.12], abs=0.005)
     assert pace.speedup == pytest.approx(2 * 0.12 / 0.22, abs=0.1)
+
+
+def code_at_a_cost(wrap):
+    """A step takes 10 ticks, and each piece of eden's work 2 more. Returns those of a step, and the meetings."""
+    clock, run_in_order, pieces = SimpleNamespace(ticks=0), CodedMean._run_in_order, []
+    os.environ["MANYHANDS_STATUS"] = "1e-9"
+    time.perf_counter_ns = lambda: clock.ticks * 10**7
+
+    def at_a_cost(work):
+        clock.ticks += 2
+        pieces.append(work())
+
+    CodedMean._run_in_order = lambda mean, work, waits: run_in_order(mean, partial(at_a_cost, work), waits=waits)
+    model = torch.nn.Sequential(*(torch.nn.Linear(512, 512, bias=False) for _ in range(3)))
+    optimizer, strategy = torch.optim.SGD(model.parameters()), "all-reduce:compression=eden:2"
+    if wrap == "distribute":
+        run = distribute(model, optimizer, strategy, out="run")
+    else:
+        dist.init_process_group("gloo")
+        run = SimpleNamespace(model=DistributedDataParallel(model, strategy=strategy, out="run"))
+    for step in range(40):
+        if step == 39:
+            pieces.clear()
+        if step == 20:
+            ScriptJob.gather = meetings = create_autospec(ScriptJob.gather, side_effect=ScriptJob.gather)
+        clock.ticks += 10
+        take_step(run, optimizer, torch.ones(2, 512))
+    met = meetings.call_count
+    if wrap == "distribute":
+        run.finish()
+    return len(pieces), met
+
+
+@pytest.mark.parametrize("wrap", ["distribute", "unchanged"])
+def test_a_pass_that_eden_has_slowed_is_no_work_and_the_line_needs_no_meeting(tmp_path, wrap):
+    first, _ = on_hosts(tmp_path, code_at_a_cost, wrap)
+    pieces, meetings = first.result
+    assert pieces > 2
+    assert meetings <= 1, "a rare check may meet, but not the 16 lines"
+    last_line = [line for line in first.printed.splitlines() if "throughput" in line][-1]
+    assert float(last_line.split()[3]) == pytest.approx(2 * 10 / (10 + 2 * pieces), rel=0.1)
+
+
+def test_steps_that_only_vary_show_no_slowdown():
+    def factor(seed, slowdown, spread):
+        generator, measured = random.Random(seed), PassSlowdown()
+        for step in range(1, 100):
+            seconds = generator.lognormvariate(0, spread) * (1 if is_plain(step) else slowdown)
+            measured.note(seconds, was_plain=is_plain(step))
+        return measured.factor
+
+    assert sum(factor(seed, 1, 0.3) == 1 for seed in range(50)) >= 42
+    assert [factor(seed, 1.4, 0.04) for seed in range(50)] == pytest.approx([1.4] * 50, rel=0.1)
 
 
 def test_a_wrong_interval_is_refused(monkeypatch):

@@ -6,7 +6,7 @@ from manyhands.runs.pace import RunPace, read_pace
 
 
 def pace_of(seconds, shares, together, **changes):
-    hosts = [{"name": f"host {n}", "ranks": 1, "seconds": seconds[n], "share": shares[n]} for n in range(2)]
+    hosts = [{"name": f"host {n}", "ranks": 1, "seconds": seconds[n], "share": shares[n]} for n in range(len(seconds))]
     return RunPace({"unit": "host", "hosts": hosts, "seconds": together, "batch": 60, "hides_waits": False} | changes)
 
 
@@ -19,6 +19,18 @@ def test_a_slow_host_makes_the_pair_slower_than_the_fast_one():
     )
     assert pace.imbalance().startswith("host 0 takes 3.0 times as long per step as host 1")
     assert "weight=0.25, weight=0.75" in pace.imbalance()
+
+
+@pytest.mark.parametrize(
+    ("seconds", "words"),
+    [
+        ([0.1, 0.11, 0.1, 0.12], ""),
+        ([0.1, 0.1, 0.25, 0.1], "host 2 slows the others: it takes 2.5 times as long per step"),
+        ([0.2, 0.1, 0.2, 0.3], "host 3 and 2 more slow the others: they take up to 3.0 times as long per step"),
+    ],
+)
+def test_slow_hosts_are_named(seconds, words):
+    assert pace_of(seconds, [0.25] * 4, 0.3).slow_hosts() == words
 
 
 def test_the_line_fits_into_100_columns():

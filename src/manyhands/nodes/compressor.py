@@ -39,6 +39,8 @@ class Compressor:
     """whether this node counts, for all workers, the means in which the compression has saved no bytes"""
     learner: Learner | None = None
     """the learner that has the task's model, if the node has all of it"""
+    codes_after_pass: bool = False
+    """whether eden waits for the end of the next backward pass in a real process, to show how much it slows one"""
 
     @property
     def is_exact(self) -> bool:

@@ -102,6 +102,18 @@ class RunPace:
     def _expected(self) -> str:
         return f"{self.expectation()}, {'even' if self.worth is None else 'but only'} {self.condition}"
 
+    def slow_hosts(self) -> str:
+        """Name the hosts for which the others wait, the slowest first. Empty if no host is `SLOW`."""
+        shortest = min(host["seconds"] for host in self.hosts)
+        slow = [host for host in self.hosts if host["seconds"] >= SLOW * shortest]
+        if not slow:
+            return ""
+        slowest = max(slow, key=lambda host: host["seconds"])
+        steps = f"{slowest['seconds'] / shortest:.1f} times as long per step"
+        if len(slow) == 1:
+            return f"{slowest['name']} slows the others: it takes {steps}"
+        return f"{slowest['name']} and {len(slow) - 1} more slow the others: they take up to {steps}"
+
     def imbalance(self, give_shares: str = GIVE_SHARES) -> str:
         """The slowest host, and the shares that would balance it. Empty if no host is `SLOW`."""
         quickest, *_, slowest = sorted(self.hosts, key=lambda host: host["seconds"])

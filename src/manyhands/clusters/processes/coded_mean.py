@@ -103,7 +103,7 @@ class CodedMean:
         return bool(self._under_way) and needed + sum(size for size, _ in self._under_way) > self._room
 
     def _run_in_order(self, work: Callable[[], object], *, waits: bool) -> None:
-        if self._postponed or (waits and not self._may_wait):
+        if self._postponed or (waits and not self._may_wait) or self._node.compressor.codes_after_pass:
             self._postponed.append(work)
         else:
             work()
@@ -114,6 +114,7 @@ class CodedMean:
 
     def end_pass(self) -> Callable[[], None]:
         """Do the postponed work, and return a function that completes all that has begun."""
+        self._node.compressor.codes_after_pass = False
         while self._postponed:
             self._postponed.popleft()()
         self._exchange.end_pass()

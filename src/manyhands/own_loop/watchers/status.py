@@ -6,7 +6,7 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
-from math import inf
+from math import inf, isclose
 from statistics import fmean, median_low
 from typing import NamedTuple
 
@@ -22,6 +22,8 @@ VARIABLE = "MANYHANDS_STATUS"
 FIRST_LINE, USUAL_INTERVAL = 10.0, 60.0
 """the seconds before the first line, and between two lines"""
 MILLION = 10**6
+STEADY = 0.1
+"""the share by which a steady rank's step may differ from the one that it has told before"""
 
 
 class _RankPace(NamedTuple):
@@ -70,7 +72,9 @@ class StatusLine:
         self._job, self._node, self.interval, self._is_adaptive = job, node, interval, is_adaptive
         prints = interval < inf and job.place.local_rank == 0
         self._due = time.monotonic() + min(FIRST_LINE, interval) if prints else inf
-        self._has_printed = self._has_named_slow_host = False
+        self._has_printed = self._has_given_shares = False
+        self._told_median, self._is_steady = 0, True
+        """if it is not, the others may have changed too, and their heartbeats have yet to say so"""
         self._shares_job = False
         """whether the script trains another model too, whose exchanges count as the computing of this one"""
 
@@ -87,6 +91,8 @@ class StatusLine:
             weight=max(1, round(MILLION * self._node.weighting.factor)),
             host=place.rank - place.local_rank,
         )
+        self._is_steady = not self._told_median or isclose(pace.median, self._told_median, rel_tol=STEADY)
+        self._told_median = pace.median
         self._job.tell_pace(() if self._shares_job else pace)
 
     def record(self) -> PaceRecord | None:
@@ -135,7 +141,7 @@ class StatusLine:
         is_due = time.monotonic() >= self._due or (is_last and self._has_printed)
         if not (is_due and (record := self.record())):
             return
-        is_first, give_shares = not self._has_printed, self._node.hints.give_shares
+        is_first = not self._has_printed
         self._due, self._has_printed = time.monotonic() + self.interval, True
         pace, tqdm = RunPace(record), sys.modules.get("tqdm")
         with tqdm.tqdm.external_write_mode(file=sys.stderr) if tqdm else nullcontext():
@@ -145,6 +151,14 @@ class StatusLine:
             if not self._job.has_said_condition:
                 self._job.has_said_condition = True
                 inform(f"these figures hold only {pace.condition}")
-            if give_shares and not self._has_named_slow_host and (imbalance := pace.imbalance(give_shares)):
-                self._has_named_slow_host = True
-                inform(imbalance)
+            if self._is_steady:
+                self._name_slow_hosts(pace)
+
+    def _name_slow_hosts(self, pace: RunPace) -> None:
+        """The first time, also say how to balance them."""
+        give_shares = self._node.hints.give_shares
+        if give_shares and not self._has_given_shares and (imbalance := pace.imbalance(give_shares)):
+            self._has_given_shares = True
+            inform(imbalance)
+        elif slow_hosts := pace.slow_hosts():
+            inform(slow_hosts)

@@ -17,9 +17,11 @@ from torch import Tensor
 from manyhands.clusters.processes.account import Timestamp
 from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.torch_private import count_collectives, count_compilations
+from manyhands.own_loop.watchers.slowed_passes import PassSlowdown, is_plain
 from manyhands.own_loop.watchers.status import StatusLine
 from manyhands.own_loop.watchers.watcher import StepView, StepWatcher
 from manyhands.runs.format import StepRecord
+from manyhands.updates.eden import bits_in_buckets
 
 WARM_UP = 3
 """steps that never count: they allocate memory and choose kernels"""
@@ -83,6 +85,8 @@ class StepTimer(StepWatcher):
         self._costs = deque[_StepCosts](maxlen=MOST_STEPS)
         self._strategy = node.strategy
         """that the `_costs` are of"""
+        self._steps_before_strategy = self._plain_step = 0
+        self._slowdown = PassSlowdown()
         self._refresh_at = 0.0
         """when the status needs the next record"""
         self._is_closed, self._thread = False, threading.current_thread()
@@ -115,14 +119,19 @@ class StepTimer(StepWatcher):
         node, is_last = self._node, step.number == self._node.last_step
         self._steps += 1
         if node.strategy is not self._strategy:
-            self._strategy = node.strategy
+            self._strategy, self._steps_before_strategy = node.strategy, self._steps
+            self._slowdown = PassSlowdown()
             if len(self._costs) > FIRST_REFRESH:  # auto has followed the link
                 node.timer.later(lambda _: self._costs.clear())
         self.is_done = self._steps == MOST_STEPS and not self._status
         collectives = count_collectives() - node.booked_collectives if self._counts_collectives else 0
         round_trips = self._count_round_trips() if self._count_round_trips else collectives
         sums = _StepCosts(0, node.watch.now() / 1e9, collectives, round_trips, count_compilations())
-        node.timer.later(lambda _: self._book(step.number, sums))
+        was_plain = step.number == self._plain_step
+        node.timer.later(lambda _: self._book(step.number, sums, was_plain=was_plain))
+        is_coded = self._status and bits_in_buckets(node.compressor.compression)
+        if is_coded and is_plain(self._steps + 1 - self._steps_before_strategy):
+            self._plain_step, node.compressor.codes_after_pass = step.number + 1, True
         if self._steps == self._watched_step:
             self._watched_step *= 2
             self._gradient_hooks.close()
@@ -156,12 +165,13 @@ class StepTimer(StepWatcher):
             self._memory = *memory_at_peak(self._parameters[0].device), kept
         self._write_record()
 
-    def _book(self, done: int, sums: _StepCosts) -> None:
+    def _book(self, done: int, sums: _StepCosts, *, was_plain: bool) -> None:
         """Note the costs of a step. A scaler may have skipped some since the last call, or a checkpoint undone some."""
         sums = sums._replace(computing=self._node.account.ledger.compute / 1e9)
         (done_before, sums_before), self._booked = self._booked, (done, sums)
         steps = max(1, done - done_before)
         self._costs.append(_StepCosts(*(max(0, new - old) / steps for new, old in zip(sums, sums_before, strict=True))))
+        self._slowdown.note(self._costs[-1].computing, was_plain=was_plain)
 
     def _book_gradients(self, gradients: dict[int, Timestamp], end: Timestamp | None, now: Timestamp) -> None:
         moments = {key: timestamp.before(now) for key, timestamp in gradients.items()}
@@ -176,12 +186,15 @@ class StepTimer(StepWatcher):
         return [step for step in steps if not step.compilations] or steps
 
     def _usual_seconds(self) -> list[float]:
-        """For how long the steps have computed, except for the slowest and those in which the script has waited."""
+        """Return for how long the steps would have computed without eden.
+
+        This leaves out the slowest steps, and those in which the script has waited.
+        """
         steps = self._after_warm_up()
         seconds = [step.computing for step in steps if not step.collectives] or [step.computing for step in steps]
         kept = max(1, len(seconds) - max(1, round(SLOWEST * len(seconds))))
-        longest = sorted(seconds)[kept - 1]
-        return [step for step in seconds if step <= longest]
+        longest, slowdown = sorted(seconds)[kept - 1], self._slowdown.factor
+        return [step / slowdown for step in seconds if step <= longest]
 
     def _write_record(self) -> None:
         if not (self._write and self._leads):
