@@ -18,9 +18,9 @@ from ddp_scripts import IMPORTED
 from emulated_nccl import own_gpus
 from hosts import LivingHosts, on_hosts, own_rank
 from manyhands.clusters.processes.worker_process import ProcessRank
-from manyhands.learner.safety_net import PLAIN
 from manyhands.own_loop import choosing
 from manyhands.own_loop.link import WorkersLink
+from manyhands.utils.system.plain import PLAIN
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
 EDEN, STEPS = "all-reduce:compression=eden:2", 14

@@ -84,9 +84,9 @@ def _self_checks(say: Callable[[str], None]) -> dict[str, str]:
     """Run the checks that need only this machine, and return their results. ``say`` gets the line of each fault."""
     import torch
 
-    from manyhands.learner.safety_net import IS_PLAIN, wants_plain
     from manyhands.plugins.kernels.gpu import exchange, trials
     from manyhands.utils.system.device import gpu_names
+    from manyhands.utils.system.plain import IS_PLAIN, wants_plain
 
     results = {"tuned paths": f"off, because {IS_PLAIN}" if wants_plain() else "on"}
     names = gpu_names()

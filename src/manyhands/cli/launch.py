@@ -23,6 +23,7 @@ from manyhands.clusters.launch.supervision import Supervision
 from manyhands.utils.bounds import Bounds, Few, Port
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system import firewall, main_module, network, output, shell, signals, terminal
+from manyhands.utils.system.plain import IS_PLAIN, wants_plain
 
 if TYPE_CHECKING:
     from manyhands.clusters.launch.settings import HostSettings
@@ -169,6 +170,9 @@ def _read(argv: Sequence[str]) -> tuple[Launch, ScriptCommand]:
         options = replace(options, balance=True, strategy=options.strategy or "all-reduce")
     _check(options)
     _check_script(options)
+    if options.balance and wants_plain():
+        options.say(f"all ranks get equal shares, because {IS_PLAIN}")
+        options = replace(options, balance=False, shares="")
     return options, ScriptCommand(
         name=options.module or options.script,
         is_module=bool(options.module),
@@ -535,7 +539,10 @@ def _emulate(options: Launch, command: ScriptCommand) -> int:
     from manyhands.clusters.emulated_hosts.commands import run_on_hosts
     from manyhands.clusters.emulated_hosts.errors import CannotEmulate
     from manyhands.clusters.emulated_hosts.hosts import Hosts
+    from manyhands.utils.system.device import gpu_count
 
+    if gpu_count():
+        options.say("emulated hosts use no GPU: to compare them with a real host, set CUDA_VISIBLE_DEVICES=-1 for that")
     count = _read_hosts(options.hosts)[-1]
     launch = [sys.executable, "-m", "manyhands", "launch", "--quiet", *_shared_options(options)]
     variables = {}

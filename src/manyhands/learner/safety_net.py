@@ -1,26 +1,17 @@
 """The checks with which a tuned path proves itself against a plain one, on the user's own machine.
 
 A trial is a function that raises an error if the path is wrong. `SelfCheck.passes` runs it, lets the ranks agree, and
-prints one line if the plain path must take over.
+prints one line if the plain path must take over. The user can turn all these paths off, see `utils.system.plain`.
 """
 
-import os
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from manyhands.learner.fallback import Unsupported, trying
 from manyhands.utils.system import terminal
 
-PLAIN = "MANYHANDS_PLAIN"
-"""the environment variable that turns all tuned paths off"""
-IS_PLAIN = f"{PLAIN} is set"
-FIRST_LOOKS, LONGEST_INTERVAL = (1, 2, 3, 6, 12, 24, 48, 96, 192), 384
-"""steps. From the sixth on, they are those in which the timing of steps waits for a GPU anyway"""
-
-
-def wants_plain() -> bool:
-    """Whether the user has turned the tuned paths off."""
-    return os.environ.get(PLAIN, "").lower() not in ("", "0", "false", "no")
+FIRST_LOOKS, LONGEST_INTERVAL = (3, 6, 12, 24, 48, 96, 192), 384
+"""steps. From step 6 on, the timing of steps waits for a GPU in the same ones"""
 
 
 def is_look(step: int) -> bool:

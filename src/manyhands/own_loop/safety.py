@@ -9,7 +9,7 @@ from torch.optim import Optimizer
 
 from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.learner.fallback import failure
-from manyhands.learner.safety_net import EQUAL_WEIGHTS, IS_PLAIN, is_look, wants_plain
+from manyhands.learner.safety_net import EQUAL_WEIGHTS, is_look
 from manyhands.own_loop.accounts import Overheads
 from manyhands.own_loop.choosing import StrategyChooser
 from manyhands.own_loop.digests import sketch
@@ -21,10 +21,9 @@ from manyhands.own_loop.torch_private import local, tree_leaves
 from manyhands.own_loop.watchers.watcher import RunWarnings, instances
 from manyhands.updates.compression import Uncompressed
 from manyhands.updates.eden import bits_in_buckets
+from manyhands.utils.system.plain import IS_PLAIN, wants_plain
 
 CALL = "the comparison of its weights"
-FIRST_STEP = 3
-"""Earlier differences come from the script's start, and get their own warnings."""
 MOST_ROUNDING = 0.02
 """the share of a tensor by which ranks with different devices may differ. Muon, for one, computes in bfloat16"""
 SMALLEST_NORM = 0.01
@@ -72,7 +71,7 @@ class ReplicaGuard:
             return
         has_wrong_mean = isinstance(node.compressor.compression, Uncompressed)
         may_choose_streaming = bool(chooser and not chooser.choice)  # for ranks that have resumed from different files
-        is_due = node.done >= FIRST_STEP and is_look(node.done) and not may_choose_streaming
+        is_due = is_look(node.done) and not may_choose_streaming
         if has_wrong_mean:
             self._warn.shown.append(f"a coded mean was wrong, so the means are exact from step {node.done:,} on")
             self.stay_exact("a coded mean was wrong")

@@ -17,7 +17,6 @@ from manyhands.clusters.emulated_hosts.counters import Meter
 from manyhands.clusters.processes.account import Stopwatch
 from manyhands.clusters.processes.notices import notify
 from manyhands.learner.parallel.empty_weights import absent
-from manyhands.learner.safety_net import IS_PLAIN
 from manyhands.nodes.batch_source import BatchSource
 from manyhands.nodes.compressor import Compressor
 from manyhands.nodes.ledger import Ledger, NodeAccount
@@ -56,6 +55,7 @@ from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system import loaders
 from manyhands.utils.system.device import advice_for_unused_gpu
+from manyhands.utils.system.plain import IS_PLAIN
 from manyhands.utils.system.tensors import trainable
 
 

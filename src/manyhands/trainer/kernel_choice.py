@@ -13,12 +13,12 @@ import torch
 
 from manyhands.learner.learner import Learner
 from manyhands.learner.precision import FP32, Precision
-from manyhands.learner.safety_net import IS_PLAIN, wants_plain
 from manyhands.tasks.task import Task
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.record_privacy import record_privacy
 from manyhands.utils.system import terminal
 from manyhands.utils.system.device import CPU
+from manyhands.utils.system.plain import IS_PLAIN, wants_plain
 
 PROVIDER = "manyhands.plugins.kernels.choice:FastKernels"
 """the `KernelProvider` of the plug-in"""

@@ -11,10 +11,10 @@ from torch import nn
 import emulated_gpu
 import manyhands as mh
 from manyhands.cli import doctor
-from manyhands.learner.safety_net import PLAIN
 from manyhands.plugins.kernels import exchange as cpu_kernels
 from manyhands.plugins.kernels.gpu import child, exchange, on_cpu, trials
 from manyhands.updates import eden_codes
+from manyhands.utils.system.plain import PLAIN
 
 pytestmark = pytest.mark.fails_a_trial
 CPU, EDEN = trials.CPU, trials.Code("eden", 2)

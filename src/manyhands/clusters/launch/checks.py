@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from manyhands.clusters.launch.addresses import interface_of
+from manyhands.clusters.launch.backend_check import NcclBuild
 from manyhands.clusters.launch.descriptions import HostDescription
 from manyhands.clusters.launch.fingerprint import ScriptFingerprint
 from manyhands.clusters.launch.probe import PATIENCE, MeasuredLink, Probe, needed_mtu
@@ -96,12 +97,22 @@ class HostChecks:
             address, fingerprint = store.read(f"script/{hosts[0]}")
             for warning in ScriptFingerprint(*fingerprint).differences(script, address, self._settings.address):
                 store.warnings.post(warning)
+        self._compare_nccl(hosts[:1])
         store.write(f"script/{self.arrival}", (self._settings.address, script))
         self._describe_host()
         store.write(f"present/{self.arrival}", True)
 
     def leave(self) -> None:
         self._store.write(f"present/{self.arrival}", False)
+
+    def _compare_nccl(self, hosts: list[int]) -> None:
+        """Warn if NCCL would refuse one of these hosts. That is no obstacle, because the script may use Gloo."""
+        if not (build := NcclBuild.of_this_host()):
+            return
+        self._store.write(f"nccl/{self.arrival}", (self._settings.name, build))
+        for name, other in filter(None, (self._store.read(f"nccl/{host}") for host in hosts)):
+            if conflict := NcclBuild(*other).conflict_with(build, name, self._settings.name):
+                self._store.warnings.post(str(conflict))
 
     def _describe_host(self) -> None:
         settings = self._settings

@@ -1,11 +1,12 @@
 """Compares a script's ``init_process_group`` with the job. After a contradiction, it would hang or train alone."""
 
+import json
 import os
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from functools import cache, partial
-from typing import Any, NamedTuple
+from functools import cache, partial, wraps
+from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
 import torch
@@ -13,9 +14,12 @@ from torch._C._distributed_c10d import PrefixStore, Store
 from torch.distributed import distributed_c10d
 
 from manyhands.clusters.launch.addresses import endpoint
-from manyhands.clusters.launch.place import OWN_PROCESSES, PLACE, Place
+from manyhands.clusters.launch.place import HOST_SIZES, OWN_PROCESSES, PLACE, Place
 from manyhands.clusters.processes.notices import notify
 from manyhands.utils.system import output
+
+if TYPE_CHECKING:  # torch may be only half imported
+    from manyhands.clusters.launch.backend_check import BackendCheck
 
 Rendezvous = Iterator[tuple[Store, int, int]]
 
@@ -28,6 +32,8 @@ TAKE_RANKS_IN_CHILD = (
     "in process i of the n that you spawn, give rank=n * int(os.environ['GROUP_RANK']) + i and "
     "world_size=n * int(os.environ['GROUP_WORLD_SIZE']), and keep i for the GPU"
 )
+_running_calls: "list[list[BackendCheck]]" = []
+"""for a running call of our ``init_process_group``: the check that its rendezvous has begun, if any"""
 
 
 class _Request(NamedTuple):
@@ -60,6 +66,31 @@ def check_process_groups() -> None:
     """Check the first default group of this process. Once it is in the job, it and its children may do as they like."""
     names = vars(distributed_c10d)
     names["rendezvous"] = partial(_rendezvous, names["rendezvous"])
+    names["init_process_group"] = torch.distributed.init_process_group = _with_check(names["init_process_group"])
+
+
+def _with_check(usual: Callable[..., None]) -> Any:
+    @wraps(usual)
+    def init_process_group(*args: Any, **kwargs: Any) -> None:
+        _running_calls.append([])
+        try:
+            usual(*args, **kwargs)
+            for check in _running_calls[-1]:
+                check.run()
+        finally:
+            for check in _running_calls.pop():
+                check.cancel()
+
+    return init_process_group
+
+
+def _begin_check(place: Place, store: Store, request: _Request) -> None:
+    """Begin to check the backend, unless a host runs under torchrun: its ranks would not take part."""
+    from manyhands.clusters.launch.backend_check import BackendCheck
+
+    is_our_call = bool(_running_calls)  # init_device_mesh has PyTorch's own function
+    if is_our_call and request.world > 1 and all(json.loads(os.environ.get(HOST_SIZES, "[]"))):
+        _running_calls[-1].append(BackendCheck(place, store, request.rank, request.world))
 
 
 def _rendezvous(usual: Callable[..., Rendezvous], url: str, rank: int, world: int, **options: Any) -> Rendezvous:
@@ -93,7 +124,9 @@ def _rendezvous(usual: Callable[..., Rendezvous], url: str, rank: int, world: in
         url, rank, world = f"tcp://{endpoint(place.address, place.port)}", request.rank, request.world
     with output.without_host_name_warning():
         store, rank, world = next(usual(url, rank, world, **options))
-    return iter([(_take_rank(store, request, place), rank, world)])
+    store = _take_rank(store, request, place)
+    _begin_check(place, store, request)
+    return iter([(store, rank, world)])
 
 
 def _contradiction(request: _Request, place: Place) -> str:

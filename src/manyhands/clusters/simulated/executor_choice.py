@@ -5,7 +5,6 @@ from pkgutil import resolve_name
 
 from manyhands.clusters.simulated.dispatch import dispatch_provider
 from manyhands.learner.reader import holds_open_files
-from manyhands.learner.safety_net import IS_PLAIN, wants_plain
 from manyhands.optim.optimizers import FromTask
 from manyhands.tasks.sources import Items
 from manyhands.trainer.cluster import Simulated
@@ -15,6 +14,7 @@ from manyhands.trainer.traits import traits_of
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.cores import available_cores
 from manyhands.utils.system.forks import why_no_fork
+from manyhands.utils.system.plain import IS_PLAIN, wants_plain
 
 WHY_NO_RAY = "manyhands.plugins.ray.connection:why_no_ray"
 """the function of Ray's plug-in that says why Ray cannot be used; it works without Ray"""

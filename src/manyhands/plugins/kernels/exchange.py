@@ -10,7 +10,6 @@ from torch import Tensor
 from torch.autograd.graph import increment_version
 
 from manyhands.learner.fallback import Unsupported
-from manyhands.learner.safety_net import wants_plain
 from manyhands.plugins.kernels.addresses import TensorForm, address, fields, vector_address
 from manyhands.plugins.kernels.native import library
 from manyhands.updates.chunks import Piece, chunks, scratch
@@ -21,6 +20,7 @@ from manyhands.updates.eden_layout import CodeLayout
 from manyhands.updates.quantisation import E3M0, Bucketed, Int8
 from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
 from manyhands.updates.signs import code_bytes
+from manyhands.utils.system.plain import wants_plain
 
 FORMATS: dict[type[Bucketed], int] = {Int8: 0, E3M0: 1}
 """``Format`` in `quantisation.cpp`"""

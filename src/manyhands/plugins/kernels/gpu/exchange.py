@@ -13,12 +13,13 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import increment_version
 
-from manyhands.learner.safety_net import DEVICE_CODING, TRITON, wants_plain
+from manyhands.learner.safety_net import DEVICE_CODING, TRITON
 from manyhands.plugins.kernels.gpu import child, on_cpu
 from manyhands.plugins.kernels.gpu.trials import CPU, IN_PYTORCH, SIGNS, Code, compare_with_cpu, import_kernels
 from manyhands.updates.eden_layout import CodeLayout
 from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
 from manyhands.utils.system import terminal
+from manyhands.utils.system.plain import wants_plain
 
 __all__ = ["CPU", "decode_eden", "eden_kernels", "encode_eden", "examine", "exchange_progress", "sign_kernels"]
 
