@@ -20,6 +20,7 @@ from hosts import LivingHosts, on_hosts, own_rank
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.own_loop import choosing
 from manyhands.own_loop.link import WorkersLink
+from manyhands.updates import eden_codes
 from manyhands.utils.system.plain import PLAIN
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
@@ -68,6 +69,57 @@ def listening():
 def one_line_with(words, lines):
     (line,) = [line for line in lines if words in line]
     return line
+
+
+# ---- the mean
+
+
+def spoil_decoding(ranks, is_on=lambda: True):
+    decode_mean = eden_codes.decode_mean
+
+    def with_wrong_sign(messages, layout, out):
+        decode_mean(messages, layout, out)
+        for tensor in layout.tensors if own_rank() in ranks and is_on() else ():
+            out[tensor.numbers] *= -1
+
+    patch.object(eden_codes, "decode_mean", with_wrong_sign).start()
+
+
+def train_with_wrong_means(way, strategy, ranks):
+    spoil_decoding(ranks)
+    with listening() as lines:
+        return train(way, strategy), train("DDP", None), lines
+
+
+@pytest.mark.fails_a_trial
+@pytest.mark.parametrize(
+    ("way", "strategy", "ranks"),
+    [
+        ("wrapper", EDEN, [0, 1]),
+        ("wrapper", "auto", [1]),
+        ("wrapper", f"{EDEN},reduce=slices", [0]),
+        ("distribute", EDEN, [1]),
+    ],
+)
+def test_after_a_wrong_first_mean_all_get_the_weights_of_ddp(way, strategy, ranks, hosts, tmp_path):
+    for weights, expected, lines in hosts.call(tmp_path, train_with_wrong_means, way, strategy, ranks):
+        assert_close(weights, expected, rtol=0, atol=0)
+        assert "manyhands doctor" in one_line_with("travel uncompressed from now on", lines)
+
+
+def train_with_later_fault(first_step):
+    steps = []
+    spoil_decoding([1], is_on=lambda: len(steps) >= first_step)
+    with listening() as lines:
+        return train("wrapper", EDEN, lambda step, *_: steps.append(step)), lines
+
+
+@pytest.mark.fails_a_trial
+@pytest.mark.parametrize(("first_step", "words"), [(2, "travel uncompressed"), (4, "in step 6, '0.weight' differs")])
+def test_a_later_fault_at_one_rank_leaves_one_model(first_step, words, hosts, tmp_path):
+    (first, lines), (second, _) = hosts.call(tmp_path, train_with_later_fault, first_step)
+    assert_close(first, second, rtol=0, atol=0)
+    assert one_line_with(words, lines)
 
 
 # ---- the weights

@@ -62,6 +62,10 @@ class EdenCoder:
         """Return the seed for the way back. It is the same for all slices, so one process can code them together."""
         return seeds.entropy(self.seed, "eden", "means", step)
 
+    def is_exact(self, number: int) -> bool:
+        """Whether the tensor with this number travels without rounding."""
+        return _pieces(self._model)[number].is_exact
+
     def parts(self, numbers: Sequence[int], strides: Sequence[Shape | None] = ()) -> Sequence[Part]:
         """Divide a vector that has the tensors with these numbers. The parts also carry a note for each tensor.
 

@@ -12,9 +12,11 @@ from torch import Tensor
 
 from manyhands.clusters.processes.accumulation import Accumulation
 from manyhands.clusters.processes.code_exchange import CodeExchange, HostGroups, Parcel
+from manyhands.clusters.processes.mean_check import MeanCheck
 from manyhands.nodes.node import Node
 from manyhands.tasks.shapes import hooks_on
 from manyhands.updates.compiled import code_kernels
+from manyhands.updates.compression import Uncompressed
 from manyhands.updates.eden_coder import Part
 
 LEAST_ROOM = 2**22
@@ -42,8 +44,8 @@ class CodedMean:
         self.accumulation = Accumulation(parameters, node.state, local)
         device = parameters[0].device
         self._exchange = CodeExchange(groups, device)
-        self.is_in_background = self._exchange.is_in_background
-        """whether threads do the work, so that any thread may `complete` it"""
+        self._check = MeanCheck(groups.everybody)
+        self._after_check: list[Callable[[], None]] = []
         has_hooks = torch.tensor([bool(hooks_on(one)[0]) for one in parameters], dtype=torch.float32, device="cpu")
         dist.all_reduce(has_hooks := has_hooks.to(device), group=groups.everybody)  # they may be at one rank only
         self._masked = frozenset(compress(count(), has_hooks.tolist()))
@@ -52,6 +54,11 @@ class CodedMean:
         self._under_way: deque[tuple[int, Callable[[], object]]] = deque()
         """the bytes that each exchange holds, and what completes it"""
         self._postponed: deque[Callable[[], object]] = deque()
+
+    @property
+    def is_in_background(self) -> bool:
+        """Whether threads do the work of the present pass, so that any thread may complete it."""
+        return self._exchange.is_in_background and not self._check.is_open
 
     def start(
         self,
@@ -76,6 +83,7 @@ class CodedMean:
             pieces = zip(vector.split_with_sizes([shape.numel() for shape in shapes]), shapes, strides, strict=True)
             return [piece.as_strided(shape, order) if order else piece.view(shape) for piece, shape, order in pieces]
 
+        self._check.note(vector, numbers, coder, factor)
         notes = vector.new_empty(len(numbers), dtype=torch.float32)
         self.accumulation.subtract(numbers, gradients, notes)
         if factor != 1:
@@ -91,7 +99,7 @@ class CodedMean:
         for part in parts:
             parcel = Parcel(part, len(self._node.workers), vector, notes, *seeds, on_arrival)
             self._run_in_order(partial(self._send, parcel), waits=self._lacks_room(parcel.held_bytes))
-        self.then(partial(self.accumulation.add_back, numbers, gradients, notes))
+        self._after_exchanges(partial(self.accumulation.add_back, numbers, gradients, notes))
         return parts
 
     def _send(self, parcel: Parcel) -> None:
@@ -109,7 +117,13 @@ class CodedMean:
             work()
 
     def then(self, call: Callable[[], None]) -> None:
-        """Call this when all that has begun is complete."""
+        """Call this when all that has begun is complete, and has been checked if that is due."""
+        if self._check.is_open:
+            self._after_check.append(call)
+        else:
+            self._after_exchanges(call)
+
+    def _after_exchanges(self, call: Callable[[], None]) -> None:
         self._run_in_order(partial(self._under_way.append, (0, call)), waits=False)
 
     def end_pass(self) -> Callable[[], None]:
@@ -118,6 +132,10 @@ class CodedMean:
         while self._postponed:
             self._postponed.popleft()()
         self._exchange.end_pass()
+        if self._check.is_open:
+            self._under_way.append((0, self._conclude_check))
+        else:
+            self._check.skip()
         under_way, self._under_way = self._under_way, deque()
         self.accumulation.has_new_means = True
 
@@ -126,6 +144,13 @@ class CodedMean:
                 under_way.popleft()[1]()
 
         return complete
+
+    def _conclude_check(self) -> None:
+        calls, self._after_check = self._after_check, []
+        if not self._check.conclude():
+            self._node.compressor.compression = Uncompressed()
+        for call in calls:
+            call()
 
 
 def _strides(parameter: Tensor) -> tuple[int, ...] | None:
