@@ -1,11 +1,15 @@
 """The GPUs' kernels without a GPU: Triton compiles them as for a user, and `ptx_machine` runs the result."""
 
+from contextlib import nullcontext
+from dataclasses import replace
+
 import pytest
 import torch
 
 from emulated_triton import emulated_triton
 from manyhands.plugins.kernels.gpu import child, exchange, trials
 from manyhands.plugins.kernels.gpu.trials import CODES, CPU, IN_PYTORCH, SIGNS, import_kernels
+from manyhands.updates.eden import Eden
 from manyhands.updates.eden_codes import layout_at, layout_of
 from manyhands.updates.eden_layout import CodedTensor
 
@@ -36,6 +40,23 @@ def test_other_layouts_need_no_other_binaries_than_the_trial():
         for tensors in (vectors, matrices + vectors):
             layout = layout_at(tuple(CodedTensor(*tensor) for tensor in tensors), 2)
             assert trials.try_eden(layout, import_kernels(EDEN), CPU).equal(trials.try_eden(layout, IN_PYTORCH, CPU))
+    assert len(binaries) == 4
+
+
+def test_slices_of_three_workers_have_the_bits_of_pytorch(monkeypatch):
+    """Their messages begin at any byte, and their tensors are parts of matrices."""
+    coder = Eden(2, reduce="slices").coder(((24, 40), (7,), (300, 8)), workers=3)
+    vectors = torch.randn(3, 24 * 40 + 7 + 300 * 8, generator=torch.Generator().manual_seed(0))
+
+    def mean():
+        messages = [replace(coder, worker=worker).encode(vector, 0) for worker, vector in enumerate(vectors)]
+        return coder.mean_of(messages)
+
+    expected, kernels = mean(), import_kernels(EDEN)
+    monkeypatch.setattr("manyhands.updates.eden_codes.code_kernels", lambda like: exchange)
+    monkeypatch.setattr(exchange, "_coder_for", lambda *_: nullcontext(kernels))
+    with emulated_triton("cuda", T4, runs=True) as binaries:
+        assert mean().equal(expected)
     assert len(binaries) == 4
 
 
