@@ -2,7 +2,7 @@
 
     python benchmarks/gpu.py [--out results.json]
 
-This takes at most 15 minutes. Each check has a time limit, and a check that fails or hangs does not stop the others.
+This takes at most ten minutes. Each check has a time limit, and a check that fails or hangs does not stop the others.
 Results appear as they come. They also go to a JSON file and, as tables for docs/evidence/speed.md, to a Markdown file
 beside it. ``--device cpu`` runs the same checks on the processor. ``gpu.ipynb`` runs this on a free hosted GPU.
 """
@@ -25,6 +25,7 @@ from typing import Any
 
 import gpu_checks
 import gpu_codes
+import gpu_launch
 import gpu_machines
 import gpu_speed
 from gpu_checks import Check
@@ -33,16 +34,15 @@ from manyhands.utils.system.device import read_device
 
 START = 45.0
 """seconds for a new process to import torch and to find the GPU"""
-WORDS = ("passes", "fails", "hangs", "skipped")
-FALLBACK = re.compile("manyhands: warning: (.*, which is slower: .*)")
-"""the line of a run whose recorded steps or batched clients are not used; its results are still right"""
+FALLBACK = re.compile("manyhands: warning: (.*(?:, which is slower|with uncompressed gradients): .*)")
+"""the line of a run in which a tuned path has stepped aside; its results are still right"""
 Result = dict[str, Any]
 
 
 def checks() -> dict[str, Check]:
     """By name, the most important ones first."""
-    first = gpu_checks.essentials() | gpu_codes.checks() | gpu_machines.checks()
-    return first | gpu_speed.measurements() | gpu_checks.variants()
+    first = {"machine": Check(gpu_checks.machine)} | gpu_codes.checks() | gpu_launch.checks()
+    return first | gpu_checks.essentials() | gpu_machines.checks() | gpu_speed.measurements() | gpu_checks.variants()
 
 
 def main() -> int:
@@ -72,7 +72,7 @@ def read_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--device", default="cuda", help="cuda, cuda:1, … or cpu (default: cuda)")
     parser.add_argument("--out", type=Path, default=Path("gpu.json"), help="file of the results (default: gpu.json)")
-    parser.add_argument("--minutes", type=float, default=14.5, help="when to stop (default: 14.5)")
+    parser.add_argument("--minutes", type=float, default=9.5, help="when to stop, and skip the rest (default: 9.5)")
     parser.add_argument("--only", default="", metavar="WORD", help="only the checks with this in their names")
     parser.add_argument("--carry-out", type=Path, help=argparse.SUPPRESS)
     return parser.parse_args()
@@ -209,13 +209,7 @@ def markdown(results: Sequence[Result], device: str) -> str:
             auto = figures["auto"] + ("" if figures["right"] else ", which is slower")
             lines.append(f"| {figures['what']} | {figures['unit']} | {' | '.join(cells)} | {auto} |")
         lines.append("")
-    lines += ["| checks | " + " | ".join(WORDS) + " |", "|---" * (1 + len(WORDS)) + "|"]
-    groups: dict[str, list[str]] = {}
-    for result in results:
-        groups.setdefault(result["name"].partition(":")[0], []).append(result["word"])
-    for group, words in groups.items():
-        lines.append(f"| {group} | " + " | ".join(str(words.count(word) or "") for word in WORDS) + " |")
-    lines.append("")
+    lines += [*verdicts(results), ""]
     for result in results:
         if result["word"] in ("fails", "hangs"):
             lines.append(f"- {result['name']} {result['word']}: {short(result)}")
@@ -226,6 +220,23 @@ def markdown(results: Sequence[Result], device: str) -> str:
     for warning, (first, *others) in warned.items():
         lines.append(f"- {first} warns{f' (and {len(others)} more)' if others else ''}: {warning}")
     return "\n".join(lines).rstrip() + "\n"
+
+
+def verdicts(results: Sequence[Result]) -> Iterator[str]:
+    """Yield a table with a row for each run of ``launch``, for each other kind of check, and for all skipped ones."""
+    groups: dict[str, list[Result]] = {}
+    for result in results:
+        name = result["name"] if result["name"].startswith("launch") else result["name"].partition(":")[0]
+        if result["word"] != "skipped":
+            groups.setdefault(name, []).append(result)
+    yield "| checks | right | wrong | seconds | found |"
+    yield "|---|---|---|---|---|"
+    for name, group in groups.items():
+        right, seconds = sum(result["word"] == "passes" for result in group), sum(result["seconds"] for result in group)
+        found = short(group[0]) if right and name.startswith("launch") else ""
+        yield f"| {name} | {right or ''} | {len(group) - right or ''} | {seconds:.0f} | {found} |"
+    if skipped := sum(result["word"] == "skipped" for result in results):
+        yield f"| {skipped} skipped | | | | for lack of time, GPUs or packages |"
 
 
 def short(result: Result) -> str:

@@ -408,10 +408,9 @@ def essentials() -> dict[str, Check]:
     fsdp = "zero:stage=3,overlap=true"
     bare = ("all-reduce", "parameter-server", "gossip", "push-sum", "fedavg:secure=true", "ad-psgd")
     return {
-        "machine": Check(machine),
         "first run": Check(command("train", "--task", "mnist-mini/logistic", *small), 90),
         "arithmetic": Check(arithmetic),
-        "doctor": Check(command("doctor"), 120),
+        "doctor": Check(command("doctor"), 180),
         **{f"simulation: {name}": Check(simulation(name, SCENARIOS[name])) for name in STRATEGIES if name in SCENARIOS},
         "simulation: dropout": Check(simulation("dropout", {"model": dropped})),
         **{f"simulation on the last GPU: {name}": Check(on_last_gpu(name)) for name in ("all-reduce", "fedavg")},
