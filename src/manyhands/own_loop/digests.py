@@ -19,7 +19,7 @@ def digest(tensor: Tensor) -> Tensor:
     content = bytes_of(tensor)
     has_words = len(content) % 4 == content.storage_offset() % 4 == 0
     factors, total = _factors(tensor.device), tensor.new_zeros((), dtype=torch.int64)
-    for piece in (content.view(torch.int32) if has_words else content).split(PIECE):
+    for piece in torch.split(content.view(torch.int32) if has_words else content, PIECE):
         total = 31 * total + (piece * factors[: len(piece)]).sum()
     return total
 
@@ -27,7 +27,7 @@ def digest(tensor: Tensor) -> Tensor:
 def sketch(tensor: Tensor) -> Tensor:
     """Return sums with random signs, float32 [SKETCH]. Two sketches are about as far apart as their tensors."""
     signs, sums = _signs(tensor.device), tensor.new_zeros(SKETCH, dtype=torch.float32)
-    for number, piece in enumerate(tensor.detach().flatten().split(PIECE)):
+    for number, piece in enumerate(torch.split(tensor.detach().flatten(), PIECE)):
         signed = F.pad(piece.float() * signs[: len(piece)], (0, -len(piece) % SKETCH))
         sums += signed.view(SKETCH, len(signed) // SKETCH).sum(1).roll(number)
     return sums

@@ -47,11 +47,11 @@ def check_survival(device: torch.device, code: Code, *, is_fresh: bool = False) 
 
 def _file_of_outcome(device: torch.device, code: Code, triton_file: str | None) -> Path:
     """Name it after all that the outcome depends on. This must not import Triton, which may crash too."""
-    sources = [triton_file or __file__, *sorted(Path(__file__).parent.glob("*.py"))]
+    sources = [Path(triton_file or __file__), *sorted(Path(__file__).parent.glob("*.py"))]
     facts = [
         device.type == "cuda" and (torch.cuda.get_device_name(device), torch.cuda.get_device_capability(device)),
         (code, torch.__version__, sys.version, _missing_tool()),
-        [(str(source), os.stat(source).st_mtime_ns) for source in sources],
+        [(str(source), source.stat().st_mtime_ns) for source in sources],
         sorted((name, value) for name, value in os.environ.items() if name.startswith("TRITON_") or name == "CC"),
     ]
     folder = Path(os.environ.get("TRITON_CACHE_DIR") or user_cache())
