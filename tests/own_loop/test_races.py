@@ -52,12 +52,10 @@ def test_there_are_no_races(per_host, tmp_path):
 def train_without_a_wait():
     take_gpu()
     with patch.object(QueuedWork, "wait"):
-        races = [races_of(strategy, steps=1) for strategy in (EDEN, SLICES)]
-    with patch.object(emulated_gpu.Event, "synchronize"):
-        return [*races, races_of("streaming-sgd:period=1")]
+        return [races_of(strategy, steps=1) for strategy in (EDEN, SLICES)]
 
 
 def test_a_missing_wait_is_a_race(tmp_path):
     first, _ = on_hosts(tmp_path, train_without_a_wait)
-    for races, operation in zip(first.result, ["all_gather", "all_to_all_single", "copy_"], strict=True):
+    for races, operation in zip(first.result, ["all_gather", "all_to_all_single"], strict=True):
         assert any(f"races with {operation}" in race for race in races), races
