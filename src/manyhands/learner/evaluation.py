@@ -406,7 +406,7 @@ class _Sums:
                 raise UserError(
                     f"the model must return [b, {coding.outputs}], one number per class, not {list(outputs.shape)}"
                 )
-            true = coding.classes_of(torch.atleast_1d(outcome.targets))
+            true = coding.classes_of(torch.atleast_1d(outcome.targets))  # type: ignore[no-untyped-call]
             self._classes.append(torch.stack([true, coding.predicted(outputs)]))
         for metric, total in self._means.items():
             self._means[metric] = total + to_float64(per_sample(metric.of, outcome.outputs, outcome.targets).sum())

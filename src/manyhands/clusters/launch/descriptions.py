@@ -37,5 +37,5 @@ def describe_hosts(hosts: Sequence[HostDescription]) -> Iterator[str]:
         count = "1 host has" if len(names) == 1 else f"{len(names)} hosts each have"
         yield f"{count} {devices}: {name_some(names)}"
     if links := [(MeasuredLink(*host.link), host.name) for host in hosts if host.link]:
-        link, name = min(links)
-        yield f"{name} has the slowest link: {link}"
+        slowest, name = min(links)
+        yield f"{name} has the slowest link: {slowest}"
