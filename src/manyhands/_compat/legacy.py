@@ -27,6 +27,7 @@ from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.fingerprint import data_digest
 from manyhands.trainer.overrides import ResumeOverrides
 from manyhands.trainer.specification import Specification
+from manyhands.updates.eden import Eden
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.own_code import file_of
 from manyhands.utils.errors import UserError
@@ -48,13 +49,25 @@ class Legacy:
         """Whether the record lacks a revision. It also lacks those that did not concern the run."""
         return revision not in (self.record.get("source") or {}).get("revisions", ())
 
+    def _gathering_eden(self) -> str:
+        """Return today's text of the stored compression if that is eden from before its slices; else an empty one."""
+        strategy = self.record["specification"].get("strategy")
+        text = strategy.get("compression") if isinstance(strategy, dict) else None
+        if not (self._began_before(revisions.SLICES) and re.fullmatch(r"eden(:\d)?", str(text))):
+            return ""
+        return str(Eden()) if text == Eden.name else str(text)
+
     # ---- to go on with the run
 
     def restore_defaults(self, specification: Specification) -> Specification:
-        """The specification with the defaults of an earlier release, if its server of sites has begun this table.
+        """The specification with the defaults of an earlier release: for eden, and for a table at sites.
 
-        On other clusters, the task of `restore_task` shows which defaults apply.
+        For a table on other clusters, the task of `restore_task` shows which defaults apply.
         """
+        compression = specification.strategy.compression
+        if type(compression) is Eden and str(compression) == self._gathering_eden():
+            strategy = replace(specification.strategy, compression=replace(compression, reduce="gather"))
+            specification = replace(specification, strategy=strategy)
         if not (isinstance(specification.cluster, Sites) and is_table(specification.task)):
             return specification
         schema = stored_schema(self.record)
@@ -147,6 +160,9 @@ class Legacy:
         stored: Json = self.record["specification"]
         if "memory" in today.get("cluster", {}) and isinstance(stored.get("cluster"), dict):
             stored = stored | {"cluster": stored["cluster"] | {"memory": today["cluster"]["memory"]}}
+        eden = self._gathering_eden()
+        if eden and (compression := today["strategy"].get("compression")) in (eden, f"{eden},reduce=gather"):
+            stored = stored | {"strategy": stored["strategy"] | {"compression": compression}}
         before, now = stored.get("pretrained"), today.get("pretrained")
         if before and now and self.record.get("source") and are_of_one_run(before, now):
             stored = stored | {"pretrained": now}  # the fingerprint compares the weights

@@ -420,6 +420,8 @@ KERAS_BYTES = 38
 """a run that began before this revision goes on dividing its inputs, because its weights were trained for that"""
 CODED_LABELS = 42
 """a run that began before this revision keeps its metric and its clients' tests, so that its rows can be compared"""
+SLICES = 43
+"""a run that began before this revision goes on gathering, because slices would add the noise of a second rounding"""
 UNWRAPPED = 44
 """a run that began before this revision keeps the wrappers of its model, because its files have their names"""
 
@@ -470,7 +472,7 @@ REVISIONS: dict[int, Revision] = {
     40: Revision("draws new clients, batches and noise after --pretrained on the same data", _repeated_its_draws),
     41: Revision("gives eden scales for all rows and columns, and sends its gradients during the backward pass", _eden),
     CODED_LABELS: Revision("finds the classes of yes-or-no models, and of labels in other forms", _corrects("labels")),
-    43: Revision("lets more than two workers with eden each average a slice, and sends its buckets directly", _eden),
+    SLICES: Revision("lets more than two workers with eden average slices, and sends its buckets directly", _eden),
     UNWRAPPED: Revision("saves a model without the wrapper of torch.compile or DataParallel", _corrects("wrappers")),
 }
 
