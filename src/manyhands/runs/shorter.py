@@ -1,6 +1,5 @@
 """Copies a run's state and results before it trains for longer."""
 
-import os
 import re
 import shutil
 from collections.abc import Iterable
@@ -21,6 +20,7 @@ from manyhands.runs.folder import (
 )
 from manyhands.runs.saved_model import BESIDE_THE_WEIGHTS
 from manyhands.utils.config.json_files import Json
+from manyhands.utils.system.files import share_if_possible
 
 _STATE = ("partition.json", HISTORY, EARLY, ORDER, CLIENTS, WORKERS, "checkpoints/[0-9]*/*")
 _RESULTS = (
@@ -81,14 +81,5 @@ def _copy(files: Iterable[Path], source: Path, target: Path) -> None:
     for file in files:
         copy = target / file.relative_to(source)
         copy.parent.mkdir(parents=True, exist_ok=True)
-        if not (file.suffix == ".safetensors" and _link(file, copy)):
+        if not (file.suffix == ".safetensors" and share_if_possible(file, copy)):
             shutil.copyfile(file, copy)
-
-
-def _link(file: Path, link: Path) -> bool:
-    """Share a large file that is only ever replaced as a whole; returns whether the file system can do that."""
-    try:
-        os.link(file, link)
-    except OSError:
-        return False
-    return True

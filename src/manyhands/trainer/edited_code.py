@@ -10,8 +10,6 @@ from pathlib import Path
 from types import CodeType, FunctionType
 from typing import TYPE_CHECKING, Any
 
-import psutil
-
 from manyhands.trainer.code_digests import OwnFiles, parsed
 from manyhands.trainer.fingerprint import codes_of, parts_of_run
 from manyhands.trainer.typed_code import Code
@@ -22,6 +20,7 @@ from manyhands.utils.config.own_files import from_here, loaded_files, module_of
 from manyhands.utils.config.reachable import own_functions, reachable, with_inner
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal
+from manyhands.utils.system.processes import start_time
 
 if TYPE_CHECKING:
     from manyhands.trainer.experiment import Experiment
@@ -135,7 +134,7 @@ def _constants_and_rest(text: bytes) -> tuple[dict[str, object], list[str]]:
 
 def _was_saved_meanwhile(file: Path) -> bool:
     """Whether a file has been written since this process began."""
-    return not file.exists() or max(file.stat().st_ctime, file.stat().st_mtime) > psutil.Process().create_time() - 1
+    return not file.exists() or max(file.stat().st_ctime, file.stat().st_mtime) > start_time() - 1
 
 
 @cache

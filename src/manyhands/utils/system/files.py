@@ -53,6 +53,15 @@ def link_if_possible(path: Path, target: str) -> None:
         path.symlink_to(target)
 
 
+def share_if_possible(file: Path, link: Path) -> bool:
+    """Give a second name to a file that is only ever replaced as a whole. Return whether the file system can."""
+    try:
+        os.link(file, link)
+    except OSError:
+        return False
+    return True
+
+
 @contextmanager
 def replacing(file: Path, scratch: Path | None = None) -> Iterator[Path]:
     """Replace a file atomically: the block writes a scratch file, which then takes its place.

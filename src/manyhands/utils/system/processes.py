@@ -7,7 +7,7 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from multiprocessing import connection
 from multiprocessing.process import BaseProcess
@@ -73,6 +73,35 @@ def end_with_children(process: subprocess.Popen[bytes]) -> None:
             with suppress(psutil.Error):
                 child.terminate()
     process.terminate()
+
+
+def start_time() -> float:
+    """Return when this process began, in seconds since 1970."""
+    import psutil
+
+    return psutil.Process().create_time()
+
+
+def start_apart(command: Sequence[str], environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
+    """Start a command with three pipes, and without this terminal or its Ctrl-C. `end_group` ends it."""
+    pipe = subprocess.PIPE
+    return subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment, start_new_session=True)
+
+
+def end_group(process: subprocess.Popen[bytes]) -> None:
+    """Ask a process of `start_apart` to end, with all that it has started."""
+    if sys.platform == "win32":
+        end_with_children(process)
+    elif process.poll() is None:
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(process.pid, signal.SIGTERM)
+
+
+def ask_to_end(process: subprocess.Popen[bytes]) -> None:
+    """Send SIGTERM without polling the process, for which `wait_among_orphans` may be waiting."""
+    if process.returncode is None:
+        with suppress(ProcessLookupError):
+            os.kill(process.pid, signal.SIGTERM)
 
 
 def adopt_orphans() -> None:

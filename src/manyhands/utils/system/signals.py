@@ -73,6 +73,12 @@ def on_termination(end: Callable[[], None]) -> None:
         signal.signal(signal.SIGHUP, requests)
 
 
+def on_any_request_to_end(call: Callable[[], None]) -> None:
+    """Call a function in the main thread for each Ctrl-C, SIGTERM and SIGHUP, instead of ending."""
+    for number in (signal.SIGINT, *shutdown_signals()):
+        signal.signal(number, lambda *_: call())
+
+
 def ignore_repeated_termination() -> None:
     """Call the function of `on_termination` only once: a launcher may pass on a SIGTERM that all processes have got."""
     if isinstance(requests := signal.getsignal(signal.SIGTERM), _Requests):

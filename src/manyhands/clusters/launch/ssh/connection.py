@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import signal
 import subprocess
 import sys
 import threading
@@ -18,6 +17,7 @@ from manyhands.clusters.launch.ssh import keeper
 from manyhands.clusters.launch.ssh.folder_copy import FolderCopy
 from manyhands.clusters.launch.ssh.host_list import SshHost
 from manyhands.utils.errors import UserError
+from manyhands.utils.system import processes
 from manyhands.utils.system.threads import in_background
 
 NOTICE = re.compile("manyhands: (?!warning|error|.*this host)")
@@ -69,14 +69,8 @@ class Connection:
         """whether the command has ended without the keeper's last event"""
         self.ended_at = inf
         self._complaints = deque[bytes](maxlen=50)
-        self._process = subprocess.Popen(
-            command,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            env=os.environ | {"SSH_ASKPASS_REQUIRE": "never"},
-            start_new_session=True,  # Ctrl-C must not end ssh, and a jump host must not find a terminal to ask in
-        )
+        # Ctrl-C must not end ssh, and a jump host must not find a terminal to ask in.
+        self._process = processes.start_apart(command, os.environ | {"SSH_ASKPASS_REQUIRE": "never"})
         self._complaining = in_background(lambda: self._complaints.extend(self._process.stderr or ()))
         self._listening = threading.Thread(target=self._listen, daemon=True)
         self._listening.start()
@@ -134,9 +128,7 @@ class Connection:
             os.write(self._process.stdin.fileno(), line)
 
     def _hang_up(self) -> None:
-        if self._process.poll() is None:
-            with suppress(ProcessLookupError, PermissionError):
-                os.killpg(self._process.pid, signal.SIGTERM)  # with the user's ProxyCommand
+        processes.end_group(self._process)  # with the user's ProxyCommand
 
     def _listen(self) -> None:
         for line in self._process.stdout or ():

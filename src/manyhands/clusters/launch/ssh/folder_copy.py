@@ -14,6 +14,7 @@ from typing import IO, NamedTuple
 
 from manyhands.utils.config.units import format_size
 from manyhands.utils.errors import UserError
+from manyhands.utils.system.files import link_if_possible
 
 MOST_BYTES, MOST_FILES = 200_000_000, 20_000
 COPIES = "manyhands-jobs"
@@ -175,7 +176,7 @@ def receive(stream: IO[bytes], root: Path) -> None:
         if stat.S_ISDIR(entry.mode):
             path.mkdir(parents=True, exist_ok=True)
         elif stat.S_ISLNK(entry.mode):
-            path.symlink_to(entry.target)
+            link_if_possible(path, entry.target)
         else:
             with path.open("xb") as file:
                 file.write(stream.read(entry.size))

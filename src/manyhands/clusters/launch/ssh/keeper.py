@@ -13,7 +13,6 @@ Both talk in lines of JSON, over standard input and output. So no shell sees a p
 import json
 import os
 import shutil
-import signal
 import socket
 import subprocess
 import sys
@@ -136,8 +135,7 @@ class Keeper:
     def _launch(self, order: Order, start: Start) -> int:
         """Return the exit code of ``launch``, once none of its processes is left."""
         processes.adopt_orphans()
-        for number in (signal.SIGINT, *signals.shutdown_signals()):
-            signal.signal(number, lambda *_: self._must_stop.set())
+        signals.on_any_request_to_end(self._must_stop.set)
         (events, to_events), (out, to_out), (err, to_err) = os.pipe(), os.pipe(), os.pipe()
         variables = {
             "PATH": os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)]),
@@ -178,9 +176,7 @@ class Keeper:
 
     def _stop_when_asked(self, launch: subprocess.Popen[bytes], grace: int) -> None:
         self._must_stop.wait()
-        if launch.returncode is None:
-            with suppress(ProcessLookupError):
-                os.kill(launch.pid, signals.TERMINATION)
+        processes.ask_to_end(launch)
         self._must_kill.wait(grace + LEAVING)
         processes.kill_descendants()
 
