@@ -63,7 +63,7 @@ class AllReduce(Strategy):
     def averages_gradients(self) -> bool:
         return self.combine == "mean"
 
-    divisible = symmetric = averages_gradients
+    divisible = symmetric = sends_gradients = averages_gradients
 
     @property
     def sends(self) -> str:

@@ -47,6 +47,17 @@ class _FromOptions:
         return self.compute(kind() if strategy is None else strategy)
 
 
+@dataclass(frozen=True)
+class _ImpliedBy:
+    """A setting that holds if another ``setting`` does, or if a parent class has switched that one on."""
+
+    setting: str
+
+    def __get__(self, strategy: object, kind: type) -> bool:
+        is_inherited = any(vars(parent).get(self.setting) is True for parent in kind.__mro__)
+        return is_inherited or bool(getattr(kind if strategy is None else strategy, self.setting))
+
+
 @dataclass(frozen=True, kw_only=True)
 class Strategy(Component):
     """How the nodes of a cluster train together. Each worker and server runs one coroutine.
@@ -111,13 +122,13 @@ class Strategy(Component):
 
     evaluates_while_training: ClassVar[bool] = False
     """whether workers go on while the servers' weights are evaluated, instead of pausing after each epoch"""
-    order_matters: ClassVar[bool] = from_options(lambda self: bool(self.evaluates_while_training))
+    order_matters: ClassVar[bool] = cast(bool, _ImpliedBy("evaluates_while_training"))
     """whether the result depends on the order in which messages arrive. It does if workers never pause"""
 
     averages_gradients: ClassVar[bool] = False
     """whether N workers with batch size b take the same steps as one worker with batch size N · b, without compression,
     batch norm, skewed data and losses of uneven weight"""
-    sends_gradients: ClassVar[bool] = from_options(lambda self: bool(self.averages_gradients))
+    sends_gradients: ClassVar[bool] = cast(bool, _ImpliedBy("averages_gradients"))
     """whether workers send gradients, as all do that average them. If so, a task cannot define its own ``update``"""
 
     paper: ClassVar[str] = ""
