@@ -500,6 +500,9 @@ class ScriptNode(ConnectedNode):
             return vector
         return await super().mean(vector, collective, stream, decay, over)
 
+    def _note_optimizer(self) -> None:
+        """Do nothing: the script has the optimizer, and its state."""
+
     async def _train(self, batches: Sequence[Batch], objective: Objective, contrast: Contrast | None) -> bool:
         raise self.cannot("calls node.train")
 
