@@ -2,14 +2,17 @@
 
 from abc import ABC
 from dataclasses import dataclass, replace
+from functools import cache
 from typing import Any
 
 import pytest
 import torch
 
 from manyhands import Node, Specification, Strategy, lab
-from manyhands.strategies import DataParallel, FedAvg, LocalSGD, Zero
+from manyhands.strategies import AllReduce, DataParallel, FedAvg, FedBuff, FedSGD, LocalSGD, Zero
 from manyhands.strategies.federated import Federated
+from manyhands.strategies.impala import Impala
+from manyhands.tasks.sampler import Batch
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.traits import traits_of
 
@@ -53,6 +56,92 @@ def test_the_parts_of_a_node_use_what_a_cluster_overrides_in_the_old_place() -> 
     node.meter.note_loss(2.0, 4, 0)
     assert node.account.mean_loss == 4.0
     assert node.storage.model_bytes == node.weights.nbytes + 1
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+def test_the_parts_use_overrides_of_helpers_and_of_mixins() -> None:
+    class Halving:
+        def batch_of(self: Any, tensors: Any, number: int) -> Any:
+            return Node.batch_of(self, tensors, number // 2)
+
+    @dataclass(eq=False, kw_only=True)
+    class Mine(Halving, Node):
+        async def clip(self, gradient: torch.Tensor) -> Any:
+            return 2 * await super().clip(gradient)
+
+        @property
+        def correction(self) -> float:
+            return 3 * super().correction
+
+    node = make(Mine, strategy="zero")
+    assert node.batch_source.batch_of([torch.ones(1)], 6).number == 3
+    assert node.model_part.correction == 3
+    with pytest.raises(StopIteration) as end:
+        node.model_part.clip(torch.ones(1)).send(None)
+    assert end.value.value == 2
+
+
+def test_local_steps_draw_their_batches_with_the_method_of_the_node() -> None:
+    class Mine(Node):
+        def next_batch(self, step: int | None = None) -> Batch:
+            return replace(super().next_batch(step), number=7)
+
+    assert [(batch.number, batch.place) for batch in make(Mine).local_batches(1, 2)] == [(7, 0), (7, 1)]
+
+
+@pytest.mark.parametrize(
+    ("base", "name", "member"),
+    [
+        (Node, "shards", lambda self, vector: [vector]),
+        (Node, "reach", lambda self, steps, pull=0.0: 1.0),
+        (Node, "weights", property(lambda self: None)),
+        (Node, "steps_per_epoch", property(lambda self: 1)),
+        (Node, "mean_factor", 2.0),
+        (Node, "setup", lambda self: None),
+        (FedAvg, "own_step", lambda self, model, optimizer, batch, local: None),
+        (LocalSGD, "cycle", cache(lambda self, workers: 2)),
+    ],
+)
+def test_a_member_that_cannot_take_effect_is_named(base: type, name: str, member: object) -> None:
+    with pytest.warns(UserWarning, match=f"Mine.{name} "):
+        type("Mine", (base,), {name: member})
+
+
+def test_assignments_reach_the_parts_of_a_node() -> None:
+    node = make(strategy="zero")
+    node.workers, node.seed, node.recomputed_bytes = [0], 5, 9
+    assert (node.workers, node.compressor.workers, node.model_part.workers) == ([0], [0], [0])
+    assert (node.compressor.seed, node.model_part.recomputed_bytes) == (5, 9)
+    note_loss = node.note_loss
+    node.note_loss = lambda loss, samples, step: note_loss(2 * loss, samples, step)
+    node.meter.note_loss(2.0, 4, 0)
+    assert node.account.mean_loss == 4.0
+
+
+def test_a_node_with_the_whole_model_has_no_stage() -> None:
+    assert getattr(make(), "held", None) is None
+
+
+@pytest.mark.parametrize("base", [AllReduce, DataParallel, Zero])
+def test_a_variant_that_is_not_exact_still_sends_gradients(base: type) -> None:
+    assert type("Mine", (base,), {"averages_gradients": False})().sends_gradients
+
+
+@pytest.mark.parametrize("base", [FedBuff, Impala])
+def test_a_variant_that_pauses_still_depends_on_the_order(base: type) -> None:
+    assert type("Mine", (base,), {"evaluates_while_training": False})().order_matters
+
+
+def test_a_class_with_a_required_option_has_its_flags() -> None:
+    @dataclass(frozen=True, kw_only=True)
+    class Mine(Strategy):
+        radius: int
+
+    assert (Mine.order_matters, Mine.sends_gradients) == (False, False)
+
+
+def test_local_steps_of_a_variant_are_not_joint() -> None:
+    assert not type("Mine", (FedSGD,), {"steps_locally": True})().joint_steps
 
 
 def test_strategies_and_their_classes_answer_old_questions() -> None:

@@ -37,17 +37,16 @@ class BatchSource:
         indices = sampler.next_batch(plan.last_batch if ends_epoch else None)
         return Batch(indices, number, step, ends_epoch, actor=sampler.actor, epoch=epoch, place=place, places=places)
 
-    def local_batches(self, epochs: int, steps: int) -> list[Batch]:
+    def passes(self, epochs: int) -> list[Batch]:
         assert self.sampler is not None, "servers hold no samples"
         actor, epoch = self.sampler.actor, self.timeline.round_number
-        batches = [self.next_batch(None) for _ in range(steps)]
-        for _ in range(0 if steps else epochs):
+        batches: list[Batch] = []
+        for _ in range(epochs):
             first = self.sampler.drawn
             passed = enumerate(self.sampler.one_pass(), first)
             batches += [Batch(indices, number, actor=actor, epoch=epoch) for number, indices in passed]
-        for place, batch in enumerate(batches):
-            batch.place, batch.places = place, len(batches)
-        if self.reads_ahead and not steps:
+        batches = numbered(batches)
+        if self.reads_ahead:
             return [replace(one, upcoming=batches[one.place + 1 : one.place + 1 + self.reads_ahead]) for one in batches]
         return batches
 
@@ -61,3 +60,10 @@ class BatchSource:
         no_indices, epoch = np.empty(0, dtype=np.int64), self.timeline.round_number
         places = self.timeline.plan.steps_per_epoch
         return Batch(no_indices, number, tensors=tuple(tensors), epoch=epoch, place=number % places, places=places)
+
+
+def numbered(batches: list[Batch]) -> list[Batch]:
+    """Give the ``batches`` of a round their places in it, and return them."""
+    for place, batch in enumerate(batches):
+        batch.place, batch.places = place, len(batches)
+    return batches

@@ -31,7 +31,7 @@ from manyhands.learner.loss import Contrast, Objective
 from manyhands.learner.mesh import Ranks
 from manyhands.learner.model_copies import model_with, weights_of
 from manyhands.nodes import collectives
-from manyhands.nodes.batch_source import BatchSource
+from manyhands.nodes.batch_source import BatchSource, numbered
 from manyhands.nodes.cluster_calls import ClusterCalls
 from manyhands.nodes.collectives import NATIVE, Collective, Native, RingAllReduce
 from manyhands.nodes.compressor import CODED_STEPS, Compressor
@@ -66,7 +66,7 @@ Role = Literal["worker", "server"]
 class Node(ClusterCalls):
     """One participant, as its strategy sees it. Workers are numbered from 0, and servers come after them."""
 
-    # ---- Who takes part
+    # ---- Who takes part. `_compat` passes assignments to `workers`, `seed` and `optimizer` on to the node's parts
 
     rank: int
     """this node's number"""
@@ -232,7 +232,9 @@ class Node(ClusterCalls):
 
     def local_batches(self, epochs: int, steps: int = 0) -> list[Batch]:
         """Draw the batches of ``epochs`` passes over this worker's samples. Or set their number with ``steps``."""
-        return self.batch_source.local_batches(epochs, steps)
+        if steps:
+            return numbered([self.next_batch() for _ in range(steps)])
+        return self.batch_source.passes(epochs)
 
     def whole_batch(self) -> Batch:
         """Draw all samples of this worker as one batch. Later batches then get other random numbers."""

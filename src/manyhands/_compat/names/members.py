@@ -2,10 +2,12 @@
 
 An old member must work in two directions. A user's code may use it; then it leads to today's member. A user's subclass
 may override it; then today's member must lead to it, and ``super()`` back again. For this, such a subclass gets a
-*bridge* when it is defined: a version of today's member that uses the old one.
+*bridge* when it is defined: a version of today's member that uses the old one. Where no bridge is possible, it gets a
+warning.
 """
 
 import sys
+import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial, reduce, wraps
@@ -15,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from manyhands._compat.names.imports import after_import
 from manyhands._compat.names.warning import module_of, warn
-from manyhands.utils.errors import UserError
+from manyhands.utils.errors import RunError, UserError
 
 if TYPE_CHECKING:
     from inspect import Signature
@@ -25,6 +27,7 @@ F = TypeVar("F", bound=Function)
 
 _LOOK_AT_EVERYTHING = ("inspect", "pydoc", "rlcompleter", "unittest.mock")
 """modules that read all members of an object, which is no reason for a warning"""
+_ABSENT = object()
 
 
 class OldMembers:
@@ -40,6 +43,8 @@ class OldMembers:
         self._signatures: list[tuple[str, str, Function]] = []
         self._keywords: dict[str, dict[str, str]] = {}
         self._bridges: list[_Bridge | _Around | _PartBridge | _Notice] = []
+        self._watched: list[_Member] = []
+        self._added: list[str] = []
         after_import(module)(self._attach)
 
     def renamed(self, *, use: str = "", **new_names: str) -> None:
@@ -52,12 +57,18 @@ class OldMembers:
             if "." not in new:
                 self._bridges.append(_Bridge(new, (old,), partial(_forward, old)))
 
-    def moved(self, part: str, kind: str, names: str, **new_names: str) -> None:
-        """Members that the attribute ``part`` has now, which is of the class ``kind``. The ``names`` are the same."""
-        members = [
-            _Moved(old, part, new, kind) for old, new in ({name: name for name in names.split()} | new_names).items()
-        ]
+    def moved(
+        self, part: str, kind: str, names: str, *, without_part: dict[str, Any] | None = None, **new_names: str
+    ) -> None:
+        """Members that the attribute ``part`` has now, which is of the class ``kind``. The ``names`` are the same.
+
+        ``without_part``: further members, with their values for an instance that has no such part.
+        """
+        defaults = without_part or {}
+        pairs = ({name: name for name in [*names.split(), *defaults]} | new_names).items()
+        members = [_Moved(old, part, new, kind, defaults.get(old, _ABSENT)) for old, new in pairs]
         self._members += members
+        self._watched += members
         self._bridges.append(_PartBridge(part, members))
 
     def answered(self, function: str, kind: str, names: str, **new_names: str) -> None:
@@ -65,12 +76,31 @@ class OldMembers:
         pairs = ({name: name for name in names.split()} | new_names).items()
         members = [_Answered(old, function, new, kind) for old, new in pairs]
         self._members += members
+        self._watched += members
         self._bridges.append(_Notice(members))
+
+    def called_by(self, part: str, names: str) -> None:
+        """Let a ``part`` use a subclass's overrides of these old methods or attributes. It has the same ``names``."""
+        members = [member for member in self._members if member.name in names.split()]
+        self._watched += members
+        self._bridges.append(_PartBridge(part, [_Moved(member.name, part, member.name, "") for member in members]))
+
+    def watched(self, names: str, **uses: str) -> None:
+        """Warn a subclass that defines one of these old members in vain. `moved` and `answered` ones need no entry.
+
+        ``uses``: members that still exist, each with what the run uses in its place.
+        """
+        self._watched += [member for member in self._members if member.name in names.split()]
+        self._watched += [_Member(name, use) for name, use in uses.items()]
 
     def overriding(self, kind: type) -> dict[str, str]:
         """Return the `answered` members that a user's class overrides, by their new names."""
         answered = [member for member in self._members if isinstance(member, _Answered)]
         return {member.new: member.name for member in answered if _overrides(kind, member.name)}
+
+    def added(self, names: str) -> None:
+        """New members that every run needs. A subclass that has its own use for one of the ``names`` is warned."""
+        self._added += names.split()
 
     def listed_in(self, path: str, names: str) -> None:
         """Let ``dir()`` of a subclass show these members, because a release has listed them there."""
@@ -169,6 +199,16 @@ class OldMembers:
                 raise UserError(f"{kind.__name__}.{member.name} is no longer called: {member.use}")
         for bridge in self._bridges:
             bridge.add_to(kind)
+        for member in self._watched:
+            if _defines(kind, member) and not any(bridge.serves(kind, member.name) for bridge in self._bridges):
+                warnings.warn(
+                    f"{kind.__name__}.{member.name} no longer replaces {self._class_name}.{member.name}, because the "
+                    f"run uses {member.use}. Change that instead, or rename yours if it means something else",
+                    stacklevel=1,
+                )
+        for name in vars(kind).keys() & self._added:
+            hides = f"{kind.__name__}.{name} hides {self._class_name}.{name}"
+            warnings.warn(f"{hides}, which the run needs: give yours another name", stacklevel=1)
 
 
 class _WithoutBases(type):
@@ -295,9 +335,9 @@ class _Renamed(_Member):
 
 
 class _Moved(_Renamed):
-    def __init__(self, name: str, part: str, new: str, kind: str) -> None:
+    def __init__(self, name: str, part: str, new: str, kind: str, default: object = _ABSENT) -> None:
         super().__init__(name, f"{part}.{new}", f"{part}.{new}")
-        self.part, self.new, self.kind = part, new, kind
+        self.part, self.new, self.kind, self.default = part, new, kind, default
 
     def read(self, instance: Any, kind: Any) -> Any:
         if not (model := self.model()):
@@ -307,6 +347,10 @@ class _Moved(_Renamed):
         if not _Shape.of(model).has_self:
             return model
 
+        if instance is not None:
+            with suppress(AttributeError):  # without the part, only a call fails
+                return self._in_part(instance)
+
         @wraps(model)
         def method(self_: Any, *args: Any, **kwargs: Any) -> Any:
             return self._in_part(self_)(*args, **kwargs)
@@ -314,7 +358,13 @@ class _Moved(_Renamed):
         return method if instance is None else MethodType(method, instance)
 
     def _in_part(self, instance: Any) -> Any:
-        return getattr(inherited(getattr(instance, self.part), self.new), self.new)
+        try:
+            part = getattr(instance, self.part)
+        except RunError as error:
+            if self.default is _ABSENT:
+                raise AttributeError(str(error)) from None  # `hasattr` must not fail
+            return self.default
+        return getattr(inherited(part, self.new), self.new)
 
     def model(self) -> Function | None:
         kind = find(self.kind)
@@ -344,7 +394,7 @@ class _Method(_Member):
         return self.function if instance is None else MethodType(self.function, instance)
 
     def model(self) -> Function | None:
-        return _function(self.function)
+        return _function(getattr(self.function, "current", self.function))
 
 
 class _Attribute(_Member):
@@ -384,6 +434,9 @@ class _Bridge(NamedTuple):
         if overridden:
             setattr(kind, self.name, self.make(kind))
 
+    def serves(self, kind: type, old: str) -> bool:
+        return old in self.hooks and _overrides(kind, old)
+
 
 class _Around(NamedTuple):
     name: str
@@ -403,6 +456,9 @@ class _Around(NamedTuple):
 
         setattr(kind, self.name, method)
 
+    def serves(self, kind: type, old: str) -> bool:
+        return False
+
 
 class _PartBridge(NamedTuple):
     """Lets a part of an object use the members that a subclass overrides in their old place."""
@@ -411,8 +467,7 @@ class _PartBridge(NamedTuple):
     members: list[_Moved]
 
     def add_to(self, kind: Any) -> None:
-        members = [member for member in self.members if _is_code(vars(kind).get(member.name))]
-        if not (members := [member for member in members if _overrides(kind, member.name)]):
+        if not (members := [member for member in self.members if self.serves(kind, member.name)]):
             return
         for member in members:
             warn(f"overriding {member.name} in {kind.__name__}", member.use)
@@ -426,6 +481,9 @@ class _PartBridge(NamedTuple):
 
         kind.__setattr__ = assign_part
 
+    def serves(self, kind: type, old: str) -> bool:
+        return any(one.name == old for one in self.members) and _is_code(_own(kind, old)) and _overrides(kind, old)
+
 
 class _Notice(NamedTuple):
     """Warns a subclass that overrides `OldMembers.answered` members."""
@@ -436,6 +494,26 @@ class _Notice(NamedTuple):
         for member in self.members:
             if member.name in vars(kind) and _overrides(kind, member.name):
                 warn(f"overriding {member.name} in {kind.__name__}", f"manyhands.{member.part}.register")
+
+    def serves(self, kind: type, old: str) -> bool:
+        return any(member.name == old for member in self.members) and _overrides(kind, old)
+
+
+def _defines(kind: type, member: _Member) -> bool:
+    """Whether a user's class has a field or a method that an earlier release would have taken for this ``member``."""
+    from inspect import get_annotations
+
+    own = _own(kind, member.name)
+    if own is _ABSENT and member.name not in get_annotations(kind):
+        return False
+    model, function = member.model(), _function(getattr(own, "__wrapped__", own))
+    return model is None or (function is not None and _can_replace(function, model))
+
+
+def _own(kind: type, name: str) -> Any:
+    """The member of this name, if one of the user's classes defines it."""
+    definer = _definer(kind, name)
+    return _ABSENT if definer is None or _is_ours(definer) else vars(definer)[name]
 
 
 def _is_code(member: Any) -> bool:
@@ -469,8 +547,6 @@ def _replacement(function: Function, name: str, kind: Any) -> Function:
 
 def _overrides(kind: type, name: str) -> bool:
     """Whether a user's class overrides an old member. A class for a later release may have its own use for the name."""
-    from inspect import iscoroutinefunction
-
     definer, old = _definer(kind, name), built_in(kind, name)
     if definer is None or _is_ours(definer):
         return False
@@ -484,9 +560,15 @@ def _overrides(kind: type, name: str) -> bool:
     model = old.model()
     if not function or not model:
         return not function and not model
-    if iscoroutinefunction(function) != iscoroutinefunction(model) or not _takes(function, model):
+    if not _can_replace(function, model):
         return False
     return _parameters(function) == _parameters(model) or not _uses(definer, name)
+
+
+def _can_replace(function: Function, model: Function) -> bool:
+    from inspect import iscoroutinefunction
+
+    return iscoroutinefunction(function) == iscoroutinefunction(model) and _takes(function, model)
 
 
 def _uses(kind: type, name: str) -> bool:

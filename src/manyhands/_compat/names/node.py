@@ -1,17 +1,23 @@
 """Old members of `Node`."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from functools import partial
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from manyhands._compat.names.members import OldMembers, find
+from manyhands._compat.names.imports import after_import, renamed
+from manyhands._compat.names.members import OldMembers, find, inherited
 
 if TYPE_CHECKING:
     from torch import Tensor
 
+    from manyhands.nodes.batch_source import BatchSource
     from manyhands.nodes.node import Node
     from manyhands.nodes.trace import Kind
     from manyhands.tasks.sampler import Batch
+
+renamed(
+    "nodes.node", SHARED_WEIGHTS="nodes.storage.SHARED_WEIGHTS", without_residuals="nodes.storage.without_residuals"
+)
 
 node = OldMembers("nodes.node.Node", listed=False)
 node.renamed(
@@ -71,29 +77,34 @@ node.moved(
     "nodes.model_part.ModelPart",
     "add_up_norms backward blocks by_chunk chunks collect compare forward free_weights gather_weights hold "
     "inputs_and_targets micro_batches no_gradient prefetch_weights set_aside share take_up weigh",
+    without_part={"correction": 1.0, "counted": None, "recomputed_bytes": 0, "ties": (), "weighing": None},
     held="stage",
     part_gradient="gradient",
 )
 
 
-def _of_the_part(name: str, default: object, self: "Node") -> Any:
-    """Return an attribute of the node's part of the model, or the ``default`` if it has all of the model."""
-    return getattr(self.model_part, name) if self.setup.groups else default
+class _Copied:
+    """A field of which the node's parts have copies. An assignment changes these, too; reading needs no descriptor."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def __set__(self, instance: "Node", value: object) -> None:
+        vars(instance)[self.name] = value
+        for part in (getattr(instance, "compressor", None), getattr(instance, "_model_part", None)):
+            if hasattr(part, self.name):
+                setattr(part, self.name, value)
 
 
-for _name, _default in {
-    "correction": 1.0,
-    "counted": None,
-    "recomputed_bytes": 0,
-    "ties": (),
-    "weighing": None,
-}.items():
-    node.attribute(_name, use=f"model_part.{_name}")(partial(_of_the_part, _name, _default))
+@after_import("nodes.node")
+def _follow_assignments(module: ModuleType) -> None:
+    for name in ("optimizer", "seed", "workers"):
+        setattr(module.Node, name, _Copied(name))
 
 
 @node.method("clip", use="model_part.clip")
 async def _clip(self: "Node", gradient: "Tensor") -> "Tensor":
-    return await self.model_part.clip(gradient) if self.setup.groups else gradient
+    return await inherited(self.model_part, "clip").clip(gradient) if self.setup.groups else gradient
 
 
 @node.attribute("mean_started", use="storage.pending_mean")
@@ -161,12 +172,17 @@ def _compression_bytes(self: "Node") -> int:
 
 @node.method("batch_of", use="batch_source.batch_of")
 def _batch_of(self: "Node", tensors: "Sequence[Tensor]", number: int) -> "Batch":
-    return self.batch_source.batch_of(tensors, number)
+    return _own_source(self).batch_of(tensors, number)
 
 
 @node.signature("batch_of", use="batch_source.batch_of((inputs, targets), number)")
 def _batch_of_pair(self: "Node", inputs: "Tensor", targets: "Tensor", number: int) -> "Batch":
-    return self.batch_source.batch_of((inputs, targets), number)
+    return _own_source(self).batch_of((inputs, targets), number)
+
+
+def _own_source(self: "Node") -> "BatchSource":
+    source: BatchSource = inherited(self.batch_source, "batch_of")
+    return source
 
 
 @node.signature("mix", use="broadcast, gather and average")
@@ -176,3 +192,17 @@ async def _mix(self: "Node", mixing: Mapping[int, float], to: Iterable[int] | No
     received = {message.source: message.tensors[0] for message in await self.gather(others)}
     received[self.rank] = self.weights
     return self.average([received[rank] for rank in mixing], list(mixing.values()))
+
+
+node.called_by("model_part", "clip")
+node.called_by("batch_source", "batch_of")
+node.watched(
+    "add_up add_up_positions all_combine average_in_place draw gather_positions mean_started number post reach shards "
+    "start_all_gather start_reduce_scatter statistics_aside stay_away",
+    steps_per_epoch="plan.steps_per_epoch",
+    account="meter.account",
+    state="storage.kept",
+    **{name: f"storage.{name}" for name in ("buffers", "initial_weights", "layout", "parameters", "weights")},
+    **{name: f"timeline.{name}" for name in ("completed", "plan", "progress", "round_number")},
+)
+node.added("batch_source compressor meter model_part setup storage timeline weighting")

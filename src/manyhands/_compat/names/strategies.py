@@ -172,6 +172,9 @@ federated.renamed(
     reveal="_reveal_masks",
     send_outgoing="_send_outgoing",
 )
+federated.watched(
+    "checked_update clamp_variances deadline_seconds first_replies participants received reject reveal send_outgoing"
+)
 federated.listed_in("strategies.fedavg.FedAvg", "chosen move")
 federated.listed_in("strategies.fedasync.FedAsync", "first received share")
 federated.listed_in("strategies.alone.Alone", "chosen first opened participants received share")
@@ -192,7 +195,9 @@ def _collect(
 
 @federated.bridged_attribute("joint_steps", "steps_locally")
 def _joint_steps(self: Any) -> bool:
-    return bool(inherited(self, "steps_locally").joint_steps or not self.steps_locally)
+    if built_in(type(self), "joint_steps") is False:  # an asynchronous method
+        return False
+    return bool(self.local_steps == 1 or not self.steps_locally)
 
 
 @federated.method("move", use="apply")
