@@ -185,6 +185,16 @@ def test_other_state_does_not(capsys):
     assert not capsys.readouterr().err
 
 
+def test_local_steps_of_the_node_are_refused():
+    class Own(Strategy):
+        async def worker(self, node):
+            async for batch in node.batches():
+                await node.train([batch])
+
+    with pytest.raises(UserError, match=r"calls node\.train, but your loop"):
+        trained(Own(), steps=6)
+
+
 def test_a_wrong_role_is_named():
     with pytest.raises(RunError, match="takes the role 'anchor', 'residual' or 'other', not 'ancor'"):
         trained(with_anchor("ancor"), steps=6)
