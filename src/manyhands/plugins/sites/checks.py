@@ -45,7 +45,7 @@ def check_specification(specification: Specification) -> None:
 def check_strategy(strategy: Strategy) -> None:
     """Raise UserError if the strategy needs more than a star of connections, or would let samples leave a site."""
     name = strategy.name
-    if isinstance(strategy, Federated) and "halt" in strategy.needs:
+    if isinstance(strategy, Federated) and strategy._drops_stragglers:
         raise UserError(
             f"--cluster sites cannot {CALLS['halt']}, which deadlines, over-selection and simulated availability need: "
             "remove them, and limit the time for a reply with --cluster.timeout"
