@@ -69,7 +69,7 @@ class ReplicaGuard:
         node, chooser = self._node, self.chooser
         if self._is_exact or not is_coded(node):
             return
-        has_wrong_mean = isinstance(node.compressor.compression, Uncompressed)
+        has_wrong_mean = node.compressor.is_exact
         may_choose_streaming = bool(chooser and not chooser.choice)  # for ranks that have resumed from different files
         is_due = is_look(node.done) and not may_choose_streaming
         if has_wrong_mean:

@@ -13,7 +13,6 @@ from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.steps.weights import values_of
 from manyhands.own_loop.torch_private import has_scaled, norms
 from manyhands.own_loop.watchers.watcher import RunWarnings, instances
-from manyhands.updates.compression import Uncompressed
 from manyhands.utils.errors import RunError
 
 UNTOLD_SCALER = (
@@ -80,7 +79,7 @@ class Overflows:
         """Whether the scaled gradient of any rank has overflowed. It would ruin whatever the strategy remembers."""
         node = self._node
         if not self.scaler:
-            if isinstance(node.compressor.compression, Uncompressed) or self.is_finite():
+            if node.compressor.is_exact or self.is_finite():
                 return False
             raise RunError(self._describe())
         overflows = torch.tensor([float(not self.is_finite())], dtype=torch.float32, device="cpu")

@@ -449,12 +449,12 @@ class LoopStep:
     @property
     def can_be_recorded(self) -> bool:
         """Whether a step needs nothing but DDP's exact mean."""
-        return self.node.request.kind == "mean gradient" and isinstance(self.node.compressor.compression, Uncompressed)
+        return self.node.request.kind == "mean gradient" and self.node.compressor.is_exact
 
     @property
     def can_sync_every_pass(self) -> bool:
         """Whether further backward passes may follow one that has completed the gradient, and lose nothing."""
-        is_exact = self._can_add_after_exchange and isinstance(self.node.compressor.compression, Uncompressed)
+        is_exact = self._can_add_after_exchange and self.node.compressor.is_exact
         return is_exact or not self.exchanges_gradient
 
     def notice_loading(self, *, may_wait: bool = False) -> None:
