@@ -203,7 +203,10 @@ class Node(ClusterCalls):
             del message  # thousands of clients wait here, and none should keep its last message in memory
 
     async def next_shared_step(self) -> int | None:
-        """Take one of the steps that all workers share in an epoch, and return its number; None if none is left."""
+        """Take one of the steps that all workers share in an epoch, and return its number; None if none is left.
+
+        Draw its batch with ``next_batch(number // len(node.workers))``.
+        """
         limit = self.plan.steps_per_epoch * len(self.workers)
         number = await self.next_number(self.completed, limit)
         if number is not None:
