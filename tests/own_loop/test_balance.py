@@ -7,6 +7,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.nn.modules._functions import SyncBatchNorm
 from torch.testing import assert_close
 from torch.utils.data import DataLoader, DistributedSampler
 
@@ -165,8 +166,47 @@ def test_a_script_that_would_lose_its_training_stops(habit, shares, tmp_path):
     assert "Traceback" not in slower.printed
 
 
-def normed_model():
-    return new_model().insert(1, nn.BatchNorm1d(8))
+class SyncedNorm(nn.BatchNorm1d):
+    """PyTorch's function for SyncBatchNorm, whose layer and kernels need a GPU."""
+
+    def forward(self, inputs):
+        statistics = self.running_mean, self.running_var, self.eps, self.momentum
+        return SyncBatchNorm.apply(inputs, self.weight, self.bias, *statistics, dist.group.WORLD, 2)
+
+
+def emulate_norm_kernels():
+    def combine(inputs, means, scales, running_mean, running_var, momentum, eps, counts):
+        shares = (counts / counts.sum())[:, None]
+        mean = (shares * means).sum(0)
+        return mean, (shares * (scales**-2 + (means - mean) ** 2)).sum(0).rsqrt()
+
+    def reduce(slopes, inputs, mean, scale, *_):
+        moments = (slopes * (inputs - mean)).sum(0)
+        return slopes.sum(0), moments, moments * scale, slopes.sum(0)
+
+    def backward(slopes, inputs, mean, scale, weight, sums, moments, counts):
+        return weight * scale * (slopes - (sums + (inputs - mean) * scale**2 * moments) / counts.sum())
+
+    torch.batch_norm_stats = lambda inputs, eps: (inputs.mean(0), (inputs.var(0, correction=0) + eps).rsqrt())
+    torch.batch_norm_elemt = lambda inputs, weight, bias, mean, scale, _: (inputs - mean) * scale * weight + bias
+    torch.batch_norm_gather_stats_with_counts = combine
+    torch.batch_norm_backward_reduce, torch.batch_norm_backward_elemt = reduce, backward
+
+
+def normed_model(norm=nn.BatchNorm1d):
+    return new_model().insert(1, norm(8))
+
+
+def with_synced_norm():
+    emulate_norm_kernels()
+    return script("plain", (3, 1), new_model=lambda: normed_model(SyncedNorm))
+
+
+@slow
+def test_sync_batch_norm_gives_the_weights_of_one_host(tmp_path):
+    ranks = on_hosts(tmp_path, with_synced_norm, imported=IMPORTED)
+    check(ranks, (24, 8), alone(normed_model))
+    assert "all_reduce" not in ranks[0].printed
 
 
 def with_batch_norm():

@@ -338,7 +338,7 @@ def fault_of(script, plain, balanced):
     return ""
 
 
-@pytest.mark.parametrize(("disks", "seed", "number"), [("ab", 0, 0)], ids=["two hosts"])
+@pytest.mark.parametrize(("disks", "seed", "number"), [("ab", 0, 60), ("abc", 1, 0)], ids=["two hosts", "three hosts"])
 def test_each_script_has_the_weights_of_ddp_or_has_been_told(disks, seed, number, tmp_path):
     scripts = generated_scripts(seed, number)
     ranks = on_hosts(tmp_path, run_scripts, [tuple(script) for script in scripts], disks=disks, imported=IMPORTED)

@@ -160,8 +160,8 @@ def test_compiles_ddp_itself():
         assert private.compiles_ddp_itself()
 
 
-def test_all_batch_norms_have_one_base():
-    assert issubclass(nn.BatchNorm2d, private.BatchNorm)
+def test_sync_batch_norm_communicates_from_its_module():
+    assert nn.modules.batchnorm.sync_batch_norm.__module__ == private.SYNC_BATCH_NORM
     assert issubclass(nn.SyncBatchNorm, private.BatchNorm)
 
 

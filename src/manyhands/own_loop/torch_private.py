@@ -177,6 +177,8 @@ def count_collectives() -> int:
 
 # ---- all process groups
 
+SYNC_BATCH_NORM = "torch.nn.modules._functions"
+"""the module from which ``SyncBatchNorm`` communicates"""
 _LIBRARIES: list[torch.library.Library] = []
 """Their kernels last only while they live."""
 

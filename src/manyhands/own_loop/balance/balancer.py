@@ -107,11 +107,10 @@ class Balancer(LoaderCallbacks):
             self._is_off, self._shares = True, ()
         elif not worker:
             self.give_up("no strategy can train its model")
-        elif any(isinstance(layer, nn.SyncBatchNorm) for layer in wrapper.modules()):
-            self.give_up("its SyncBatchNorm mixes the gradients of the ranks before they can be weighted")
         if worker:
             self._workers.append(worker)
-        self._has_batch_norm |= any(isinstance(layer, BatchNorm) for layer in wrapper.modules())
+        norms = [layer for layer in wrapper.modules() if isinstance(layer, BatchNorm)]
+        self._has_batch_norm |= not all(isinstance(layer, nn.SyncBatchNorm) for layer in norms)
         nodes = self._accumulators[wrapper] = [get_gradient_edge(parameter).node for parameter in trainable(wrapper)]
         for node in nodes:
             if earlier := node.metadata.get(__name__):  # the model has had another wrapper
@@ -221,9 +220,13 @@ class Balancer(LoaderCallbacks):
         self._skips.check()
         timer = self._leader.node.timer if self._leader else None
         began = timer and timer.timestamp()
-        if call.tensors:
-            self._check_talk(call)
-        yield
+        if call.is_of_batch_norm:
+            with call.weighted(self._account.factor):
+                yield
+        else:
+            if call.tensors:
+                self._check_talk(call)
+            yield
         if timer and began:
             self.clock.note_wait(timer, began)
 

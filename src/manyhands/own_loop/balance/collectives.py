@@ -1,8 +1,8 @@
 """Watches what the script sends through any process group, whichever function it calls."""
 
 import sys
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from functools import cache
 from traceback import walk_stack
 from typing import Any, ClassVar, NamedTuple
@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from manyhands.own_loop.steps.hooks import uncompiled
-from manyhands.own_loop.torch_private import tree_leaves, wrap_functional_collectives
+from manyhands.own_loop.torch_private import SYNC_BATCH_NORM, tree_leaves, wrap_functional_collectives
 from manyhands.utils.system.device import is_recording
 
 FOR_WEIGHTS = ("manyhands.", "torch.nn.parallel.", "torch.distributed.algorithms.", "torch.distributed.optim.")
@@ -30,6 +30,7 @@ class Collective(NamedTuple):
     tensors: list[Tensor]
     """the outputs, and then the inputs; none for a barrier"""
     group: dist.ProcessGroup
+    is_of_batch_norm: bool
 
     @property
     def is_sum(self) -> bool:
@@ -40,6 +41,18 @@ class Collective(NamedTuple):
         """Whether it has only a few sums, one number of each rank, or pickled objects."""
         tensor = self.tensors[-1]
         return tensor.dtype == torch.uint8 or tensor.numel() <= (MOST_FOR_LOG if self.is_sum else 1)
+
+    @contextmanager
+    def weighted(self, factor: float) -> Iterator[None]:
+        """Weight the ranks in the sum of SyncBatchNorm's backward pass. Its forward pass counts the samples itself.
+
+        Each rank applies its factor to the parameters' gradients later, so the sum is divided by that.
+        """
+        if self.is_sum:
+            self.tensors[-1].mul_(factor)
+        yield
+        if self.is_sum:
+            self.tensors[-1].div_(factor)
 
     def would_fail(self, divided_size: int | None) -> bool:
         """Return whether the ranks' tensors differ in size, with which the call would hang or crash.
@@ -84,12 +97,12 @@ def _watched(name: str, usual: Callable[..., Any]) -> Callable[..., Any]:
     @uncompiled
     def watched(group: dist.ProcessGroup, *args: Any, **kwargs: Any) -> Any:
         around = Collectives.around
-        if not around or _calling_module().startswith(FOR_WEIGHTS):
+        if not around or (caller := _calling_module()).startswith(FOR_WEIGHTS):
             return usual(group, *args, **kwargs)
         tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
         if any(tensor.is_meta for tensor in tensors):  # the compiler is tracing
             return usual(group, *args, **kwargs)
-        with around(Collective(name, tensors, group)):
+        with around(Collective(name, tensors, group, caller == SYNC_BATCH_NORM)):
             work = usual(group, *args, **kwargs)
             is_blocking = any(not getattr(options, "asyncOp", True) for options in (*args, *kwargs.values()))
             if is_blocking and work is not None:  # the caller would wait only after the block
