@@ -36,8 +36,8 @@ class Hosts(NamedTuple):
 
 HOSTS = {
     "two": Hosts((0.0006, 0.0015), (0, 0), epochs=12),
-    "fixed": Hosts((0, 0), (0.03, 0.06), epochs=12),
-    "eight": Hosts((0.003,) * 3 + (0.006,) * 3 + (0.012,) * 2, (0,) * 8, epochs=4),
+    "fixed": Hosts((0, 0), (0.03, 0.06), epochs=8),
+    "eight": Hosts((0.003,) * 3 + (0.006,) * 3 + (0.012,) * 2, (0,) * 8, epochs=3),
 }
 
 
@@ -92,13 +92,14 @@ def compare(name: str, seeds: list[int]) -> None:
     for way in ways:
         speeds = [runs[next(iter(ways))]["seconds"] / runs[way]["seconds"] for runs in rounds]
         loss = median(runs[way]["loss"] for runs in rounds)
-        print(f"{name}, {way}: speed {median(speeds):.2f} ({min(speeds):.2f}–{max(speeds):.2f}), test loss {loss:.3f}")
+        spread = f" ({min(speeds):.2f}–{max(speeds):.2f})" if len(seeds) > 1 else ""
+        print(f"{name}, {way}: speed {median(speeds):.2f}{spread}, test loss {loss:.3f}", flush=True)
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("hosts", nargs="?", choices=list(HOSTS), help="by default, one after the other")
-    parser.add_argument("--seed", type=int, nargs="+", default=[0, 1, 2])
+    parser.add_argument("--seed", type=int, nargs="+", default=[0])
     parser.add_argument("--result", type=Path, help=argparse.SUPPRESS)  # for the ranks
     given = parser.parse_args()
     if given.result:

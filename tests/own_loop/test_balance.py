@@ -67,7 +67,7 @@ def script(habit, shares=(), strategy="all-reduce", new_model=new_model, total=T
     model = torch.nn.parallel.DistributedDataParallel(new_model())
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     sampler = DistributedSampler(SAMPLES, seed=rank if habit == "own seed" else 0)
-    workers = {"num_workers": 1 + rank, "persistent_workers": True} if habit == "workers" else {}
+    workers = {"num_workers": 1 + rank, "persistent_workers": True} if "workers" in habit else {}
     loader = DataLoader(SAMPLES, size, sampler=sampler, **workers)
     validation = DataLoader(SAMPLES, size, sampler=DistributedSampler(SAMPLES))
     seen = []
@@ -80,7 +80,7 @@ def script(habit, shares=(), strategy="all-reduce", new_model=new_model, total=T
         sampler.set_epoch(epoch)
         seen.append([])
         for indices in loader:
-            if (habit == "skips" and len(indices) != size) or (habit == "skips smaller" and len(indices) < size):
+            if (habit == "skips" and len(indices) != size) or ("skips smaller" in habit and len(indices) < size):
                 continue
             clock.work(indices)
             for part in indices.split(8) if habit == "cuts" else [indices]:
@@ -158,9 +158,17 @@ def test_where_that_shows_too_late_the_script_stops_with_one_line(habit, shares,
 
 
 @slow
-@pytest.mark.parametrize(("habit", "shares"), [("skips", (3, 1)), ("skips smaller", ())])
-def test_a_script_that_would_lose_its_training_stops(habit, shares, tmp_path):
-    slower = on_hosts(tmp_path, script, habit, shares, imported=IMPORTED)[1]
+def test_a_script_that_skips_small_batches_loses_one_although_its_workers_have_more(tmp_path):
+    for number, rank in enumerate(on_hosts(tmp_path, script, "skips smaller, with workers", imported=IMPORTED)):
+        sampler = DistributedSampler(SAMPLES, 2, number)
+        usual = [indices.tolist() for indices in DataLoader(SAMPLES, 16, sampler=sampler, drop_last=True)]
+        assert rank.result[1][0] == usual[:10] + usual[11:]
+        assert "has skipped 1 of its batches" in rank.printed
+
+
+@slow
+def test_a_script_that_would_lose_its_training_stops(tmp_path):
+    slower = on_hosts(tmp_path, script, "skips", (3, 1), imported=IMPORTED)[1]
     assert slower.status == 1
     assert "drop_last=True" in slower.printed
     assert "Traceback" not in slower.printed

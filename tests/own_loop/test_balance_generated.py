@@ -46,7 +46,7 @@ LOSSES |= dict.fromkeys(["total count", "async count", "functional count", "coun
 LOSSES |= dict.fromkeys(["neighbour", "own samples too", "joined with own samples", "cut in two"], False)
 HABITS = dict.fromkeys(["none", "accumulates", "logs", "barrier", "peeks", "validates", "scores"], True)
 HABITS |= dict.fromkeys(["center", "skips other sizes", "breaks at other size", "scores in training mode"], False)
-HABITS |= dict.fromkeys(["skips some", "limits its epochs", "late center"], False)
+HABITS |= dict.fromkeys(["skips smaller", "breaks at smaller", "skips some", "limits its epochs", "late center"], False)
 
 
 class Script(NamedTuple):
@@ -59,7 +59,18 @@ class Script(NamedTuple):
     def must_be_divided(self):
         # With such loaders, nothing shows whether a sum after one batch's pass is for the next batch.
         hides_batch = self.loader in ("in threes", "thread") and self.habit == "logs"
+        # A second pass then looks like the first on the next batch, at a rank for which both have the same size.
+        hides_batch |= self.reads_ahead and self.loss in ("two passes", "two models")
         return LOADERS[self.loader] and LOSSES[self.loss] and HABITS[self.habit] and not hides_batch
+
+    @property
+    def reads_ahead(self):
+        return self.loader in ("reads ahead", "in threes", "thread")
+
+    @property
+    def stops_one_rank(self):
+        """Whether the launcher would have to end the others."""
+        return "smaller" in self.habit and (self.is_stated or self.reads_ahead)
 
 
 class Outcome(NamedTuple):
@@ -81,7 +92,8 @@ def generated_scripts(seed, number):
         choose(list(kinds), [1 + 4 * is_safe for is_safe in kinds.values()], k=number)
         for kinds in (LOADERS, LOSSES, HABITS)
     ]
-    return alone + [Script(*mixture) for mixture in zip(*traits, choose([False, True], [3, 1], k=number), strict=True)]
+    mixtures = [Script(*mixture) for mixture in zip(*traits, choose([False, True], [3, 1], k=number), strict=True)]
+    return alone + [script for script in mixtures if not script.stops_one_rank]
 
 
 # ---- the scripts
@@ -182,8 +194,10 @@ class Training:
             total = (is_labelled := inputs > 0).sum()
             if kind == "functional count":
                 total = functional.all_reduce(total, "sum", dist.group.WORLD) + 0
-            elif work := dist.all_reduce(total, group=self.subgroup if "subgroup" in kind else None, async_op=True):
-                work.wait()
+            elif kind == "async count":
+                dist.all_reduce(total, async_op=True).wait()
+            else:
+                dist.all_reduce(total, group=self.subgroup if "subgroup" in kind else None)
             yield (errors(inputs) * is_labelled).sum() / total * self.world
         elif kind in ("gathered", "neighbour"):
             outputs = model(inputs)
@@ -252,11 +266,10 @@ class Training:
         self.evaluate(loader)
         for batches in self.epochs(loader):
             for number, indices in enumerate(batches, 1):
-                if len(indices) % BATCH and habit == "breaks at other size":
+                is_refused = len(indices) < BATCH if "smaller" in habit else len(indices) % BATCH
+                if (is_refused and habit.startswith("breaks at")) or (number > 14 and habit == "limits its epochs"):
                     break
-                if number > 14 and habit == "limits its epochs":
-                    break
-                if (len(indices) % BATCH and habit == "skips other sizes") or (number == 9 and habit == "skips some"):
+                if number == 9 if habit == "skips some" else is_refused and habit.startswith("skips"):
                     continue
                 self.step(number, DATA[indices])
             self.evaluate(loader)
@@ -322,13 +335,17 @@ def fault_of(script, plain, balanced):
         return "" if is_exact and is_divided and not told else f"exact: {is_exact}, divided: {is_divided}, told: {told}"
     if not told:
         return "" if is_exact else "another result, without a word"
-    if f"{__file__.rpartition('/')[2]}:" not in told and "same passes" not in told:
+    if f"{__file__.rpartition('/')[2]}:" not in told:
         return f"no line of the script in: {told}"
     if script.is_stated:
         return ""
     if balanced.error or len(balanced.warnings) > 1:
         return f"not just one warning: {told}"
-    if script.habit != "breaks at other size" and len(plain.sizes) - len(balanced.sizes) > 2 * FEW:
+    if script.habit.startswith("breaks at") and "next epoch" in told and not is_exact:
+        return f"another result, although {told}"
+    if len(plain.sizes) - len(balanced.sizes) > FEW and not (
+        script.reads_ahead and script.habit.startswith("breaks at")
+    ):
         return f"{len(balanced.sizes)} steps instead of {len(plain.sizes)}"
     shows_at_once = script.habit == "center" or not (LOSSES[script.loss] or script.loss == "joined with own samples")
     if shows_at_once and not is_exact:

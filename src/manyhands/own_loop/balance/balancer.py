@@ -165,8 +165,11 @@ class Balancer(LoaderCallbacks):
 
     def before_epoch(self, epoch: Epoch) -> None:
         """Divide an epoch that begins like the training. Any other waits for a meeting after its first passes."""
+        has_training_modes = self._modes() == self._training_modes
+        if has_training_modes:
+            self._skips.make_up(epoch)
         if epoch.source.is_for_training:
-            if self._modes() == self._training_modes:
+            if has_training_modes:
                 self._apply_shares(epoch, 0)
         elif self._is_stated and self._shares and any(self._modes()):  # they may limit a device's memory
             latest = self._account.epoch
@@ -195,6 +198,9 @@ class Balancer(LoaderCallbacks):
             if not epoch.claimed:  # an evaluation, which no meeting will interrupt
                 epoch.change((), len(epoch.issued))
 
+    def before_delivery(self, epoch: Epoch) -> None:
+        self._skips.follow_smallest(epoch)
+
     # ---- passes
 
     @uncompiled
@@ -217,7 +223,7 @@ class Balancer(LoaderCallbacks):
     @contextmanager
     def _around_collective(self, call: Collective) -> Iterator[None]:
         """Account for a call of the script. Keep it from hanging, and its waits from counting as work."""
-        self._skips.check()
+        self._skips.before_collective()
         timer = self._leader.node.timer if self._leader else None
         began = timer and timer.timestamp()
         if call.is_of_batch_norm:
@@ -341,7 +347,8 @@ class Balancer(LoaderCallbacks):
         if can_change and len({report.order for report in reports}) > 1:
             self.give_up("the loaders of its ranks have different seeds, lengths or batch sizes")
         elif not is_consistent:
-            objection = objection or "its ranks do not make the same passes over the same batches"
+            line = self._account.epoch.line if self._account.epoch else ""
+            objection = objection or f"the passes of its ranks do not match the same batches of its loop{line}"
             if self._is_stated:
                 raise UserError(f"--shares cannot weight the batches of this script, because {objection}: {BY_HAND}")
             self._account.allows_repeats = False

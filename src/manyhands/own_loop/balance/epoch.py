@@ -4,6 +4,7 @@ import threading
 from collections.abc import Iterator
 from copy import copy
 from functools import lru_cache
+from itertools import chain, islice
 from typing import NamedTuple
 
 from torch.utils.data import BatchSampler, DistributedSampler
@@ -91,6 +92,10 @@ class Epoch:
         """whether the script has let go of its iterator"""
         self.by_size: dict[int, CutBatch] = {}
         """the first batch of each size at this rank"""
+        self.made_up: list[list[int]] = []
+        """the total batches that the last epoch has missed, with which this one begins"""
+        self.replacements: dict[int, list[int]] = {}
+        """the indices that the script gets in place of an issued batch, by its number"""
         self._changes: dict[int, Shares] = {0: ()}
 
     @property
@@ -99,7 +104,7 @@ class Epoch:
 
     @property
     def is_complete(self) -> bool:
-        return self.delivered == len(self.source)
+        return self.delivered == len(self.made_up) + len(self.source)
 
     @property
     def is_open(self) -> bool:
@@ -132,14 +137,27 @@ class Epoch:
         earlier = {number: old for number, old in self._changes.items() if number < first_batch}
         self._changes = earlier | {first_batch: shares}
 
+    def undivide(self, first_batch: int) -> None:
+        """Return to equal parts from this batch on, even if the loader's workers have it already."""
+        self.change((), first_batch)
+        rank, world = self.source.sampler.rank, self.source.sampler.num_replicas
+        for number, indices in enumerate(self.total_batches(first_batch, len(self.issued)), first_batch):
+            self.issued[number] = CutBatch(self, number, (len(indices) // world,) * world)
+            self.replacements[number] = indices[rank::world]
+
+    def total_batches(self, start: int = 0, stop: int | None = None) -> Iterator[list[int]]:
+        """Return the indices of all ranks for each batch, once the epoch has begun to issue them."""
+        size = self.source.sampler.num_replicas * self.batch_size
+        return islice(chain(self.made_up, BatchSampler(self._whole, size, self.source.batches.drop_last)), start, stop)
+
     def issue(self) -> Iterator[list[int]]:
         """Yield this rank's indices for each batch."""
-        whole = copy(self.source.sampler)
+        self._whole = whole = copy(self.source.sampler)
         rank, world = whole.rank, whole.num_replicas
         whole.rank, whole.num_replicas, whole.num_samples = 0, 1, whole.total_size
         self.order = whole.total_size, self.batch_size, whole.seed + whole.epoch if whole.shuffle else -1
         shares: Shares = ()
-        for number, indices in enumerate(BatchSampler(whole, world * self.batch_size, self.source.batches.drop_last)):
+        for number, indices in enumerate(self.total_batches()):
             with LOCK:
                 shares = self._changes.get(number, shares)
                 least = min(self.full_sizes(shares))  # the script and its batch norm can take that many

@@ -1,6 +1,7 @@
 """The patch of ``DataLoader``. It keeps track of the epochs that may be of the training."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -20,6 +21,9 @@ class LoaderCallbacks:
 
     def before_request(self, epoch: Epoch | None) -> None:
         """Note that the script asks this epoch for a batch; with None, that it begins any loader."""
+
+    def before_delivery(self, epoch: Epoch) -> None:
+        """Note that the epoch's latest batch is about to reach the script. It can still be replaced."""
 
 
 def why_indivisible(loader: DataLoader[Any]) -> str:
@@ -72,7 +76,7 @@ class Loaders:
             iterator = usual(loader)
         finally:
             vars(loader)["batch_sampler"] = batches
-        return _Deliveries(iterator, epoch, self) if epoch else iterator
+        return _Deliveries(iterator, epoch, self, partial(_load, loader, usual)) if epoch else iterator
 
     def note_request(self, epoch: Epoch) -> None:
         with LOCK:
@@ -81,11 +85,25 @@ class Loaders:
             self.callbacks.before_request(epoch)
 
 
+def _load(loader: DataLoader[Any], usual: Callable[[DataLoader[Any]], Any], indices: list[int]) -> Any:
+    """Return one batch out of turn, made as the loader would make it. ``usual``: PyTorch's ``DataLoader.__iter__``."""
+    single = DataLoader(
+        loader.dataset,
+        batch_sampler=[indices],
+        num_workers=min(1, loader.num_workers),
+        collate_fn=loader.collate_fn,
+        pin_memory=loader.pin_memory,
+        worker_init_fn=loader.worker_init_fn,
+        multiprocessing_context=loader.multiprocessing_context,
+    )
+    return next(usual(single))
+
+
 class _Deliveries:
     """Stands in for a loader's iterator."""
 
-    def __init__(self, iterator: Any, epoch: Epoch, loaders: Loaders) -> None:
-        self._iterator, self._epoch, self._loaders = iterator, epoch, loaders
+    def __init__(self, iterator: Any, epoch: Epoch, loaders: Loaders, load: Callable[[list[int]], Any]) -> None:
+        self._iterator, self._epoch, self._loaders, self._load = iterator, epoch, loaders, load
 
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self).get("_iterator"), name)
@@ -97,11 +115,16 @@ class _Deliveries:
         return len(self._iterator)
 
     def __next__(self) -> Any:
-        self._loaders.note_request(self._epoch)
+        epoch = self._epoch
+        self._loaders.note_request(epoch)
         try:
-            return next(self._iterator)
+            batch = next(self._iterator)
         finally:  # after an error, the loader goes on with the next batch too
-            self._epoch.delivered = min(self._epoch.delivered + 1, len(self._epoch.issued))
+            epoch.delivered = min(epoch.delivered + 1, len(epoch.issued))
+        with LOCK:
+            self._loaders.callbacks.before_delivery(epoch)
+            indices = epoch.replacements.pop(epoch.delivered - 1, None)
+        return self._load(indices) if indices else batch
 
     def __del__(self) -> None:
         self._epoch.is_released = True

@@ -1,5 +1,7 @@
 """What the ranks tell each other between two meetings, without waiting for each other in a step."""
 
+import json
+import time
 from collections.abc import Sequence
 
 import torch
@@ -11,7 +13,7 @@ from manyhands.own_loop.torch_private import default_store
 
 
 class Votes:
-    """A vote travels during the next step. A posted number waits in the store."""
+    """A vote travels during the next step. A posted answer waits in the store."""
 
     def __init__(self) -> None:
         self._world: dist.ProcessGroup | None = None
@@ -41,10 +43,18 @@ class Votes:
             work.wait()
         return votes.tolist()
 
-    def post(self, topic: str, number: int) -> None:
-        """Leave a number for any rank that asks."""
-        self._store.set(f"{topic} {self._rank}", str(number))
+    def post(self, topic: str, numbers: Sequence[int]) -> None:
+        """Leave an answer for any rank that asks."""
+        self._store.set(f"{topic} {self._rank}", json.dumps(numbers))
 
-    def read(self, topic: str) -> list[int]:
-        """Wait until all ranks have posted their number."""
-        return [int(self._store.get(f"{topic} {rank}")) for rank in range(self._size)]
+    def read(self, topic: str, rank: int) -> list[int]:
+        """Wait for this rank's answer, and return it."""
+        numbers: list[int] = json.loads(self._store.get(f"{topic} {rank}"))
+        return numbers
+
+    def arrives_within(self, seconds: float, topic: str, rank: int) -> bool:
+        """Wait for this rank's answer, and return whether it has come. The store's own timeout would print a warning."""
+        deadline = time.monotonic() + seconds
+        while not (has_come := self._store.check([f"{topic} {rank}"])) and time.monotonic() < deadline:
+            time.sleep(0.002)
+        return has_come
