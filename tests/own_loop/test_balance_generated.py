@@ -86,7 +86,7 @@ class Outcome(NamedTuple):
 def generated_scripts(seed, number):
     """Each trait once by itself, and then mixtures, most of which --balance must divide."""
     alone = [Script(loader=loader) for loader in LOADERS] + [Script(loss=loss) for loss in list(LOSSES)[1:]]
-    alone += [Script(habit=habit) for habit in list(HABITS)[1:]]
+    alone += [Script(habit=habit) for habit in list(HABITS)[1:]] + [Script("thread", habit="skips other sizes")]
     choose = random.Random(seed).choices
     traits = [
         choose(list(kinds), [1 + 4 * is_safe for is_safe in kinds.values()], k=number)
@@ -326,6 +326,14 @@ def run_scripts(scripts):
     return outcomes
 
 
+def most_lost_steps(script):
+    if script.habit.startswith("breaks at") and script.loader in ("endless", "cycle"):
+        return EPOCHS * FULL_BATCHES  # the script's epochs are not those of its loader
+    if script.loader == "thread" or (script.habit.startswith("breaks at") and script.reads_ahead):
+        return FULL_BATCHES
+    return FEW
+
+
 def fault_of(script, plain, balanced):
     """Return what is wrong with one rank's outcome; empty if nothing is."""
     is_exact = balanced.weights.dist(plain.weights) < 1e-9 and balanced.scores == plain.scores
@@ -343,9 +351,7 @@ def fault_of(script, plain, balanced):
         return f"not just one warning: {told}"
     if script.habit.startswith("breaks at") and "next epoch" in told and not is_exact:
         return f"another result, although {told}"
-    if len(plain.sizes) - len(balanced.sizes) > FEW and not (
-        script.reads_ahead and script.habit.startswith("breaks at")
-    ):
+    if len(plain.sizes) - len(balanced.sizes) > most_lost_steps(script):
         return f"{len(balanced.sizes)} steps instead of {len(plain.sizes)}"
     shows_at_once = script.habit == "center" or not (LOSSES[script.loss] or script.loss == "joined with own samples")
     if shows_at_once and not is_exact:

@@ -169,7 +169,7 @@ class Balancer(LoaderCallbacks):
         if has_training_modes:
             self._skips.make_up(epoch)
         if epoch.source.is_for_training:
-            if has_training_modes:
+            if has_training_modes and not self._skips.may_have_skipped:
                 self._apply_shares(epoch, 0)
         elif self._is_stated and self._shares and any(self._modes()):  # they may limit a device's memory
             latest = self._account.epoch

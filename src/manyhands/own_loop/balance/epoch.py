@@ -82,6 +82,7 @@ class Epoch:
 
     def __init__(self, source: Source, line: str) -> None:
         self.source, self.line, self.batch_size = source, line, source.batches.batch_size
+        self.dataset = source.sampler.dataset
         self.order: tuple[int, ...] = ()
         """the same at all ranks, if they have the same total batches"""
         self.issued: list[CutBatch] = []

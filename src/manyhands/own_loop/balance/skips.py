@@ -71,6 +71,11 @@ class SkipCheck:
         """Whether the script has yet to take the new sizes."""
         return bool(self._new_sizes)
 
+    @property
+    def may_have_skipped(self) -> bool:
+        """Whether the script has got a batch of the new sizes, but has not trained on it."""
+        return self._first_batch() is not None
+
     def _first_batch(self) -> CutBatch | None:
         """Return the first batch of the new sizes, if the training has got it."""
         epoch = self._account.epoch
@@ -114,7 +119,7 @@ class SkipCheck:
             return
         if (batch and batch.sizes == sizes) or (first and not batch):
             self._tried.add(self._answer(_Answer(has_trained=True)))
-        elif first and batch and batch.epoch is not first.epoch and batch.epoch.source is first.epoch.source:
+        elif first and batch and batch.epoch is not first.epoch and batch.epoch.dataset is first.epoch.dataset:
             self._agree_on_skip(first)
 
     def check(self) -> None:
@@ -147,7 +152,7 @@ class SkipCheck:
         if not self._left_at:
             return
         left, number, _ = self._left_at
-        if left.source.sampler.dataset is epoch.source.sampler.dataset and left.batch_size == epoch.batch_size:
+        if left.dataset is epoch.dataset and left.batch_size == epoch.batch_size:
             epoch.made_up = list(left.total_batches(number, left.full_batches))
 
     # ---- stated shares, which apply before the script has shown how it reads its loader

@@ -53,7 +53,7 @@ class Votes:
         return numbers
 
     def arrives_within(self, seconds: float, topic: str, rank: int) -> bool:
-        """Wait for this rank's answer, and return whether it has come. The store's own timeout would print a warning."""
+        """Return whether this rank's answer comes in time. The store's own timeout would print a warning."""
         deadline = time.monotonic() + seconds
         while not (has_come := self._store.check([f"{topic} {rank}"])) and time.monotonic() < deadline:
             time.sleep(0.002)
