@@ -118,6 +118,7 @@ def test_the_default_group_and_its_shards(tmp_path):
     dist.init_process_group("gloo", store=dist.FileStore(str(tmp_path / "store"), 1), rank=0, world_size=1)
     try:
         assert isinstance(private.default_store(), private.Store)
+        assert issubclass(private.PrefixStore, private.Store)
         before = private.count_collectives()
         dist.all_reduce(shard := torch.ones(2))
         assert private.count_collectives() == before + 1

@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch._C._distributed_c10d import GradBucket as GradBucket
+from torch._C._distributed_c10d import PrefixStore as PrefixStore
 from torch._C._distributed_c10d import Store as Store
 from torch.amp.grad_scaler import GradScaler
 from torch.autograd import Variable
@@ -198,7 +199,7 @@ def wrap_functional_collectives(wrap: Callable[[str, Callable[..., Any]], Callab
         def kernel(keys: Any, *args: Any, **kwargs: Any) -> Any:
             group = args[place_of_group]
             if isinstance(group, str):
-                group = dist.distributed_c10d._resolve_process_group(group)  # type: ignore[arg-type]
+                group = dist.distributed_c10d._resolve_process_group(group)  # type: ignore[arg-type, attr-defined]
             return wrapped(group, keys, *args, **kwargs)
 
         library.impl(name, kernel, "BackendSelect", with_keyset=True)  # type: ignore[no-untyped-call]

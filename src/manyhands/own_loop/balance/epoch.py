@@ -140,7 +140,7 @@ class Epoch:
 
     def undivide(self, first_batch: int) -> None:
         """Return to equal parts from this batch on, even if the loader's workers have it already."""
-        self.change((), first_batch)
+        self.change((), max(first_batch, len(self.issued)))
         rank, world = self.source.sampler.rank, self.source.sampler.num_replicas
         for number, indices in enumerate(self.total_batches(first_batch, len(self.issued)), first_batch):
             self.issued[number] = CutBatch(self, number, (len(indices) // world,) * world)

@@ -1,6 +1,6 @@
 """Reads the size of a batch from the input of a model."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from typing import NamedTuple
 
@@ -13,7 +13,8 @@ Lengths = tuple[int, int, int]
 def lengths_of(inputs: object) -> Lengths:
     """Return the lengths that may count the samples."""
     shapes = (part.size() for part in _parts(inputs) if isinstance(part, Tensor) and part.dim() and not part.is_nested)
-    rows, columns, *_ = (*next(shapes, ()), 0, 0)
+    shape: Sequence[int] = next(shapes, [])
+    rows, columns = [*shape, 0, 0][:2]
     return rows, columns, next((len(part) for part in _parts(inputs) if isinstance(part, list)), 0)
 
 

@@ -9,7 +9,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from manyhands.clusters.processes.heartbeat import FOREVER, waiting
-from manyhands.own_loop.torch_private import default_store
+from manyhands.own_loop.torch_private import PrefixStore, default_store
 
 
 class Votes:
@@ -25,7 +25,7 @@ class Votes:
             return
         self._world, self._under_way = dist.group.WORLD, None
         self._group = dist.new_group(timeout=FOREVER, backend="gloo")
-        self._store = dist.PrefixStore(f"balance {self._group.group_name}", default_store())
+        self._store = PrefixStore(f"balance {self._group.group_name}", default_store())
         self._rank, self._size = dist.get_rank(), dist.get_world_size()
 
     def cast(self, numbers: Sequence[int]) -> None:
