@@ -186,3 +186,12 @@ def test_an_option_still_sets_an_old_flag_and_is_named() -> None:
     with pytest.warns(UserWarning, match="the option (pools_data|sharded) of Mine"):
         traits = traits_of(Mine(pools_data=True, period=2))
     assert (traits.pools_data, traits.sharded, traits.cycle(4)) == (True, False, 2)
+
+
+@pytest.mark.filterwarnings("error::UserWarning")
+def test_an_option_may_have_the_name_of_an_old_method() -> None:
+    @dataclass(frozen=True, kw_only=True)
+    class Mine(FedAvg):
+        move: float = 0.5
+
+    assert Mine(move=2.0).move == 2.0

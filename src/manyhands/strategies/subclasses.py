@@ -56,4 +56,9 @@ _SETTINGS: dict[str, type] = {"servers": Integral, "needs": Collection, "default
 def _hiding_options(kind: type) -> list[str]:
     base = built_in_base(kind)
     members = set(dir(base)) - {option.name for option in fields(base)}
-    return [option.name for option in fields(kind) if option.name in members and option.name != "name"]
+    names = [option.name for option in fields(kind) if option.name in members and option.name != "name"]
+    return [name for name in names if not _is_deprecated(getattr_static(base, name))]
+
+
+def _is_deprecated(member: object) -> bool:
+    return type(member).__module__.startswith("manyhands._compat.")
