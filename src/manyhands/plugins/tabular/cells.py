@@ -37,7 +37,8 @@ def is_text(cells: Cells) -> bool:
 
 def as_text(cells: Cells) -> Cells:
     """The cells as texts; missing ones are empty."""
-    return cells.cast(pa.string()).fill_null("")
+    texts = cells if is_text(cells) else cells.cast(pa.string())
+    return texts.fill_null("") if texts.null_count else texts
 
 
 def distinct(cells: Cells) -> tuple[Cells, NDArray[np.int32]]:
@@ -71,14 +72,15 @@ def numbers(cells: Cells, decimal: str) -> Numbers:
     return _spelled_numbers(texts, decimal)[places]
 
 
-def are_plain_numbers(cells: Cells) -> bool:
-    """Whether all cells are empty or are finite numbers as Python writes them. This is much faster than to ask each."""
+def plain_numbers(cells: Cells) -> Numbers | None:
+    """The numbers in texts that are all empty or finite numbers as Python writes them; None for other cells."""
     if not is_text(cells):
-        return False
+        return None
     try:
-        return not np.isinf(values := _floats(cells)).any() and not np.isnan(values).all()
+        values = _floats(cells)
     except pa.ArrowInvalid:
-        return False
+        return None
+    return None if np.isinf(values).any() or np.isnan(values).all() else values
 
 
 def _floats(cells: Cells) -> Numbers:

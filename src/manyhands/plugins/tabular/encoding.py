@@ -110,7 +110,9 @@ def _has_other_unit(column: Column, values: NDArray[Any]) -> bool:
     if column.type != "number" or column.std == 1 or not len(values):
         return False
     are_small = len(values) >= 10 and 0 < OTHER_UNIT * np.abs(values).max() < abs(column.mean) - column.std
-    return bool(are_small or np.median(np.abs(values - column.mean)) > _FAR * column.std)
+    distances, far = np.abs(values - column.mean), _FAR * column.std
+    may_be_far = 2 * np.count_nonzero(distances > far) >= len(values)  # this saves the time for most medians
+    return bool(are_small or (may_be_far and np.median(distances) > far))
 
 
 def _encoded(column: Column, values: NDArray[Any], scaled: bool) -> NDArray[Any]:

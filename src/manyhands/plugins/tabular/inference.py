@@ -127,7 +127,8 @@ def _of_input(table: DataTable, column: str, roles: Roles) -> Kind:
     if (not has_numbers or (_DATE.search(name) and len(sample[0]) == 8)) and _are_mostly_dates(sample):
         _warn_of_dates(table, column, sample)
         return "date"
-    if not TRUTHS.keys().isdisjoint(map(str.lower, sample)) and not np.isinf(table.values(column, "boolean")).any():
+    has_truths = not (table.is_plain(column) or TRUTHS.keys().isdisjoint(map(str.lower, sample)))
+    if has_truths and not np.isinf(table.values(column, "boolean")).any():
         truths = table.values(column, "boolean")
         is_ticked = np.isnan(truths).any() and np.nanmin(truths) == np.nanmax(truths)  # the mean would tick all rows
         return "category" if is_ticked else "boolean"
@@ -236,9 +237,10 @@ def _warn_of_dates(table: DataTable, column: str, sample: Sequence[str]) -> None
 def _are_few_and_far(values: Numbers) -> bool:
     """Whether values are few and far apart, like codes of diagnoses or towns, but not grades, years or round sizes."""
     different = np.unique(values[:5000])
-    is_few = 2 < len(different) <= min(FEW, len(values) / 5)
+    if not 2 < len(different) <= min(FEW, len(values) / 5):
+        return False
     are_round = not (different % 5).any() or (_are_whole(4 * different) and not _are_whole(different))
-    return bool(is_few and different[0] >= 100 and np.ptp(different) > 0.1 * different[0] and not are_round)
+    return bool(different[0] >= 100 and np.ptp(different) > 0.1 * different[0] and not are_round)
 
 
 def _different_cells(table: DataTable, column: str, is_chosen: np.ndarray) -> list[str]:

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice, pairwise
+from operator import ne
 from pathlib import Path
 
 from manyhands.plugins.tabular.words import MISSING, is_number
@@ -63,13 +64,14 @@ def header_of(file: Path, records: Sequence[Record], stated: StatedHeader) -> He
 
 def _is_data(first: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
     """Whether the first row is like those below: no word is above numbers, and its words come again."""
-    rows = [row for cells in below if (row := [cell.strip() for cell in cells]) != first]
+    rows = [cells for cells in below if len(cells) != len(first) or any(map(ne, map(str.strip, cells), first))]
     numbers, again = [], []
     for place, cell in enumerate(first):
-        column = [row[place] for row in rows if place < len(row) and row[place].lower() not in MISSING]
         if is_number(cell):
             numbers.append(cell)
         elif cell.lower() not in MISSING:
+            texts = (row[place].strip() for row in rows if place < len(row))
+            column = [text for text in texts if text.lower() not in MISSING]
             if cell not in column and 2 * sum(map(is_number, column)) > len(column):
                 return False
             if 2 * len(set(column)) <= len(column) or cell in column or not re.search(r"\d| ", cell):

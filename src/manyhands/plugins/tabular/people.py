@@ -37,6 +37,8 @@ _SEARCHED_CELLS = 500_000
 """from the top of a table, in which the columns are compared"""
 _MOST_KEYS = 40
 """columns that are tried as the one with the people"""
+_FIRST_ROWS = 64
+"""rows that show for most pairs of columns that they do not match"""
 _FEWEST_PEOPLE, _HOURS = 10, 24
 """fewer values are categories, and up to 24 can be months or hours"""
 _FEWEST_NAMES = 3
@@ -166,17 +168,18 @@ def _traits(rows: Rows, names: list[str], codes: NDArray[np.int32], place: int) 
     _, first_rows, sizes = np.unique(codes[:, place], return_index=True, return_counts=True)
     first_of_row = first_rows[codes[:, place]]
     repeats = np.flatnonzero(first_of_row != np.arange(len(codes)))
-    constant = np.delete(np.arange(len(names)), place)
-    for some in (repeats[:10], repeats[:SNIFFED], repeats):  # the first rows rule out most columns
-        constant = constant[(codes[np.ix_(some, constant)] == codes[np.ix_(first_of_row[some], constant)]).all(0)]
-
     first_rows = first_rows[sizes > 1]
     own = cells.numbers(rows.columns[names[place]].take(first_rows), "point")
     is_amount = np.isfinite(own).all()
     first_rows = first_rows[own.argsort(kind="stable")] if is_amount else first_rows
+
+    changes = np.count_nonzero(np.diff(codes[first_rows], axis=0), axis=0)
+    changes[place] = 0
+    constant = np.flatnonzero(changes >= max(_FEWEST_PEOPLE / 2, len(first_rows) / 5))
+    for some in (repeats[:10], repeats[:SNIFFED], repeats):  # the first rows rule out most columns
+        constant = constant[(codes[np.ix_(some, constant)] == codes[np.ix_(first_of_row[some], constant)]).all(0)]
     traits = 0
-    changes = np.count_nonzero(np.diff(codes[np.ix_(first_rows, constant)], axis=0), axis=0)
-    for other in constant[changes >= max(_FEWEST_PEOPLE / 2, len(first_rows) / 5)]:
+    for other in constant:
         values = cells.numbers(rows.columns[names[other]].take(first_rows), "point")
         is_monotonic = np.isfinite(values).all() and len(set(np.sign(np.diff(values))) - {0}) == 1
         is_derived = is_amount and is_monotonic  # such as the same weight in pounds
@@ -193,12 +196,13 @@ def personal_columns(rows: Rows, columns: Sequence[str], people: People | None, 
     column with hundreds of rows for each word, such as the season.
     """
     names, codes = _coded(rows)
-    sizes = codes.max(0) + 1
+    sizes, place_of = codes.max(0) + 1, {name: place for place, name in enumerate(names)}
+    first_codes = np.ascontiguousarray(codes[:_FIRST_ROWS].T)
 
     def is_personal(column: str) -> bool:
         if PERSON.search(words_of(column)) or SUBJECT.search(words_of(column)):
             return True
-        place = names.index(column)
+        place = place_of[column]
         own, size = codes[:, place], sizes[place]
         needs_more = is_target or len(own) > _MOST_ROWS * size
         if size < (fewest := _FEWEST_NAMES + needs_more):
@@ -206,13 +210,20 @@ def personal_columns(rows: Rows, columns: Sequence[str], people: People | None, 
         may_be_listed_by_person = not (people and people.is_certain) and (size > _FEWEST_PEOPLE or not needs_more)
         if may_be_listed_by_person and _are_adjacent(own) and not any(map(is_number, _top(rows, column))):
             return True
-        for other in np.flatnonzero((sizes >= fewest) & (sizes < _NEARLY * size)):
+        others = np.flatnonzero((sizes >= fewest) & (sizes < _NEARLY * size))
+        for other in others[_count_pairs(own[:_FIRST_ROWS], first_codes[others]) < _NEARLY * size]:
             pairs = len(np.unique(own + size * codes[:, other]))
             if other != place and pairs < _NEARLY * min(size, sizes[other]):  # as names go with addresses or ages
                 return True
         return False
 
     return list(filter(is_personal, columns))
+
+
+def _count_pairs(codes: NDArray[np.int32], others: NDArray[np.int32]) -> Places:
+    """Count the different pairs that the codes of a column, [rows], make with each of the others, [columns, rows]."""
+    pairs = np.sort(others * len(codes) + codes, axis=1)
+    return np.asarray(1 + np.count_nonzero(np.diff(pairs, axis=1), axis=1))
 
 
 def are_few(counts: Counter[str], people: int) -> bool:

@@ -111,7 +111,7 @@ class DataTable:
         self._values: dict[tuple[str, Type], Numbers] = {}
         self._names: dict[str, Names] = {}
         self._units: dict[str, str] = {}
-        self._plain: dict[str, bool] = {}
+        self._plain: dict[str, Numbers | None] = {}
         self._sample: tuple[str | None, list[str]] = None, []
         """the last column of `sample`, and its result"""
         self.warnings = ColumnWarnings(rows)
@@ -137,15 +137,22 @@ class DataTable:
 
     def is_plain(self, column: str) -> bool:
         """Whether a column has only plain numbers and empty cells."""
+        return self._plain_numbers(column) is not None
+
+    def _plain_numbers(self, column: str) -> Numbers | None:
         if column not in self._plain:
-            self._plain[column] = cells.are_plain_numbers(self.cells(column))
+            self._plain[column] = cells.plain_numbers(self.cells(column))
         return self._plain[column]
 
     def sample(self, column: str) -> list[str]:
         """Cells from all over a column, without missing ones."""
         if self._sample[0] != column:
-            texts = map(str.strip, cells.as_text(self.cells(column).take(self._sampled_rows)).to_pylist())
-            found = [cell for cell in texts if cell.lower() not in MISSING]
+            sampled = self.cells(column).take(self._sampled_rows)
+            if (numbers := self._plain_numbers(column)) is not None and not np.isnan(numbers).any():
+                found = sampled.to_numpy().tolist()
+            else:
+                texts = map(str.strip, cells.as_text(sampled).to_pylist())
+                found = [cell for cell in texts if cell.lower() not in MISSING]
             found = found or [cell for cell in self.names(column).counts() if cell.lower() not in MISSING][:SNIFFED]
             self._sample = column, found
         return self._sample[1]
@@ -250,7 +257,9 @@ class DataTable:
         return "+".join(entries)
 
     def _numbers(self, column: str) -> Numbers:
-        values = cells.numbers(self._without_unit(column), self.decimal)
+        values = self._plain_numbers(column) if self.decimal == "point" else None
+        if values is None:
+            values = cells.numbers(self._without_unit(column), self.decimal)
         for word in filter(is_number, self._missing_in(column)):
             with suppress(ValueError):
                 values = np.where(values == float(word.replace(",", ".")), np.nan, values)

@@ -11,6 +11,8 @@ from manyhands.utils.system.terminal import warn
 
 _SUMS = ("total", "totals", "grand_total", "subtotal", "sum", "sums", "summe", "gesamt")
 _STATISTICS = ("average", "avg", "mean", "median", "min", "max", "count", "sd", "std", "stdev")
+_MOST_SUMMED = 100
+"""columns, from all over a wide table, that are added up to find a row of totals"""
 
 
 def without_subheaders(rows: Rows) -> Rows:
@@ -61,7 +63,8 @@ def _ends_in_total(rows: Rows) -> bool:
         titles.append((rows.index, str(rows.index[-1])))
     if len(titles) == 1 and _is_title(*titles[0]):
         return True
-    sums = sum(_ends_in_sum(rows.columns[column]) for column, cell in last.items() if is_number(cell))
+    numeric = [column for column, cell in last.items() if is_number(cell)]
+    sums = sum(_ends_in_sum(rows.columns[column]) for column in numeric[:: 1 + len(numeric) // _MOST_SUMMED])
     return len(words) < 2 and sums >= (1 if "" in last.values() and len(rows) > 10 else 2)
 
 
