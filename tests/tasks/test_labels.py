@@ -71,6 +71,10 @@ FORMS = {
     "hinge": Form(LOGIT, 2 * COLUMN - 1, lambda out, y: (1 - out * y).relu().mean()),
     "focal": Form(LOGIT, COLUMN, focal),
     "own likelihood": Form(SIGMOID, COLUMN, likelihood, threshold=0.5),
+    "clamped likelihood": Form(
+        network(1, nn.Hardsigmoid()), COLUMN, lambda out, y: likelihood(out.clamp(1e-6, 1 - 1e-6), y), threshold=0.5
+    ),
+    "temperature": Form(LOGIT, COLUMN, lambda out, y: F.binary_cross_entropy_with_logits(out / 2, y)),
     "stated": Form(LOGIT, COLUMN, nn.MSELoss(), threshold=0.5, fields={"classes": ("well", "ill")}),
     "bytes": of_classes(CLASS.to(torch.uint8), None),
     "column": of_classes(CLASS.int()[:, None], None),
@@ -175,16 +179,41 @@ def test_several_labels_get_their_own_scores(way: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_saved_model_predicts_classes_for_a_table(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "form",
+    [
+        Form(LOGIT, YES.float(), squeezed),
+        Form(LOGIT, 0.1 + 0.8 * YES, squeezed),
+        Form(network(1, nn.Flatten(0)), 2.0 * YES - 1, nn.SoftMarginLoss()),
+        FORMS["real numbers"],
+    ],
+)
+def test_a_saved_model_gives_its_outputs_and_their_classes_for_a_table(form: Form, tmp_path: Path) -> None:
     import pandas
 
-    frame = pandas.DataFrame(X.numpy(), columns=list("abcde")).assign(label=YES.float().numpy())
-    task = Task(model=LOGIT, train=frame[:SPLIT], test=frame[SPLIT:], loss=squeezed)
+    frame = pandas.DataFrame(X.numpy(), columns=list("abcde")).assign(label=form.targets.numpy())
+    task = Task(model=form.model, train=frame[:SPLIT], test=frame[SPLIT:], loss=form.loss)
     run = lab.train(specify(), task=task, out=tmp_path, quiet=True)
     predictions = mh.load_model(run, task=task).predict(frame[SPLIT:])
-    accuracy = sk.accuracy_score(YES[SPLIT:], predictions.values.astype(int))
+    outputs, predicted = predictions_of(run, form)
+    assert predictions.values == pytest.approx(outputs.squeeze().numpy(), abs=1e-5)
+    assert np.array_equal(predictions.labels, predicted.numpy().astype(str))
     assert predictions.evaluation
-    assert accuracy == pytest.approx(run.history[-1]["test_accuracy"]) == predictions.evaluation.accuracy
+    assert predictions.evaluation.accuracy == pytest.approx(sk.accuracy_score(form.true[SPLIT:], predicted))
+    assert predictions.evaluation.loss == pytest.approx(run.history[-1]["test_loss"], abs=1e-5)
+
+
+@pytest.mark.slow
+def test_the_loss_selects_the_weights_while_the_accuracy_stands_still(tmp_path: Path) -> None:
+    rare = (X[:, :1] > 1.5).float()
+    task, options = task_of(Form(LOGIT, rare, nn.BCEWithLogitsLoss())), {"validation": 0.2, "rounds": 12, "lr": 1.0}
+    specification = specify(patience=2, keep="best", **options)
+    default, by_loss, by_accuracy = (
+        lab.train(specification, task=one, out=tmp_path / str(number), quiet=True)
+        for number, one in enumerate([task, replace(task, metrics=LOSS), replace(task, metrics=ACCURACY)])
+    )
+    torch.testing.assert_close(RunFolder(default).read_model(), RunFolder(by_loss).read_model())
+    assert len(default.history) == len(by_loss.history) > len(by_accuracy.history)
 
 
 def generator_loss(model: nn.Module, batch: Any) -> Tensor:
@@ -286,6 +315,25 @@ def test_a_loss_that_cannot_work_is_refused(form: Form, message: str, way: str, 
 def test_a_loss_that_works_badly_gets_a_note(form: Form, note: str) -> None:
     notes = lab.prepare(specify(), task_of(form)).task.notes
     assert [note in line for line in notes] == [True] * bool(note)
+
+
+def masked(logits: Tensor, targets: Tensor) -> Tensor:
+    return F.binary_cross_entropy_with_logits(logits, targets, weight=(targets >= 0).float())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "form",
+    [
+        Form(network(3), torch.where(X[:, 2:] > 0, SEVERAL.float(), -1), masked),
+        Form(LOGIT, 1.2 * COLUMN, nn.BCEWithLogitsLoss()),
+        Form(network(3), COLUMN, lambda out, y: F.binary_cross_entropy(out.sigmoid() @ torch.full((3, 1), 0.33), y)),
+        of_classes(5 * ONE_HOT, nn.KLDivLoss(reduction="batchmean"), nn.LogSoftmax(1)),
+    ],
+)
+def test_an_unusual_loss_that_can_learn_is_not_refused(form: Form, tmp_path: Path) -> None:
+    history = lab.train(specify(), task=task_of(form), out=tmp_path, quiet=True).history
+    assert history[-1]["test_loss"] < history[0]["test_loss"]
 
 
 @pytest.mark.slow

@@ -73,6 +73,8 @@ def test_a_stored_run_keeps_its_prefixes_and_still_loads(tmp_path: Path) -> None
     assert all(name.startswith("module.") for name in RunFolder(stored.folder).read_model())
     assert [run.folder for run in compare(task=task).runs] == [stored.folder]
     loaded = mh.load_model(stored.folder, task=task).module
+    assert loaded.module(X).equal(loaded(X))  # type: ignore[operator]
+    assert not hasattr(loaded.module, "module")
     assert F.cross_entropy(loaded(X), DATA["test"][1]).item() == pytest.approx(stored.history[-1]["test_loss"])
     assert "0.weight" in weights(task, tmp_path / "next", pretrained=str(stored.folder))
     assert "module.0.weight" in weights(task, stored.folder, epochs=3)

@@ -296,7 +296,7 @@ def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
             if is_table(task := record["specification"]["task"]) and "weights=" not in task:
                 print("to predict a rare class more often, add weights=balanced to the task")
         if headline.validation_key in row:
-            best = f", the best in {last['epoch']:.4g} epochs: the run has saved these weights" * ("kept" in record)
+            best = f"; the run has saved these weights, the best in {last['epoch']:.4g} epochs" * ("kept" in record)
             print(f"validation {headline.name} {measured(headline, row[headline.validation_key])}{best}")
         if record["specification"]["cluster"]["name"] == Sites.name and (without := _untested(run, last)):
             print(f"the last evaluation lacks the test samples of {', '.join(without)}")

@@ -34,6 +34,14 @@ class TableRecord(TypedDict):
     """of the schema as it was saved"""
 
 
+class CodingRecord(TypedDict):
+    """The fields of a `LabelCoding`."""
+
+    outputs: Count
+    threshold: Finite | None
+    no: Finite
+
+
 class ModelDescription(TypedDict):
     """The content of ``model.json``."""
 
@@ -41,16 +49,16 @@ class ModelDescription(TypedDict):
     named: bool
     """whether that name has the model and its options, and not Python code"""
     classes: list[str]
-    threshold: NotRequired[Finite]
-    """if a single output decides between two classes: the value above which it predicts the second"""
+    coding: NotRequired[CodingRecord]
+    """how the outputs predict the classes, if the labels are not plain class numbers"""
     images: NotRequired[ImagesRecord]
     table: NotRequired[TableRecord]
 
 
 def describe(task: Task) -> ModelDescription:
     description = ModelDescription(task=task.name, named=names_data(task.name), classes=list(task.classes))
-    if task.coding.is_binary and task.coding.threshold is not None:
-        description["threshold"] = task.coding.threshold
+    if task.classes and task.traits and (coding := task.traits.coding):
+        description["coding"] = CodingRecord(outputs=coding.outputs, threshold=coding.threshold, no=coding.no)
     samples = task.train if isinstance(task.train, Samples) else None
     if task.encoding:
         usual_shape = [] if task.classes else [1]
@@ -69,7 +77,8 @@ def save_description(task: Task, folder: RunFolder) -> None:
     if task.schema:
         folder.write_bytes(SCHEMA, task.schema.to_text().encode())
     has_class_names = are_names(task.classes) and not isinstance(task.train, Samples)  # their order may be the run's
-    if task.schema or names_data(task.name) or has_class_names or task.coding.is_binary:
+    has_coding = task.classes and task.traits and task.traits.coding
+    if task.schema or names_data(task.name) or has_class_names or has_coding:
         folder.write_json(DESCRIPTION, describe(task))
 
 

@@ -85,6 +85,9 @@ class Traits:
     """whether it is known which of the task's classes the model predicts"""
     coding: LabelCoding | None = None
     """how the outputs predict labels; None if there is simply one for each class, or if they predict none"""
+    selects_by_loss: bool = False
+    """whether ``--patience`` and ``--keep best`` follow the loss, and not the first metric. They do for a `coding`
+    with the default metrics: a yes-or-no model's accuracy may stand still for epochs while it learns a rare class"""
     loss_fit: LossFit = field(default_factory=LossFit)
     probabilities: bool = False
     """whether the default loss gets probabilities in training, and not logits"""

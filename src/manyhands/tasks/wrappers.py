@@ -1,6 +1,7 @@
 """Takes the wrappers of ``torch.compile`` and ``DataParallel`` off a model, so that all else sees the user's own."""
 
 from collections.abc import Callable
+from copy import copy
 from typing import Any, Self
 
 from torch import nn
@@ -62,6 +63,20 @@ def unwrapped(model: nn.Module, *, keeps_names: bool = False) -> nn.Module:
             if not hasattr(inner, name):
                 vars(inner)[name] = inner
     return compiled_again(inner)
+
+
+def unwrapped_with_names(model: nn.Module) -> nn.Module:
+    """Return the `unwrapped` model to evaluate, with a twin that shares its layers as ``module`` or ``_orig_mod``.
+
+    The model itself would not do there, because libraries follow these attributes until there is none.
+    """
+    *wrappers, _ = _layers_of_wrapping(model)
+    outer = unwrapped(model)
+    for name in (name for wrapper in reversed(wrappers) for name in wrapper._modules):
+        if not hasattr(outer, name):
+            inner, outer = outer.eval(), compiled_again(copy(outer))
+            vars(outer)[name] = inner
+    return outer
 
 
 def compiled_again(model: nn.Module) -> nn.Module:

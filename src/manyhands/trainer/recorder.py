@@ -112,6 +112,8 @@ class Recorder:
     acts: bool = False
     """whether the workers act in environments"""
     loss_fit: LossFit = field(default_factory=LossFit)
+    selects_by_loss: bool = False
+    """whether the best validation is that with the lowest loss, whatever the first metric is"""
     rows: int = 0
     """number of rows in the history"""
     best: Tensor | None = None
@@ -152,9 +154,13 @@ class Recorder:
         key = {"min": LOSS, "max": self._primary_metric}[mode].validation_key
         return [nan if row.get(key) is None else row[key] for row in self._validated]
 
+    @property
+    def _selecting_metric(self) -> Measure:
+        return LOSS if self.selects_by_loss else self._primary_metric
+
     def _best_row(self) -> Row:
         """The first of those with the best validation. As long as the metric has had no value, the last one."""
-        key, sign = self._primary_metric.validation_key, 1 if self._primary_metric.higher_is_better else -1
+        key, sign = self._selecting_metric.validation_key, 1 if self._selecting_metric.higher_is_better else -1
         rows = [row for row in self._validated if row.get(key) is not None]
         return max(rows, key=lambda row: sign * row[key], default=self._validated[-1])
 
@@ -307,9 +313,9 @@ class Recorder:
         if self.specification.until is not None:
             self.folder.update_run(reached=self._reached(evaluation))
         selects = self.specification.patience or self.specification.keep == "best"
-        if selects and self._validated and self._best_row().get(self._primary_metric.validation_key) is None:
+        if selects and self._validated and self._best_row().get(self._selecting_metric.validation_key) is None:
             self.warn(
-                f"'{self._primary_metric.name}' never had a value on the validation data, so it has selected nothing"
+                f"'{self._selecting_metric.name}' never had a value on the validation data, so it has selected nothing"
             )
         elif self.best is not None:
             self.folder.update_run(kept=self._best_row()["completed"])

@@ -126,6 +126,7 @@ class RunWriter:
             run.repeated,
             acts=bool(experiment.task.acting),
             loss_fit=experiment.task.loss_fit,
+            selects_by_loss=bool(experiment.task.traits and experiment.task.traits.selects_by_loss),
         )
         self.early = EarlyRows(experiment)
         self.write_own_results: Callable[[], None] = lambda: None

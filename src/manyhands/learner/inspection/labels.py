@@ -1,6 +1,6 @@
 """Finds the `LabelCoding` of a task whose labels are not simply class numbers for a row of logits.
 
-The loss tells what the outputs mean. That of torch is in a table. Any other one is tried with made-up outputs.
+The loss shows what the outputs mean. A table describes the losses of torch. Any other is tried with made-up outputs.
 """
 
 from contextlib import suppress
@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from manyhands.learner.evaluation_step import EvaluationStep
 from manyhands.learner.inspection.flops import uncompiled
-from manyhands.learner.inspection.loss_fit import LossCall, LossWatch, last_operation
+from manyhands.learner.inspection.loss_fit import LossCall, LossWatch, is_from_sigmoid
 from manyhands.learner.inspection.models import device_of
 from manyhands.learner.inspection.testing import loss_with_outputs, rewards_classes
 from manyhands.learner.step import logits_of, outputs_of
@@ -101,11 +101,12 @@ class _Search:
         for call in self._calls:
             if (self._is_asked or call.loss.decides == YES_OR_NO) and (found := self._from_call(call, coding)):
                 return found
-        is_open = self._is_asked or not (self._calls or are_soft)
+        has_decisions = any(call.loss.decides == YES_OR_NO for call in self._calls)  # of scaled logits, for example
+        is_open = self._is_asked or has_decisions or not (self._calls or are_soft)
         return self._from_made_up_outputs(coding) if is_open else None
 
     def _from_call(self, call: LossCall, coding: LabelCoding) -> LabelCoding | None:
-        takes_logits = call.loss.outputs == Values.LOGITS and last_operation(call.outputs) != "Sigmoid"
+        takes_logits = call.loss.outputs == Values.LOGITS and not is_from_sigmoid(call.outputs)
         return self._relative_to(call.outputs, replace(coding, threshold=LOGIT if takes_logits else coding.middle))
 
     def _relative_to(self, values: Tensor, coding: LabelCoding) -> LabelCoding | None:
@@ -127,9 +128,10 @@ class _Search:
                 return value if isfinite(value) else torch.nan
             return torch.nan
 
-        if last_operation(returned) != "Sigmoid" and loss(4, -4) < loss(0.5, -0.5) < loss(-0.5, 0.5) < loss(-4, 4):
+        is_logarithmic = loss(1e-4, 1 - 1e-4) > 1.5 * loss(1e-2, 1 - 1e-2) > 0  # only true for probabilities
+        may_be_logits = not (is_logarithmic or is_from_sigmoid(returned))
+        if may_be_logits and loss(4, -4) < loss(0.5, -0.5) < loss(-0.5, 0.5) < loss(-4, 4):
             return self._relative_to(returned, coding)
-        is_logarithmic = loss(1e-4, 1 - 1e-4) > 1.5 * loss(1e-2, 1 - 1e-2) > 0  # unlike the error of a regression
         if loss(0.9, 0.1) < loss(0.1, 0.9) and (is_logarithmic or self._is_asked):
             return self._relative_to(returned, replace(coding, threshold=coding.middle))
         return None

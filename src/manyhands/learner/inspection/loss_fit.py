@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.nn.functional as F
 from torch import Tensor
+from torch.autograd.graph import Node
 from torch.overrides import TorchFunctionMode
 
 from manyhands.learner.inspection.flops import uncompiled
@@ -33,8 +34,10 @@ _REMEDIES = {
     Values.COUNTS: "give it distances",
 }
 _LOG_SOFTMAX = (F.log_softmax, torch.log_softmax, Tensor.log_softmax)
-_RESHAPING = ("View", "UnsafeView", "Reshape", "Squeeze", "Unsqueeze", "Select", "Permute", "Transpose", "ToCopy")
+_RESHAPING = ("View", "UnsafeView", "Reshape", "Squeeze", "Unsqueeze", "Select", "Permute", "Transpose", "T", "ToCopy")
 _LINEAR = ("Addmm", "Mm", "Convolution")
+_ROUNDING, _NOISE = 1e-3, 0.5
+"""how far a number may be outside its range: without a word, and without a refusal, as noisy labels of 1.2 are"""
 
 
 class LossCall(NamedTuple):
@@ -76,6 +79,8 @@ class LossWatch(TorchFunctionMode):
 
         loss, outputs = TORCH_LOSSES[function], arguments[0]
         targets = None if options.get("log_target") else arguments[2 if function in OF_PAIRS else 1]
+        if loss.decides == YES_OR_NO and targets is not None and isinstance(options.get("weight"), Tensor):
+            targets = torch.where(options["weight"] == 0, 0, targets)  # a mask for unknown labels
         if function is F.binary_cross_entropy:
             if _outside(Values.PROBABILITIES, outputs) is not None:
                 raise UserError(_about_outputs(loss, "other numbers"))
@@ -120,22 +125,23 @@ def _cannot_work(task: Task, call: LossCall, *, is_whole: bool) -> str:
     """Say why a loss has no minimum, or is the same for all weights; empty if it has no such fault."""
     loss, outputs = call.loss, call.outputs
     needs_last_layer = loss.outputs in (Values.LOG_PROBABILITIES, Values.PROBABILITIES)
-    if needs_last_layer and last_operation(outputs) in _LINEAR:
+    if needs_last_layer and _is_from_linear_layer(outputs):
         return _about_outputs(loss, "logits")
     is_plain = is_whole and is_of_torch(task.loss)
     if is_plain and loss.decides == CLASS and outputs.shape[1:] == (1,):
         return f"{loss.name} needs an output for each class, but the model has one: use BCEWithLogitsLoss"
-    parts = (task.train, task.test) if is_plain and call.targets is not None else ()
+    is_masked = getattr(task.loss, "weight", None) is not None
+    parts = (task.train, task.test) if is_plain and call.targets is not None and not is_masked else ()
     all_targets = (call.targets, *(part.all_targets() for part in parts))
-    if loss.targets == Values.PROBABILITIES:
-        return next(filter(None, (_about_targets(loss, targets) for targets in all_targets)), "")
+    if loss.targets == Values.PROBABILITIES and loss.decides == YES_OR_NO:
+        return next(filter(None, (_about_targets(loss, targets, _NOISE) for targets in all_targets)), "")
     return ""
 
 
 def _works_badly(call: LossCall) -> str:
     """Say what is wrong with a loss with which a model may still learn; empty if nothing is."""
     loss, outputs = call.loss, call.outputs
-    if loss.outputs == Values.LOGITS and loss.decides == YES_OR_NO and last_operation(outputs) == "Sigmoid":
+    if loss.outputs == Values.LOGITS and loss.decides == YES_OR_NO and is_from_sigmoid(outputs):
         return SECOND_SIGMOID
     if loss.outputs in _REMEDIES and _outside(loss.outputs, outputs) is not None:
         are_shares = outputs.dim() > 1 and are_probabilities(outputs)
@@ -150,17 +156,17 @@ def _about_outputs(loss: TorchLoss, found: str) -> str:
     return f"{loss.name} needs {loss.outputs.value}, but the model gives it {found}: {remedy}"
 
 
-def _about_targets(loss: TorchLoss, targets: Tensor | None) -> str:
-    if not isinstance(targets, Tensor) or (wrong := _outside(loss.targets, targets)) is None:
+def _about_targets(loss: TorchLoss, targets: Tensor | None, slack: float = _ROUNDING) -> str:
+    if not isinstance(targets, Tensor) or (wrong := _outside(loss.targets, targets, slack)) is None:
         return ""
     return f"{loss.name} needs {loss.targets.value} as targets, but one is {wrong:g}: convert the targets"
 
 
-def _outside(kind: Values, tensor: Tensor) -> float | None:
+def _outside(kind: Values, tensor: Tensor, slack: float = _ROUNDING) -> float | None:
     """Return a number of the tensor that is not of this kind; None if there is none. NaN has checks of its own."""
     if tensor.is_meta:
         return None
-    values, slack = tensor.detach(), 1e-3
+    values = tensor.detach()
     if kind == Values.PROBABILITIES:
         is_wrong = (values < -slack) | (values > 1 + slack)
     elif kind == Values.LOG_PROBABILITIES:
@@ -176,14 +182,30 @@ def _outside(kind: Values, tensor: Tensor) -> float | None:
     return float(values[is_wrong][0]) if is_wrong.any() else None
 
 
-def last_operation(tensor: Tensor) -> str:
-    """Return the name of the operation that has computed a tensor's values, such as ``Sigmoid``; empty if unknown."""
-    node = tensor.grad_fn
-    while node is not None:
-        if (name := node.name().partition("Backward")[0]) not in _RESHAPING:
-            return name
+def is_from_sigmoid(tensor: Tensor) -> bool:
+    """Whether a sigmoid has computed a tensor's values, which may have been clamped since."""
+    node = _before_reshaping(tensor.grad_fn)
+    if node is not None and _name(node).startswith("Clamp"):
+        node = _before_reshaping(node.next_functions[0][0])
+    return _name(node) == "Sigmoid"
+
+
+def _is_from_linear_layer(tensor: Tensor) -> bool:
+    """Whether a product with trained weights has computed a tensor. One with a fixed matrix may mix probabilities."""
+    node = _before_reshaping(tensor.grad_fn)
+    if node is None or _name(node) not in _LINEAR:
+        return False
+    return any(hasattr(_before_reshaping(operand), "variable") for operand, _ in node.next_functions)
+
+
+def _before_reshaping(node: Node | None) -> Node | None:
+    while node is not None and _name(node) in _RESHAPING:
         node = node.next_functions[0][0]
-    return ""
+    return node
+
+
+def _name(node: Node | None) -> str:
+    return "" if node is None else node.name().partition("Backward")[0]
 
 
 def gives_probabilities(task: Task, outcome: StepOutput) -> bool:

@@ -113,6 +113,7 @@ def check_outputs(task: Task, module: nn.Module, samples: int) -> Task:
         own_loss=outcome.own,
         classifies=classifies,
         coding=coding,
+        selects_by_loss=bool(coding) and isinstance(task.metrics, Guess) and has_loss(tested.outcome),
         loss_fit=fit,
         probabilities=gives_probabilities(task, trained),
         test_probabilities=gives_probabilities(task, tested.outcome),

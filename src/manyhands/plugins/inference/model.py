@@ -25,17 +25,17 @@ from manyhands.plugins.zoo.datasets.hub_images import fitted
 from manyhands.plugins.zoo.models import pretrained
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.model_description import ModelDescription, describe, read_description, read_schema
-from manyhands.tasks.batches import on_device
+from manyhands.tasks.batches import on_device, targets_of
 from manyhands.tasks.classes import as_given
 from manyhands.tasks.keras_models import adapt, is_keras_model
-from manyhands.tasks.labels import LabelCoding
+from manyhands.tasks.labels import LabelCoding, has_one_number
 from manyhands.tasks.names import HUB, parse_name
 from manyhands.tasks.registry import outline_task, recorded_task
 from manyhands.tasks.schema import Schema, stored_schema
 from manyhands.tasks.spelling import listed
 from manyhands.tasks.task import Guess, Samples, Task, Traits
 from manyhands.tasks.transformers_library import library
-from manyhands.tasks.wrappers import unwrapped, without_prefixes
+from manyhands.tasks.wrappers import unwrapped_with_names, without_prefixes
 from manyhands.trainer.evaluating import final_state
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.keywords import explaining_keywords
@@ -73,7 +73,7 @@ def load_model(
     built_in = _described(path, description, schema) if description and not given else None
     own = given or built_in or _named(path, record, description, trust)
     module = build(own) if built_in else build_unshared(own)
-    module = adapt(own, module)[1] if is_keras_model(module) else unwrapped(module).cpu()
+    module = adapt(own, module)[1] if is_keras_model(module) else unwrapped_with_names(module).cpu()
     names = {without_prefixes(name): name for name in module.state_dict()}
     if state.keys() != module.state_dict().keys():  # it was saved with its wrappers
         state = {names.get(without_prefixes(name), name): tensor for name, tensor in state.items()}
@@ -160,8 +160,8 @@ class TrainedModel:
 
     @property
     def _coding(self) -> LabelCoding:
-        if "threshold" in self._description:
-            return LabelCoding(outputs=1, threshold=self._description["threshold"])
+        if "coding" in self._description:
+            return LabelCoding(**self._description["coding"])
         return LabelCoding(outputs=len(self.classes))
 
     @plain_modes()
@@ -172,15 +172,22 @@ class TrainedModel:
         """
         new = self._prepared(data)
         outputs = self._outputs(new)
-        values, probabilities = outputs.reshape(len(outputs), -1).squeeze(1).numpy(), None
+        values, labels, probabilities = outputs.reshape(len(outputs), -1).squeeze(1).numpy(), None, None
         coding = self._coding
         classes = self.classes if self.classes and coding.fits(outputs) else ()
         if classes:
-            values = np.array(classes)[coding.predicted(outputs).numpy()]
+            labels = np.array(classes)[coding.predicted(outputs).numpy()]
             probabilities = _probabilities(coding, outputs).numpy()
+            if "coding" not in self._description:
+                values = labels
         evaluation = self._evaluation(outputs, new, classes)
         return Predictions(
-            values=values, probabilities=probabilities, classes=classes, evaluation=evaluation, rows=new.rows
+            values=values,
+            labels=labels,
+            probabilities=probabilities,
+            classes=classes,
+            evaluation=evaluation,
+            rows=new.rows,
         )
 
     def _prepared(self, data: Any) -> "NewData":
@@ -225,12 +232,12 @@ class TrainedModel:
 
     def _evaluation(self, outputs: Tensor, new: "NewData", classes: tuple[str, ...]) -> Evaluation | None:
         """With the loss and the metrics of the task, for which the outputs take the place of the inputs."""
+        if classes and "coding" in self._description:
+            return self._coded_evaluation(outputs, new)
         labelled = new.labelled & np.isin(new.targets, range(len(classes))).ravel() if classes else new.labelled
         if not labelled.any() or not (classes or self._task.loss):
             return None
         targets = torch.from_numpy(new.targets[labelled])
-        if classes and self._coding.is_binary:
-            return self._binary_evaluation(outputs[labelled], targets)
         samples = Samples(outputs[labelled], targets.long() if classes else targets)
         scored = Task(
             name=self._task.name,
@@ -245,22 +252,28 @@ class TrainedModel:
             scored = replace(scored, traits=Traits(test_probabilities=True))
         return evaluate(nn.Identity(), scored, samples, FP32)
 
-    def _binary_evaluation(self, outputs: Tensor, targets: Tensor) -> Evaluation:
-        """The task's loss takes the targets in the form of the task's own."""
-        own = self._task.train.all_targets()
-        like = outputs if own is None else own
-        samples = Samples(outputs, targets.reshape(-1, *like.shape[1:]).to(like.dtype))
-        loss = self._task.loss or partial(_binary_cross_entropy, self._coding)  # a step needs the real model
-        metrics = () if isinstance(self._task.metrics, Guess) else self._task.metrics
-        scored = Task(name=self._task.name, model=nn.Identity, train=samples, test=samples, loss=loss, metrics=metrics)
-        scored = replace(
-            scored, classes=self.classes, metrics=metrics or (ACCURACY,), traits=Traits(coding=self._coding)
-        )
+    def _coded_evaluation(self, outputs: Tensor, new: "NewData") -> Evaluation | None:
+        """Evaluate with the targets in the form of the task's own, which its loss and its metrics expect."""
+        task, coding, targets = self._task, self._coding, torch.from_numpy(new.targets).flatten()
+        true = coding.classes_of(targets)
+        if not (labelled := torch.from_numpy(new.labelled).flatten() & (true >= 0) & (true < coding.classes)).any():
+            return None
+        outputs, targets = outputs[labelled], targets[labelled]
+        if task.loss and task.has_data and isinstance(example := targets_of(task.example(2)), Tensor):
+            if not has_one_number(example):
+                targets = F.one_hot(true[labelled], coding.classes)
+            loss, targets = task.loss, targets.reshape(-1, *example.shape[1:]).to(example.dtype)
+        else:  # a step needs the real model
+            loss = partial(_cross_entropy, coding)
+        samples = Samples(outputs, targets)
+        metrics = (ACCURACY,) if isinstance(task.metrics, Guess) or not task.metrics else task.metrics
+        scored = Task(name=task.name, model=nn.Identity, train=samples, test=samples, loss=loss, metrics=metrics)
+        scored = replace(scored, classes=self.classes, traits=Traits(coding=coding))
         return evaluate(nn.Identity(), scored, samples, FP32)
 
 
-def _binary_cross_entropy(coding: LabelCoding, outputs: Tensor, targets: Tensor) -> Tensor:
-    return F.binary_cross_entropy(coding.probabilities(outputs)[:, 1], targets.flatten().float())
+def _cross_entropy(coding: LabelCoding, outputs: Tensor, targets: Tensor) -> Tensor:
+    return F.nll_loss(_probabilities(coding, outputs).clamp(min=1e-30).log(), coding.classes_of(targets))
 
 
 def _probabilities(coding: LabelCoding, outputs: Tensor) -> Tensor:

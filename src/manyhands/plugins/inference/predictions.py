@@ -26,8 +26,10 @@ class Predictions:
     """One prediction for each row or image, in their order."""
 
     values: NDArray[Any]
-    """the predicted class names, with shape [n]. In a regression, these are the model's outputs, with shape [n] or [n,
-    k]"""
+    """the `labels`, if the model was trained on plain class numbers. Otherwise, as in a regression or for a yes-or-no
+    model, these are the model's outputs, with shape [n] or [n, k]"""
+    labels: NDArray[np.str_] | None = None
+    """the predicted class names, with shape [n]; None in a regression"""
     probabilities: NDArray[np.float32] | None
     """the probability of each class, [n, classes]; None in a regression"""
     classes: tuple[str, ...]
@@ -64,6 +66,8 @@ class Predictions:
         found = {"prediction": self.values}
         if self.values.ndim > 1:
             found = {f"prediction {place}": one for place, one in enumerate(self.values.T, 1)}
+        if self.labels is not None and self.labels is not self.values:
+            found["predicted class"] = self.labels
         if self.probabilities is not None:
             found |= {f"probability {name}": one for name, one in zip(self.classes, self.probabilities.T, strict=True)}
         prefix = ""

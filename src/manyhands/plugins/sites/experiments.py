@@ -159,5 +159,7 @@ def as_tried(task: Task, model: SitesModelRecord) -> Task:
         named = tuple(known[name] for name in model.get("metrics", ()) if name in known)
         metrics = named or (ACCURACY if model["classes"] else LOSS,)
     traits = replace(task.traits or Traits(), known=model["known"])
+    if "metrics" in model and isinstance(task.metrics, Guess):
+        traits = replace(traits, selects_by_loss=True)
     task = replace(task, metrics=metrics, traits=traits)
     return task.with_model(partial(mark, marks=model["marks"], called=model["called"]))
