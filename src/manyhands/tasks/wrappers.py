@@ -26,7 +26,7 @@ class _Compiler:
         """Compile a model in place, as its own ``compile`` does."""
 
         def call(*arguments: Any, **options: Any) -> Any:  # the compiler would skip a method of torch's own layers
-            return model._call_impl(*arguments, **options)
+            return model._call_impl(*arguments, **options)  # type: ignore[no-untyped-call]
 
         model._compiled_call_impl = self._context(call)
 
