@@ -119,7 +119,9 @@ class _Search:
 
     def _from_made_up_outputs(self, coding: LabelCoding) -> LabelCoding | None:
         """Tell logits from probabilities by how the loss changes if the model is more certain."""
-        returned = self._model_outputs
+        if self._model_outputs is None:
+            return None
+        returned: Tensor = self._model_outputs
         says_yes = coding.classes_of(targets_of(self._batch)).view_as(returned).bool().to(returned.device)
 
         def loss(yes: float, no: float) -> float:

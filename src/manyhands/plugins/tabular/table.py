@@ -241,7 +241,7 @@ class DataTable:
 
         def is_usual(code: float) -> bool:
             reaching = np.count_nonzero((ranges[:, 0] <= code) & (code <= ranges[:, 1])) - len(columns_of[code])
-            return 2 * reaching > len(ranges)
+            return bool(2 * reaching > len(ranges))
 
         return {code: columns for code, columns in columns_of.items() if not is_usual(code)}
 
