@@ -35,7 +35,7 @@ def hands(monkeypatch: pytest.MonkeyPatch) -> Hands:
 
 def account_of(watch: Stopwatch, device: torch.device = CPU) -> Timer:
     """An account of as much of a node as it takes."""
-    node: Any = SimpleNamespace(account=NodeAccount(), arithmetic="compute")
+    node: Any = SimpleNamespace(account=NodeAccount(), meter=SimpleNamespace(arithmetic="compute"))
     account = Timer(node, watch, device)
     watch.start()
     account.start()
@@ -164,8 +164,9 @@ class SlowGpu:
         """Begin a computation that takes this long (ns)."""
         self.free = max(self.free, self.hands.now) + duration
 
-    def synchronize(self, _: object) -> None:
+    def synchronize(self, _: object) -> bool:
         self.hands.now = max(self.hands.now, self.free)
+        return True
 
     def event(self, enable_timing: bool) -> Any:
         gpu = self
@@ -185,6 +186,7 @@ def gpu(hands: Hands, monkeypatch: pytest.MonkeyPatch) -> SlowGpu:
     gpu = SlowGpu(hands)
     monkeypatch.setattr(torch.cuda, "Event", gpu.event)
     monkeypatch.setattr(torch.cuda, "current_stream", lambda device: None)
+    monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: False)
     monkeypatch.setattr(module, "synchronize", gpu.synchronize)
     return gpu
 
