@@ -212,7 +212,9 @@ class CollectiveCalls:
         """
         sizes, trips = [parcel.numbers for parcel in parcels], 1
         if isinstance(collective, Slices):
-            sizes, trips = list(map(collective.as_gathered, sizes)), 2
+            trips = 2
+            if not self._costs.is_shared:  # there, only the sum of all slices counts
+                sizes = list(map(collective.as_gathered, sizes))
         rings = [self._time(ALL_GATHER, size, 1) for size in sizes]
         hops, empty_ring = len(self._workers) - 1, self._time(ALL_GATHER, 0, 1)
         if self._profile.gpu and trips == 1:
