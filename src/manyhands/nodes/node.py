@@ -42,7 +42,7 @@ from manyhands.nodes.meter import WorkMeter
 from manyhands.nodes.model_part import ModelPart
 from manyhands.nodes.node_setup import NodeSetup
 from manyhands.nodes.pending_all_reduce import PendingAllReduce
-from manyhands.nodes.shortcut import Shortcut
+from manyhands.nodes.shortcut import Shortcut, copied_to_parts
 from manyhands.nodes.storage import EVERYTHING, StateRole, Storage
 from manyhands.nodes.timeline import Timeline
 from manyhands.nodes.watched_plan import WatchedProgress
@@ -62,11 +62,12 @@ from manyhands.utils.errors import RunError
 Role = Literal["worker", "server"]
 
 
+@copied_to_parts("workers", "seed", "optimizer")
 @dataclass(eq=False, kw_only=True, repr=False)
 class Node(ClusterCalls):
     """One participant, as its strategy sees it. Workers are numbered from 0, and servers come after them."""
 
-    # ---- Who takes part. `_compat` passes assignments to `workers`, `seed` and `optimizer` on to the node's parts
+    # ---- Who takes part
 
     rank: int
     """this node's number"""

@@ -1,5 +1,6 @@
 """An attribute of a node that one of its parts holds."""
 
+from collections.abc import Callable
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -17,3 +18,27 @@ class Shortcut(property, Generic[T]):
 
         def __get__(self, owner: Any, kind: type | None = None) -> T: ...  # type: ignore[override]
         def __set__(self, owner: Any, value: T) -> None: ...
+
+
+class _CopiedField:
+    """A field that passes each assignment on to the node's parts. Reading it needs no descriptor."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def __set__(self, node: object, value: object) -> None:
+        vars(node)[self.name] = value
+        for part in (getattr(node, "compressor", None), getattr(node, "_model_part", None)):
+            if hasattr(part, self.name):
+                setattr(part, self.name, value)
+
+
+def copied_to_parts(*names: str) -> Callable[[type[T]], type[T]]:
+    """Decorate a dataclass whose parts have copies of the fields with these names, so that the copies stay equal."""
+
+    def decorate(kind: type[T]) -> type[T]:
+        for name in names:
+            setattr(kind, name, _CopiedField(name))
+        return kind
+
+    return decorate

@@ -1,10 +1,9 @@
 """Old members of `Node`."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from manyhands._compat.names.imports import after_import, renamed
+from manyhands._compat.names.imports import renamed
 from manyhands._compat.names.members import OldMembers, find, inherited
 
 if TYPE_CHECKING:
@@ -81,25 +80,6 @@ node.moved(
     held="stage",
     part_gradient="gradient",
 )
-
-
-class _Copied:
-    """A field of which the node's parts have copies. An assignment changes these, too; reading needs no descriptor."""
-
-    def __init__(self, name: str) -> None:
-        self.name = name
-
-    def __set__(self, instance: "Node", value: object) -> None:
-        vars(instance)[self.name] = value
-        for part in (getattr(instance, "compressor", None), getattr(instance, "_model_part", None)):
-            if hasattr(part, self.name):
-                setattr(part, self.name, value)
-
-
-@after_import("nodes.node")
-def _follow_assignments(module: ModuleType) -> None:
-    for name in ("optimizer", "seed", "workers"):
-        setattr(module.Node, name, _Copied(name))
 
 
 @node.method("clip", use="model_part.clip")

@@ -5,6 +5,7 @@
 
 import re
 import warnings
+from abc import ABCMeta
 from collections.abc import Callable, Sequence
 from functools import cache, partial, wraps
 from operator import attrgetter
@@ -51,8 +52,7 @@ def _ask_old_members(module: ModuleType) -> None:
         """Return traits that ask a user's class for the answers that it gives with its own members."""
         from dataclasses import fields
 
-        if not (names := strategy.overriding(kind)):
-            return module.StrategyTraits
+        names = strategy.overriding(kind)
         for option in fields(kind):
             if option.name in names.values():
                 warnings.warn(
@@ -65,10 +65,16 @@ def _ask_old_members(module: ModuleType) -> None:
             answers["sharded"] = property(lambda traits: traits.strategy.sharded and traits.strategy.servers > 0)
         return type(kind.__name__, (module.StrategyTraits,), {"__module__": kind.__module__, **answers})
 
-    @module.traits_of.register(module.Strategy)
+    class WithOldAnswers(metaclass=ABCMeta):  # noqa: B024 - it only selects classes
+        @classmethod
+        def __subclasshook__(cls, kind: type) -> bool:
+            return issubclass(kind, module.Strategy) and bool(strategy.overriding(kind))
+
     def traits_of(instance: Any) -> Any:
         kind: type = type(instance)
         return traits_for(kind)(instance)
+
+    module.traits_of.register(WithOldAnswers, traits_of)
 
 
 @strategy.attribute("synchronous", use="order_matters, which is its opposite")
