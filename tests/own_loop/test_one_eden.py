@@ -394,6 +394,16 @@ def trains_a_table(case, strategy=TWO_BITS):
     return dict(model.state_dict())
 
 
+def tables_with_eden_and_without():
+    dist.init_process_group("gloo")
+    return [trains_a_table("used", strategy)["0.weight"] for strategy in (TWO_BITS, "all-reduce")]
+
+
+def test_a_sparse_table_ends_as_with_exact_gradients(tmp_path):
+    for rank in on_hosts(tmp_path, tables_with_eden_and_without):
+        assert_close(*rank.result, atol=1e-3, rtol=0)
+
+
 def test_a_sparse_table_may_be_unused(tmp_path):
     assert_same_bits(*(weights := [rank.result for rank in on_hosts(tmp_path, trains_a_table, "unused")]))
     assert weights[0]["0.weight"].isfinite().all()
