@@ -672,7 +672,8 @@ def test_a_script_that_needs_pytorchs_class_gets_its_bits_and_one_line(at_ranks)
     for results in at_ranks(features_of_torch):
         for feature, ((ours, said), (theirs, _)) in results.items():
             assert_same_bits(ours, theirs)
-            (line,) = (line for line in said.splitlines() if line.startswith("did nothing"))
+            words = "trains alone from here on" if feature == "trains with LBFGS" else "did nothing"  # after a step
+            (line,) = (line for line in said.splitlines() if words in line)
             assert feature in line
 
 
