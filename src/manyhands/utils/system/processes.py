@@ -79,7 +79,7 @@ def start_time() -> float:
     """Return when this process began, in seconds since 1970."""
     import psutil
 
-    return psutil.Process().create_time()
+    return float(psutil.Process().create_time())
 
 
 def start_apart(command: Sequence[str], environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
