@@ -119,7 +119,8 @@ def test_assignments_reach_the_parts_of_a_node() -> None:
 
 
 def test_a_node_with_the_whole_model_has_no_stage() -> None:
-    assert getattr(make(), "held", None) is None
+    node = make()
+    assert (node.held, node.chunks, node.part_gradient) == (None, (), None)
 
 
 @pytest.mark.parametrize("base", [AllReduce, DataParallel, Zero])

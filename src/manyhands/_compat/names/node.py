@@ -74,9 +74,10 @@ node.moved(
 node.moved(
     "model_part",
     "nodes.model_part.ModelPart",
-    "add_up_norms backward blocks by_chunk chunks collect compare forward free_weights gather_weights hold "
+    "add_up_norms backward blocks by_chunk collect compare forward free_weights gather_weights hold "
     "inputs_and_targets micro_batches no_gradient prefetch_weights set_aside share take_up weigh",
-    without_part={"correction": 1.0, "counted": None, "recomputed_bytes": 0, "ties": (), "weighing": None},
+    without_part={"correction": 1.0, "counted": None, "recomputed_bytes": 0, "ties": (), "weighing": None}
+    | {"chunks": (), "held": None, "part_gradient": None},
     held="stage",
     part_gradient="gradient",
 )
