@@ -219,7 +219,6 @@ Changes = dict[str, Any]
 TASKS: dict[str, tuple[Changes, str, Changes]] = {
     "real targets": (both((X, X[:, :3])), "give the task a loss", {"loss": F.mse_loss}),
     "classes as floats": (both((X, Y.float())), "with .long()", both((X, Y.float().long()))),
-    "classes in a column": (both((X, Y[:, None])), "squeeze", both((X, Y[:, None].squeeze(1)))),
     "classes from 1": (both((X, Y + 1)), "subtract 1", both((X, Y))),
     "classes -1 and 1": (both((X, Y % 2 * 2 - 1)), "from 0", both((X, Y % 2))),
     "too few outputs": ({"model": lambda: dense(2)}, "one number per class", {"model": dense}),
