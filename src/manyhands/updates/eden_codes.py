@@ -64,8 +64,10 @@ def layout_at(tensors: tuple[CodedTensor, ...], bits: int) -> CodeLayout:
         rows, columns = eden_scales.matrix_shape(tensor.shape)
         places.append(TensorPlace(tensor.start, size, tensor.place, blocks, rows, columns, length))
         blocks, length = blocks + _blocks(size), places[-1].measures.stop
-        if tensor.strides and not torch.empty_strided(tensor.shape, tensor.strides, device="meta").is_contiguous():
-            permuted.append(tensor)
+        if tensor.strides:
+            outline = torch.empty_strided(tensor.shape, tensor.strides, dtype=torch.float32, device="meta")
+            if not outline.is_contiguous():
+                permuted.append(tensor)
     size = max((place.numbers.stop for place in places), default=0)
     return CodeLayout(
         bits=bits, tensors=tuple(places), permuted=tuple(permuted), size=size, blocks=blocks, blocks_start=length

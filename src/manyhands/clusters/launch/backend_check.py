@@ -138,7 +138,7 @@ def _gpu_of_rank() -> torch.device | None:
     index = torch.cuda.current_device() or int(os.environ["LOCAL_RANK"]) % count
     device: torch.device = dist.group.WORLD.bound_device_id or torch.device("cuda", index)
     try:
-        torch.zeros(1, device=device)
+        torch.zeros(1, dtype=torch.float32, device=device)
     except RuntimeError:  # the script may want another one
         return None
     return device

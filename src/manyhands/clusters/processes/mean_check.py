@@ -128,7 +128,7 @@ def _norms(vector: Tensor, sizes: list[int]) -> Tensor:
 
 def _compare(buckets: Sequence[_Bucket], own: Tensor, exact: Tensor, norms: Tensor) -> None:
     """Raise TrialFailed if the vectors are too far from the ``exact`` sample. ``norms``: the means over the ranks."""
-    sizes = torch.tensor([size for bucket in buckets for size in bucket.sizes], device="cpu")
+    sizes = torch.tensor([size for bucket in buckets for size in bucket.sizes], dtype=torch.int64, device="cpu")
     smallest = max(2.0**-60, *(torch.finfo(bucket.vector.dtype).tiny for bucket in buckets))
     typical = norms / sizes.float().sqrt() + smallest
     coded_norms = torch.cat([_norms(bucket.vector, bucket.sizes) for bucket in buckets]).cpu()

@@ -166,7 +166,9 @@ class AveragingBackward:
         for table in self._sparse:
             if table.grad is None:
                 rows, values = table.new_empty(1, 0, dtype=torch.int64), table.new_empty(0, table.shape[1])
-                table.grad = torch.sparse_coo_tensor(rows, values, table.shape, check_invariants=False)
+                table.grad = torch.sparse_coo_tensor(
+                    rows, values, table.shape, dtype=table.dtype, device=table.device, check_invariants=False
+                )
         parameters = self._weights.parameters
         if any(one.grad is not None and one.grad.is_sparse != (one in self._sparse) for one in parameters):
             raise UserError(

@@ -86,7 +86,7 @@ def try_kernels(device_name: str, module: str, bits: int) -> None:
     device, code = torch.device(device_name), Code(module, bits)
     if device.type == "cuda":
         torch.cuda.set_device(device)
-    one = torch.ones(1, device=device)
+    one = torch.ones(1, dtype=torch.float32, device=device)
     print(BEGINS, flush=True)
     with suppress(Exception):
         compare_with_cpu(import_kernels(code), device, code, "Triton")
