@@ -1,10 +1,9 @@
 """How hosts exchange the messages for a part of the gradient: directly over Gloo, or with NCCL's collectives."""
 
 from collections.abc import Callable
-from concurrent.futures import Future
 from contextlib import nullcontext
 from functools import cache, partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -13,12 +12,12 @@ from torch import Tensor
 from manyhands.clusters.processes.background_swap import copy_to_host
 from manyhands.clusters.processes.channel import Channel
 from manyhands.clusters.processes.heartbeat import show_progress
-from manyhands.clusters.processes.wire import in_thread, is_nccl
+from manyhands.clusters.processes.spare_threads import SpareThreads
+from manyhands.clusters.processes.wire import is_nccl
 from manyhands.updates.eden_coder import Part
 from manyhands.updates.eden_slices import SlicedPart
 from manyhands.utils.system.tensors import to_device
 
-T = TypeVar("T")
 Arrival = Callable[[], Tensor]
 """waits for the last messages of all hosts, and returns them one after another"""
 
@@ -97,6 +96,7 @@ class CodeExchange:
         self._channels: list[tuple[object, list[Channel]]] = []
         """for each parcel of the last pass: the lengths of its messages, and a channel for each trip"""
         self._started = 0
+        self._threads = SpareThreads()
 
     def start(self, parcel: Parcel) -> Callable[[], object]:
         """Begin to replace a part by its mean, without a wait for other ranks. Return what completes that."""
@@ -106,7 +106,7 @@ class CodeExchange:
             return partial(self._complete, parcel, _start_collectives(between, parcel))
         travel = partial(_send_directly, between.rank(), self._channels_for(between, parcel), parcel)
         if self.is_in_background:
-            return _in_background(lambda: parcel.decode(travel(parcel.encode())))
+            return self._threads.submit(lambda: parcel.decode(travel(parcel.encode()))).result
         message, waits = copy_to_host(parcel.encode())
 
         def travel_from_device() -> Tensor:
@@ -114,7 +114,7 @@ class CodeExchange:
                 wait()
             return travel(message)
 
-        return partial(self._complete, parcel, _in_background(travel_from_device))
+        return partial(self._complete, parcel, self._threads.submit(travel_from_device).result)
 
     def end_pass(self) -> None:
         del self._channels[self._started :]
@@ -141,19 +141,6 @@ class CodeExchange:
 def sends_directly(group: dist.ProcessGroup, device: torch.device) -> bool:
     """Whether the messages for gradients on this device take the path for Gloo."""
     return device.type == "cpu" or dist.get_backend(group) == "gloo"
-
-
-def _in_background(work: Callable[[], T]) -> Callable[[], T]:
-    future = Future[T]()
-
-    def run() -> None:
-        try:
-            future.set_result(work())
-        except BaseException as error:  # whoever asks for the result gets it
-            future.set_exception(error)
-
-    in_thread(run)
-    return future.result
 
 
 def _send_directly(host: int, channels: list[Channel], parcel: Parcel, message: Tensor) -> Tensor:

@@ -19,7 +19,8 @@ from manyhands.clusters.processes.code_exchange import HostGroups
 from manyhands.clusters.processes.coded_mean import CodedMean
 from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.clusters.processes.memory import trim_heap
-from manyhands.clusters.processes.wire import expecting, future_sum, in_thread
+from manyhands.clusters.processes.spare_threads import SpareThreads
+from manyhands.clusters.processes.wire import expecting, future_sum
 from manyhands.learner.learner import Learner
 from manyhands.learner.mesh import Ranks
 from manyhands.nodes.coded_traffic import as_collective
@@ -88,6 +89,7 @@ class GradientHook:
         self._parameters: Sequence[Tensor] = ()
         self._parameters_seen = self._step = 0
         self._futures: list[Future[Tensor]] = []
+        self._threads = SpareThreads()
         self._starts: list[Timestamp] = []
         """when the backward pass finished each bucket"""
         self._ends: dict[int, Timestamp] = {}
@@ -158,7 +160,7 @@ class GradientHook:
         futures, self._futures = self._futures, []
         complete = partial(_complete, self._coded_mean.end_pass(), futures)
         if self._coded_mean.is_in_background:
-            in_thread(complete)  # PyTorch copies the first buckets into the gradients, while the last one travels
+            self._threads.submit(complete)  # PyTorch copies the first buckets, while the last one travels
         else:
             complete()
 
