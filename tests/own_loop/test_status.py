@@ -18,7 +18,7 @@ from hosts import on_hosts, own_rank
 from manyhands import DistributedDataParallel, UserError, distribute
 from manyhands.clusters.processes.coded_mean import CodedMean
 from manyhands.own_loop.job import ScriptJob
-from manyhands.own_loop.watchers.slowed_passes import PassSlowdown, is_plain
+from manyhands.own_loop.watchers.slowed_passes import PassSlowdown, is_plain, pace_after_probes
 from manyhands.runs.pace import read_pace
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("nothing_stays")]
@@ -141,6 +141,13 @@ def test_steps_that_only_vary_show_no_slowdown():
 
     assert sum(factor(seed, 1, 0.3) == 1 for seed in range(50)) >= 42
     assert [factor(seed, 1.4, 0.04) for seed in range(50)] == pytest.approx([1.4] * 50, rel=0.1)
+
+
+def test_the_pace_has_the_pauses_of_the_link_but_not_the_first_checks_of_eden():
+    seconds = [0.9 if is_plain(step) or step in (1, 2, 4, 8, 16, 24) else 0.5 for step in range(1, 45)]
+    assert [pace_after_probes(seconds[3:steps], steps) for steps in (12, 24, 44)] == [0.5] * 3
+    seconds[40] += 2
+    assert pace_after_probes(seconds[4:], 44) == pytest.approx(0.6)
 
 
 def test_a_wrong_interval_is_refused(monkeypatch):

@@ -5,14 +5,18 @@ steps, it waits until the pass has ended. Such a step has the same result, but h
 """
 
 from collections import deque
+from collections.abc import Sequence
 from math import log, sqrt
-from statistics import median
+from statistics import fmean, median, median_low
+
+from manyhands.clusters.processes.mean_check import EARLY_PASSES
 
 FIRST_PLAIN_STEPS = (5, 8, 11, 14, 17)
 """counted from the start of a strategy"""
 PLAIN_INTERVAL = 251
 """steps between later ones. It is a prime, because scripts evaluate and save after round numbers of steps"""
 KEPT_RATIOS, KEPT_CHANGES = 9, 256
+FEWEST_FOR_A_MEAN = 10
 CERTAINTY = 2.0
 """The slowdown must be so many times the noise of its measurement."""
 
@@ -20,6 +24,15 @@ CERTAINTY = 2.0
 def is_plain(step: int) -> bool:
     """Return whether the coding waits in this step of a strategy, counted from 1."""
     return step in FIRST_PLAIN_STEPS or step % PLAIN_INTERVAL == 0
+
+
+def pace_after_probes(seconds: Sequence[float], steps: int) -> float:
+    """Return the seconds that a step will take, given those of the latest ones. ``steps``: since eden has begun.
+
+    Many of the first steps wait for a check, or are plain. So only their median says something about the training.
+    """
+    later = steps - max(*FIRST_PLAIN_STEPS, *EARLY_PASSES)
+    return fmean(seconds[-later:]) if later >= FEWEST_FOR_A_MEAN else median_low(seconds)
 
 
 class PassSlowdown:

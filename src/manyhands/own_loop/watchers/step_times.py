@@ -17,7 +17,7 @@ from torch import Tensor
 from manyhands.clusters.processes.account import Timestamp
 from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.torch_private import count_collectives, count_compilations
-from manyhands.own_loop.watchers.slowed_passes import PassSlowdown, is_plain
+from manyhands.own_loop.watchers.slowed_passes import PassSlowdown, is_plain, pace_after_probes
 from manyhands.own_loop.watchers.status import StatusLine
 from manyhands.own_loop.watchers.watcher import StepView, StepWatcher
 from manyhands.runs.format import StepRecord
@@ -157,7 +157,10 @@ class StepTimer(StepWatcher):
         if self._status:
             self._refresh_at = time.monotonic() + min(REFRESH, self._status.interval)
             steps = self._after_warm_up()
-            elapsed, hides_waits = fmean(step.elapsed for step in steps), all(step.collectives for step in steps)
+            seconds, hides_waits = [step.elapsed for step in steps], all(step.collectives for step in steps)
+            elapsed = fmean(seconds)
+            if bits_in_buckets(self._node.compressor.compression):
+                elapsed = pace_after_probes(seconds, self._steps - self._steps_before_strategy)
             self._status.tell(self._usual_seconds(), elapsed, hides_waits=hides_waits)
             self._status.show(self._node.done)
         if self._write and self._parameters[0].is_cuda:
