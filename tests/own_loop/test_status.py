@@ -18,7 +18,7 @@ from hosts import on_hosts, own_rank
 from manyhands import DistributedDataParallel, UserError, distribute
 from manyhands.clusters.processes.coded_mean import CodedMean
 from manyhands.own_loop.job import ScriptJob
-from manyhands.own_loop.watchers.slowed_passes import PassSlowdown, is_plain, pace_after_probes
+from manyhands.own_loop.watchers.slowed_passes import PassSlowdown, is_plain, pace_after_checks
 from manyhands.runs.pace import read_pace
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("nothing_stays")]
@@ -128,7 +128,7 @@ def test_a_pass_that_eden_has_slowed_is_no_work_and_the_line_needs_no_meeting(tm
     assert pieces > 2
     assert meetings <= 1, "a rare check may meet, but not the 16 lines"
     last_line = [line for line in first.printed.splitlines() if "throughput" in line][-1]
-    assert float(last_line.split()[3]) == pytest.approx(2 * 10 / (10 + 2 * pieces), rel=0.1)
+    assert float(last_line.split()[3]) == pytest.approx(2 * 10 / (10 + 2 * pieces), rel=0.02)
 
 
 def test_steps_that_only_vary_show_no_slowdown():
@@ -144,10 +144,10 @@ def test_steps_that_only_vary_show_no_slowdown():
 
 
 def test_the_pace_has_the_pauses_of_the_link_but_not_the_first_checks_of_eden():
-    seconds = [0.9 if is_plain(step) or step in (1, 2, 4, 8, 16, 24) else 0.5 for step in range(1, 45)]
-    assert [pace_after_probes(seconds[3:steps], steps) for steps in (12, 24, 44)] == [0.5] * 3
+    seconds = [0.9 if step in (1, 2, 4, 8, 16, 24) else 0.5 for step in range(1, 45)]
+    assert [pace_after_checks(seconds[3:steps], steps) for steps in (12, 24, 44)] == [0.5] * 3
     seconds[40] += 2
-    assert pace_after_probes(seconds[4:], 44) == pytest.approx(0.6)
+    assert pace_after_checks(seconds[4:], 44) == pytest.approx(0.6)
 
 
 def test_a_wrong_interval_is_refused(monkeypatch):

@@ -26,12 +26,12 @@ def is_plain(step: int) -> bool:
     return step in FIRST_PLAIN_STEPS or step % PLAIN_INTERVAL == 0
 
 
-def pace_after_probes(seconds: Sequence[float], steps: int) -> float:
+def pace_after_checks(seconds: Sequence[float], steps: int) -> float:
     """Return the seconds that a step will take, given those of the latest ones. ``steps``: since eden has begun.
 
-    Many of the first steps wait for a check, or are plain. So only their median says something about the training.
+    Several of the first steps wait for a check, so only their median says something about the training.
     """
-    later = steps - max(*FIRST_PLAIN_STEPS, *EARLY_PASSES)
+    later = steps - EARLY_PASSES[-1]
     return fmean(seconds[-later:]) if later >= FEWEST_FOR_A_MEAN else median_low(seconds)
 
 

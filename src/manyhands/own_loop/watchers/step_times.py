@@ -17,7 +17,7 @@ from torch import Tensor
 from manyhands.clusters.processes.account import Timestamp
 from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.torch_private import count_collectives, count_compilations
-from manyhands.own_loop.watchers.slowed_passes import PassSlowdown, is_plain, pace_after_probes
+from manyhands.own_loop.watchers.slowed_passes import PassSlowdown, is_plain, pace_after_checks
 from manyhands.own_loop.watchers.status import StatusLine
 from manyhands.own_loop.watchers.watcher import StepView, StepWatcher
 from manyhands.runs.format import StepRecord
@@ -160,7 +160,7 @@ class StepTimer(StepWatcher):
             seconds, hides_waits = [step.elapsed for step in steps], all(step.collectives for step in steps)
             elapsed = fmean(seconds)
             if bits_in_buckets(self._node.compressor.compression):
-                elapsed = pace_after_probes(seconds, self._steps - self._steps_before_strategy)
+                elapsed = pace_after_checks(seconds, self._steps - self._steps_before_strategy)
             self._status.tell(self._usual_seconds(), elapsed, hides_waits=hides_waits)
             self._status.show(self._node.done)
         if self._write and self._parameters[0].is_cuda:
@@ -173,8 +173,10 @@ class StepTimer(StepWatcher):
         sums = sums._replace(computing=self._node.account.ledger.compute / 1e9)
         (done_before, sums_before), self._booked = self._booked, (done, sums)
         steps = max(1, done - done_before)
-        self._costs.append(_StepCosts(*(max(0, new - old) / steps for new, old in zip(sums, sums_before, strict=True))))
-        self._slowdown.note(self._costs[-1].computing, was_plain=was_plain)
+        costs = _StepCosts(*(max(0, new - old) / steps for new, old in zip(sums, sums_before, strict=True)))
+        self._slowdown.note(costs.computing, was_plain=was_plain)
+        if not was_plain:
+            self._costs.append(costs)
 
     def _book_gradients(self, gradients: dict[int, Timestamp], end: Timestamp | None, now: Timestamp) -> None:
         moments = {key: timestamp.before(now) for key, timestamp in gradients.items()}
