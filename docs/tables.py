@@ -23,7 +23,6 @@ from manyhands.cli.main import GROUPS
 from manyhands.lab import dry_run
 from manyhands.nodes.ledger import Ledger
 from manyhands.optim.optimizers import OPTIMIZERS
-from manyhands.own_loop.steps.step import transitions
 from manyhands.own_loop.suitability import Usage, check_usage, obstacle
 from manyhands.report.charts.time import PURPOSES
 from manyhands.report.numbers import listed, size
@@ -45,7 +44,6 @@ PAGES = [
     DOCS / "evidence/method.md",
     DOCS / "evidence/reproductions.md",
     DOCS.parent / "studies/README.md",
-    DOCS.parent / "src/manyhands/own_loop/README.md",
 ]
 REFERENCES = DOCS.parent / "references"
 SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
@@ -119,7 +117,12 @@ def details(strategy: Strategy) -> str:
     items = []
     if deviation := _deviation(_reference(strategy.name)):
         items.append(f"**Not as in the paper:** {deviation}")
-    items += [f"**Traffic:** {_traffic(strategy)}", *_options(strategy)]
+    items.append(f"**Traffic:** {_traffic(strategy)}")
+    options = list(_options(strategy))
+    if strategy.name in VARIANTS:  # a whole family shares these, so the page explains them
+        items += [f"{_with_default(option)}: {_about(option)}" for option in options]
+    elif options:
+        items.append(f"**Options:** {', '.join(map(_with_default, options))}.")
     if strategy.name in REFUSED:
         flags = [f"`--strategy.{option}`" for option in REFUSED[strategy.name]]
         items.append(f"It refuses {listed(flags)}.")
@@ -135,7 +138,10 @@ def _traffic(strategy: Strategy) -> str:
         return f"the same as with `{original.name}`."
     roles = formula.read(strategy.sends)
     bound = "at most " if formula.is_bound(strategy.sends) else ""
-    parts = [f"a worker sends {bound}{_amounts(roles.pop('worker'))}"]
+    of_worker = _amounts(roles.pop("worker"))
+    if _amounts(roles.get("server", ())) == of_worker.replace("`", "`n · ", 1):
+        del roles["server"]  # the index says this once, for all strategies
+    parts = [f"a worker sends {bound}{of_worker}"]
     parts += [f"the {role} sends {_amounts(amounts)}" for role, amounts in roles.items()]
     condition = "" if strategy.compression.lossless else " before compression"
     return f"{', and '.join(parts)}{condition} ([symbols](index.md#symbols))."
@@ -151,8 +157,8 @@ def _original(strategy: Strategy) -> Strategy | None:
     return next((STRATEGIES[name]() for name, variants in VARIANTS.items() if strategy.name in variants), None)
 
 
-def _options(strategy: Strategy) -> Iterator[str]:
-    """The strategy's options with their defaults, except those that it shares with its original or most strategies."""
+def _options(strategy: Strategy) -> Iterator[Option]:
+    """The strategy's options, except those that it shares with its original or most strategies."""
     original = _original(strategy)
     inherited = {field.name: getattr(original, field.name) for field in fields(original)} if original else {}
     for option in options_of(type(strategy), "strategy."):
@@ -160,9 +166,14 @@ def _options(strategy: Strategy) -> Iterator[str]:
         is_inherited = name in inherited and inherited[name] == option.default
         if is_inherited or (name == "compression" and strategy.compression.lossless):
             continue
-        about = _about(option)
-        has_default = str(option.default) and not isinstance(option.default, bool)
-        yield f"`{option.flag}` (default `{option.default}`): {about}" if has_default else f"`{option.flag}`: {about}"
+        yield option
+
+
+def _with_default(option: Option) -> str:
+    """Return the option's flag, with its default if it has one."""
+    if str(option.default) and not isinstance(option.default, bool):
+        return f"`{option.flag}` (default `{option.default}`)"
+    return f"`{option.flag}`"
 
 
 def held(_: Strategy) -> str:
@@ -277,13 +288,12 @@ def missed(_: Strategy) -> str:
 
 
 def commands(_: Strategy) -> str:
-    """All commands, with their descriptions from ``manyhands --help``."""
-    rows = [
-        [f"[`{name}`](../{GUIDES[name]})" if name in GUIDES else f"`{name}`", about]
-        for group in GROUPS.values()
-        for name, about in group.items()
-    ]
-    return _table(["command", "what it answers or does"], rows)
+    """All commands in the groups of ``manyhands --help``, with links to their guides."""
+    lines = []
+    for title, group in GROUPS.items():
+        links = [f"[`{name}`](../{GUIDES[name]})" if name in GUIDES else f"`{name}`" for name in group]
+        lines.append(_wrapped(f"- {title.capitalize()}: {', '.join(links)}", indent="  "))
+    return "\n".join(lines)
 
 
 def networks(_: Strategy) -> str:
@@ -330,25 +340,11 @@ def symbols(_: Strategy) -> str:
     return _table(["symbol", "meaning"], formula.SYMBOLS.items())
 
 
-def step_transitions(_: Strategy) -> str:
-    rows = [
-        [
-            ", ".join(f"`{state.name}`" for state in row.states),
-            f"`{row.event.name}`",
-            f"`{row.action.__name__}`" if row.action else "",
-            f"`{row.target.name}`" if row.target else "the same",
-        ]
-        for row in transitions()
-    ]
-    return _table(["state", "event", "action", "next state"], rows)
-
-
 BLOCKS: dict[str, Callable[[Strategy], str]] = {
     block.__name__: block
     for block in (
         *(facts, details, held, symbols, references),
         *(verdicts, rule, reproductions, reasons, missed, commands, networks, capabilities),
-        step_transitions,
     )
 }
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from pages import agree
 
+from manyhands.cli import train
 from manyhands.strategies import STRATEGIES, parse_strategy
 from manyhands.utils.errors import UserError
 
@@ -126,3 +127,14 @@ def test_details_of_a_variant_have_only_the_defaults_that_differ() -> None:
     details = tables.details(STRATEGIES["noloco"]())
     assert re.findall(r"--strategy\.([\w-]+)", details) == ["outer-momentum"]
     assert "the same as with `fedavg`" in tables.details(STRATEGIES["fedprox"]())
+
+
+@pytest.mark.fast_cases("gossip")
+@pytest.mark.parametrize("name", sorted(STRATEGIES))
+def test_the_help_explains_the_options_that_a_section_lists(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        train.run(["--strategy", name, "--help"])
+    printed = "".join(capsys.readouterr().out.split())
+    for option in tables._options(STRATEGIES[name]()):
+        assert option.flag in printed
+        assert "".join(option.help.split()) in printed
