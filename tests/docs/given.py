@@ -34,7 +34,6 @@ BEFORE = {
         "runs/lab": ["manyhands train --out runs/lab"],
         "ui results": ["manyhands train --out results/one"],
     },
-    "resume": {"--replay": ["manyhands train --strategy ad-psgd --cluster processes --out runs/real"]},
     "sites": {
         "join .* ours.py": ["manyhands join south.invite --task ours.py:task"],
         "join .*person=": [SERVER, SOUTH],

@@ -7,11 +7,8 @@ import pytest
 from page_checks import RUN, name
 from pages import HOW_TOS, blocks, run, runnable
 
-WITHOUT_OUTPUT = {"fine-tune", "privacy", "resume"}
-"""the how-tos that do not show yet what their first command prints"""
 
-
-@pytest.mark.parametrize("page", [page for page in HOW_TOS if page.stem not in WITHOUT_OUTPUT], ids=name)
+@pytest.mark.parametrize("page", HOW_TOS, ids=name)
 def test_a_how_to_begins_with_a_command_and_its_output(page: Path) -> None:
     command, output, *_ = (block for block in blocks(page) if not block.file)
     assert command.commands
