@@ -495,10 +495,10 @@ def _supervise(options: Launch, command: ScriptCommand) -> None:
     from manyhands.clusters.launch.ssh.client import SshClient
     from manyhands.clusters.launch.ssh.folder_copy import FolderCopy
     from manyhands.clusters.launch.ssh.host_list import read_hosts
-    from manyhands.clusters.launch.ssh.keeper import Order
+    from manyhands.clusters.launch.ssh.keeper import KeeperOrder
     from manyhands.clusters.launch.ssh.supervisor import SshJob, Supervisor, with_this_machine_first
 
-    order = Order(os.getcwd(), command.name, command.is_module, "", _read_variables(options.env), options.grace)
+    order = KeeperOrder(os.getcwd(), command.name, command.is_module, "", _read_variables(options.env), options.grace)
     hosts = with_this_machine_first(read_hosts(options.ssh))
     options = replace(options, hosts=options.hosts or str(len(hosts)))
     counts = _read_hosts(options.hosts)

@@ -41,13 +41,13 @@ class SharedOutput:
             stream.flush()
 
 
-class Failure(NamedTuple):
+class HostFailure(NamedTuple):
     moment: float
     """as of `time.monotonic`"""
     message: str
 
 
-class Connection:
+class KeeperConnection:
     """Starts a keeper with a ``command``, prints its output, and keeps its other events in attributes.
 
     Another thread sets these, and then calls ``on_news``.
@@ -62,7 +62,7 @@ class Connection:
         """the address from which the host sees ssh come, and what it calls itself"""
         self.copy_folder = ""
         self.store: tuple[str, int] | None = None
-        self.failure: Failure | None = None
+        self.failure: HostFailure | None = None
         self.status: int | None = None
         """the exit code of the host's ``launch``, or of the command if the keeper has told none; None until then"""
         self.is_lost = False
@@ -95,7 +95,7 @@ class Connection:
             try:
                 copy.send(self._process.stdin)
             except UserError as error:
-                self.failure = Failure(time.monotonic(), str(error))
+                self.failure = HostFailure(time.monotonic(), str(error))
                 self._hang_up()
 
         in_background(send)  # if the pipe breaks, the keeper or ssh says why
@@ -156,7 +156,7 @@ class Connection:
                 self.store = tuple(content)
             case "failed":
                 message, age = content
-                self.failure = Failure(time.monotonic() - age, message)
+                self.failure = HostFailure(time.monotonic() - age, message)
             case "ended":
                 self.ended_at = time.monotonic()
                 self.status = content

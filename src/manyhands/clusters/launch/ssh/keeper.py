@@ -4,7 +4,7 @@ Both talk in lines of JSON, over standard input and output. So no shell sees a p
 
 | the supervisor sends | the keeper answers |
 |---|---|
-| the `Order` | ``checked``, or ``failed`` |
+| the `KeeperOrder` | ``checked``, or ``failed`` |
 | the files, if it copies any | ``copied``, or ``failed`` |
 | the `Start` | ``out`` and ``err`` for each line of output, the events of `Supervision`, and at last ``ended`` |
 | the end of the input, or a line `STOP`, then perhaps `KILL` | |
@@ -44,7 +44,7 @@ REDRAWING = 10.0
 LONGEST_LINE = 1 << 20
 
 
-class Order(NamedTuple):
+class KeeperOrder(NamedTuple):
     """What a host must have to take part."""
 
     folder: str
@@ -64,7 +64,7 @@ class Start(NamedTuple):
     place: int
 
 
-class Keeper:
+class HostKeeper:
     def __init__(self) -> None:
         self._orders = open(0, "rb", closefd=False)  # noqa: SIM115 - Python aborts if a thread reads sys.stdin at the exit
         self._sending = threading.Lock()
@@ -99,14 +99,14 @@ class Keeper:
 
     # ---- before the start
 
-    def _prepare(self, unless_started: ExitStack) -> Order:
+    def _prepare(self, unless_started: ExitStack) -> KeeperOrder:
         """Check this host, and go to the script's folder."""
         version, fields = self._read()
         if version != __version__:
             raise UserError(f"{sys.executable} has manyhands {__version__}: install {version} there, or give --python")
         if not find_spec("torch"):
             raise UserError(f"{sys.executable} lacks PyTorch: install it there, or name another Python with --python")
-        order = Order(*fields)
+        order = KeeperOrder(*fields)
         if not order.copy_name:
             _enter_own_folder(order)
         client = os.environ.get("SSH_CONNECTION", "").partition(" ")[0]
@@ -116,7 +116,7 @@ class Keeper:
             self._tell("copied", os.getcwd())
         return order
 
-    def _enter_copy(self, order: Order, unless_started: ExitStack) -> None:
+    def _enter_copy(self, order: KeeperOrder, unless_started: ExitStack) -> None:
         if not self._orders.peek(1):
             raise EOFError
         try:
@@ -132,7 +132,7 @@ class Keeper:
 
     # ---- the job
 
-    def _launch(self, order: Order, start: Start) -> int:
+    def _launch(self, order: KeeperOrder, start: Start) -> int:
         """Return the exit code of ``launch``, once none of its processes is left."""
         processes.adopt_orphans()
         signals.on_any_request_to_end(self._must_stop.set)
@@ -196,7 +196,7 @@ class Keeper:
                 self._tell(kind, line.rstrip("\r\n"))
 
 
-def _enter_own_folder(order: Order) -> None:
+def _enter_own_folder(order: KeeperOrder) -> None:
     try:
         os.chdir(order.folder)
     except OSError as error:
@@ -216,4 +216,4 @@ def _start_thread(work: Callable[[], None]) -> threading.Thread:
 
 
 if __name__ == "__main__":
-    Keeper().run()
+    HostKeeper().run()

@@ -19,7 +19,7 @@ from manyhands import __version__
 from manyhands.clusters.launch.addresses import name_some
 from manyhands.clusters.launch.ssh import keeper
 from manyhands.clusters.launch.ssh.client import KEEPER, Obstacle, SshClient, leads_to_this_machine
-from manyhands.clusters.launch.ssh.connection import Connection, Failure, SharedOutput
+from manyhands.clusters.launch.ssh.connection import HostFailure, KeeperConnection, SharedOutput
 from manyhands.clusters.launch.ssh.folder_copy import COPIES, FolderCopy
 from manyhands.clusters.launch.ssh.host_list import SshHost
 from manyhands.utils.config.units import format_size
@@ -59,7 +59,7 @@ class SshJob:
     fewest_hosts: int
     """with which the job goes on"""
     client: SshClient
-    order: keeper.Order
+    order: keeper.KeeperOrder
     """for hosts with their own files"""
     copy: FolderCopy | None
     arguments: LaunchArguments
@@ -69,7 +69,7 @@ class Supervisor:
     def __init__(self, job: SshJob, say: Callable[[str], None]) -> None:
         self._job, self._say = job, say
         self._news, self._output = threading.Event(), SharedOutput()
-        self._connections: list[Connection] = []
+        self._connections: list[KeeperConnection] = []
 
     def run(self) -> None:
         """Return when the job has succeeded. Raises UserError if it cannot start, and RunError if it fails."""
@@ -111,8 +111,8 @@ class Supervisor:
         self._wait_until(lambda: all(host.is_checked or host.has_ended for host in remotes), 0.7 * job.client.wait)
         self._refuse([host for host in remotes if host.has_ended or not host.is_checked])
 
-    def _add(self, host: SshHost, command: Sequence[str], order: keeper.Order) -> None:
-        self._connections.append(Connection(host, command, self._output, self._news.set))
+    def _add(self, host: SshHost, command: Sequence[str], order: keeper.KeeperOrder) -> None:
+        self._connections.append(KeeperConnection(host, command, self._output, self._news.set))
         self._connections[-1].send([__version__, order])
 
     def _copy(self, copy: FolderCopy) -> None:
@@ -129,7 +129,7 @@ class Supervisor:
         self._refuse([host for host in remotes if host.has_ended])
         self._say(f"{remotes[0].host.name} works in {remotes[0].copy_folder}")
 
-    def _refuse(self, connections: Sequence[Connection]) -> None:
+    def _refuse(self, connections: Sequence[KeeperConnection]) -> None:
         """Raise UserError if there are any. Each kind of obstacle gets one line, with the remedy for its first host."""
         obstacles: dict[str, Obstacle] = {}
         names = defaultdict(list)
@@ -143,7 +143,7 @@ class Supervisor:
         if lines:
             raise UserError(lines[-1])
 
-    def _obstacle_of(self, connection: Connection) -> Obstacle:
+    def _obstacle_of(self, connection: KeeperConnection) -> Obstacle:
         if connection.failure:
             return Obstacle(connection.failure.message)
         if connection.status is None:
@@ -162,7 +162,7 @@ class Supervisor:
 
     # ---- the job and its end
 
-    def _watch(self) -> list[Connection]:
+    def _watch(self) -> list[KeeperConnection]:
         """Wait until the job is over. If it has failed, return the hosts that may know why; otherwise none."""
         first, staying = self._connections[0], self._connections.copy()
         is_elastic = self._job.fewest_hosts < len(staying)
@@ -200,13 +200,13 @@ class Supervisor:
                 connection.close()
 
     @staticmethod
-    def _cause_among(connections: Sequence[Connection]) -> str:
+    def _cause_among(connections: Sequence[KeeperConnection]) -> str:
         """Describe the earliest failure. The first connection has ended the job; the others were stopped."""
         cause = min([connections[0], *(host for host in connections[1:] if host.failure)], key=_failure_of)
         return f"{cause.host.name}: {_failure_of(cause).message}"
 
 
-def _own_address(remotes: Sequence[Connection]) -> str:
+def _own_address(remotes: Sequence[KeeperConnection]) -> str:
     """Return the private address of this machine from which all hosts see ssh come; empty if there is no such one."""
     seen = {remote.client_address for remote in remotes}
     if len(seen) != 1 or not seen <= network.own_addresses():
@@ -221,11 +221,11 @@ def _own_address(remotes: Sequence[Connection]) -> str:
     return str(address)
 
 
-def _failure_of(connection: Connection) -> Failure:
+def _failure_of(connection: KeeperConnection) -> HostFailure:
     if connection.failure:
         return connection.failure
     cause = cause_of_end(connection.status)
     if connection.is_lost:
         reason = (connection.complaints.strip().splitlines() or [cause])[-1]
-        return Failure(-inf, f"the connection is lost ({reason}): check the machine, and start the job again")
-    return Failure(connection.ended_at, f"launch was ended there ({cause})")
+        return HostFailure(-inf, f"the connection is lost ({reason}): check the machine, and start the job again")
+    return HostFailure(connection.ended_at, f"launch was ended there ({cause})")
