@@ -495,6 +495,8 @@ def test_a_leftover_choice_of_an_interface_is_overridden_or_named(interfaces, pr
     overridden = printed("--address 10.0.0.1")
     assert "ignoring your GLOO_SOCKET_IFNAME=lo" in overridden
     assert "env GLOO_SOCKET_IFNAME=eth0" in overridden
+    monkeypatch.setenv("NCCL_SOCKET_IFNAME", "^docker0,lo")
+    assert "ignoring" not in printed("--address 10.0.0.1")
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "eth9")
     assert "eth9 has no address here" in refusal("--hosts 2 train.py")
 

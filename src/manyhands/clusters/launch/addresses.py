@@ -57,7 +57,9 @@ def drop_loopback_choice() -> list[str]:
     """Remove the variables that would keep the ranks on loopback, and return them as the user has set them."""
     dropped = []
     for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):
-        if network.loopback_interface() in os.environ.get(name, "").removeprefix("=").split(","):
+        choice = os.environ.get(name, "")
+        is_exclusion = choice.startswith("^")
+        if not is_exclusion and network.loopback_interface() in choice.removeprefix("=").split(","):
             dropped.append(f"{name}={os.environ.pop(name)}")
     return dropped
 
