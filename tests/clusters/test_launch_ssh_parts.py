@@ -24,8 +24,9 @@ from manyhands.utils.errors import UserError
     ],
     ids=["deepspeed", "open mpi", "mpich", "colons"],
 )
-def test_host_files(text, hosts, tmp_path):
-    (tmp_path / "hosts").write_bytes(text.encode())
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_host_files(text, hosts, encoding, tmp_path):
+    (tmp_path / "hosts").write_bytes(text.encode(encoding))
     assert read_hosts(str(tmp_path / "hosts")) == hosts
 
 
@@ -35,6 +36,11 @@ def test_host_files(text, hosts, tmp_path):
         ("a,-oProxyCommand=x", "which is no host"),
         ("a;b", "which is no host"),
         ("$(b)@a", "which is no host"),
+        ("lab[1-4]", "which is no host"),
+        ("lab1,2", "'2', which is no host"),
+        ("lab1:two", "which is no host"),
+        ("a:2 slots=3", "slots twice"),
+        pytest.param(",".join(f"a{number}" for number in range(301)), "at most 300 hosts", id="many"),
         ("a b", "has 'b' after a host"),
         ("a:2222", "write ssh://a:2222"),
         ("a:22", "write ssh://a:22"),
@@ -47,6 +53,12 @@ def test_host_files(text, hosts, tmp_path):
 def test_wrong_hosts_are_refused(text, expected):
     with pytest.raises(UserError, match=expected):
         read_hosts(text)
+
+
+def test_a_long_host_file_is_not_cut(tmp_path):
+    (tmp_path / "hosts").write_text(f"a\n{'#' * 1_000_000}\nb")
+    with pytest.raises(UserError, match="too large"):
+        read_hosts(str(tmp_path / "hosts"))
 
 
 def write(folder, files):

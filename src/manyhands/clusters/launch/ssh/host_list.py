@@ -2,15 +2,20 @@
 
 import os
 import re
+from pathlib import Path
 from typing import NamedTuple
 
+from manyhands.utils.config.text_files import as_utf8
 from manyhands.utils.errors import UserError
 
-DESTINATION = re.compile(r"(ssh://)?(\w[\w.@+-]*@)?[\w:\[][\w.:%\[\]-]*", re.ASCII)
+USER, NAME, IPV6 = r"(\w[\w.@+-]*@)?", r"\w[\w.-]*", r"([\da-fA-F]{0,4}:){2,7}[\da-fA-F.]*(%[\w.-]+)?"
+DESTINATION = re.compile(rf"{USER}({NAME}|{IPV6})|ssh://{USER}({NAME}|\[{IPV6}\])(:\d+)?", re.ASCII)
 """nothing that ssh could take for an option, or that a shell would interpret in the user's ProxyCommand"""
 MOST_SLOTS, SSH_PORT = 512, 22
+MOST_HOSTS = 300
+"""Each takes three of the 1,024 open files that a process usually may have."""
 LONGEST_FILE = 1_000_000
-"""characters"""
+"""bytes"""
 
 
 class SshHost(NamedTuple):
@@ -26,8 +31,14 @@ class SshHost(NamedTuple):
 
 def read_hosts(text: str) -> list[SshHost]:
     """Return the hosts in their order. Raises UserError for a list or a file that is not understood."""
-    if os.path.exists(text) and not os.path.isdir(text):
-        return _read_file(text)
+    is_file = os.path.exists(text) and not os.path.isdir(text)
+    hosts = _read_file(text) if is_file else _read_list(text)
+    if len(hosts) > MOST_HOSTS:
+        raise UserError(f"--ssh takes at most {MOST_HOSTS} hosts, not {len(hosts):,}: use --hosts and --join for more")
+    return hosts
+
+
+def _read_list(text: str) -> list[SshHost]:
     if "/" in text.replace("ssh://", "") or text.endswith((".txt", "hostfile")):
         raise UserError(f"there is no host file '{text}': check its path, or give --ssh names such as lab1,me@lab2")
     hosts = [_read_host(entry, "--ssh") for entry in text.split(",") if entry.strip()]
@@ -43,10 +54,13 @@ def read_hosts(text: str) -> list[SshHost]:
 def _read_file(path: str) -> list[SshHost]:
     """Read a host on each line. As in MPI, the slots of a repeated host add up."""
     try:
-        with open(path, encoding="utf-8-sig", errors="replace") as file:
-            lines = file.read(LONGEST_FILE).splitlines()
+        with open(path, "rb") as file:  # it may be a pipe, as in --ssh <(scontrol show hostnames)
+            content = file.read(LONGEST_FILE + 1)
     except OSError as error:
         raise UserError(f"cannot read the host file '{path}' ({error.strerror}): check its permissions") from None
+    if len(content) > LONGEST_FILE:
+        raise UserError(f"'{path}' is too large for a host file: check its name")
+    lines = as_utf8(Path(path), content, warn=None).decode().splitlines()
     hosts: dict[str, SshHost] = {}
     for number, line in enumerate(lines, 1):
         if entry := line.partition("#")[0].strip():
@@ -70,8 +84,10 @@ def _read_host(entry: str, where: str) -> SshHost:
     for field in fields:
         if not (setting := re.fullmatch(r"(slots|max[_-]slots)=(\d{1,9})", field)):
             raise UserError(f"{where} has '{field:.40}' after a host: write a host as lab1, me@lab1 or 'lab1 slots=2'")
+        if setting[1] in slots:
+            raise UserError(f"{where} gives {setting[1]} twice: remove one")
         slots[setting[1]] = int(setting[2])
-    if not DESTINATION.fullmatch(destination):
+    if destination.isdigit() or not DESTINATION.fullmatch(destination):
         raise UserError(f"{where} has '{destination:.60}', which is no host: write one as lab1, me@lab1 or 10.0.0.2")
     count = slots.get("slots", max(slots.values(), default=None))
     if count is not None and not 1 <= count <= MOST_SLOTS:
