@@ -19,6 +19,7 @@ class Room:
 
     def __init__(self, hosts: Hosts, folder: Path) -> None:
         self._hosts, self.folder, self.work = hosts, folder, folder / "work"
+        self.enter = f"nsenter --net={hosts.host(0).namespace}"
         self.work.mkdir()
         for key in ("host_key", "user_key", "other_key"):
             subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / key], check=True)
@@ -43,8 +44,15 @@ Host unknown
 Host locked
  HostName {address(1)}
  IdentityFile {folder}/other_key
+ LogLevel QUIET
 Host silent
  ProxyCommand sleep 1000
+Host broken-proxy
+ ProxyCommand sh -c 'echo SSH-1.5-old; exec sleep 1000'
+Host behind-jump
+ HostName {address(2)}
+ Port 2222
+ ProxyJump lab1
 Host * !locked
  IdentityFile {folder}/user_key
 Host *
@@ -68,10 +76,11 @@ Host *
 ListenAddress {self._hosts.address(number)}
 HostKey {folder}/host_key
 AuthorizedKeysFile {folder}/user_key.pub
+LoginGraceTime 0
 PermitUserRC no
 StrictModes no
 PidFile none
-SetEnv HOME={home} CUDA_VISIBLE_DEVICES= GLOO_SOCKET_IFNAME=lo
+SetEnv HOME={home} TMPDIR={folder} CUDA_VISIBLE_DEVICES= GLOO_SOCKET_IFNAME=lo
 """)
         steps = ["mount -t tmpfs -o mode=755 run /run", "mkdir /run/sshd"]
         if number == 3:
@@ -87,11 +96,13 @@ SetEnv HOME={home} CUDA_VISIBLE_DEVICES= GLOO_SOCKET_IFNAME=lo
     def home(self, number: int) -> Path:
         return self.folder / f"home{number}"
 
+    def as_seen_by(self, number: int, path: Path) -> Path:
+        return Path(f"/proc/{self._servers[number - 1].pid}/root{path}")
+
     def command(self, words: str, variables: str = "") -> str:
         """Return ``manyhands launch`` with these words, as a command that runs at host 0."""
         path = shlex.quote(str(self.folder / "bin"))
-        enter = f"nsenter --net={self._hosts.host(0).namespace}"
-        return f'{enter} sh -c \'PATH="$0:$PATH" exec "$@"\' {path} env {variables} manyhands launch {words}'
+        return f'{self.enter} sh -c \'PATH="$0:$PATH" exec "$@"\' {path} env {variables} manyhands launch {words}'
 
     def processes(self) -> list[psutil.Process]:
         """Return all that run on any host, except the servers."""

@@ -5,12 +5,14 @@ import re
 import shlex
 import shutil
 import signal
+import subprocess
 import sys
 
 import pytest
 
 from launches import terminals_in
 from manyhands.clusters.emulated_hosts.hosts import Hosts
+from manyhands.clusters.launch.ssh import keeper
 from ssh_room import SSHD, Room
 from waiting import until
 
@@ -21,7 +23,8 @@ pytestmark = [
     pytest.mark.skipif(not (SSHD and shutil.which("ssh")), reason="needs openssh-server"),
 ]
 
-PATIENT = "--wait 300"
+PATIENT = "--wait 9999 --timeout 9999 --skip-checks"
+"""The checks of the network have fixed deadlines. test_launch_checks.py tests them."""
 DDP = """
 import os, torch
 
@@ -92,24 +95,76 @@ def test_a_copy_is_new_and_all_words_stay_text(room, start):
     assert not list(room.folder.rglob("hit"))
 
 
+def test_a_copy_imports_its_own_modules_and_stays_plain(room, start):
+    (room.work / "src").mkdir()
+    (room.work / "src" / "tool.py").write_text("import os\nprint('plain', os.environ['MANYHANDS_PLAIN'], __file__)")
+    (room.work / "main.py").write_text("import tool")
+    job = start(f"--ssh lab1 {PATIENT} --copy ../main.py", variables=f"PYTHONPATH={room.work}/src MANYHANDS_PLAIN=1")
+    job.ends(0)
+    job.shows(rf"\[lab1\] plain 1 {room.home(1)}/manyhands-jobs/")
+
+
+def test_a_host_finds_the_folder_the_module_and_the_python_as_the_shell_does(room, start):
+    """The link leads lab3 to another real path. The wrong strategy ends the job after the hosts' checks."""
+    (room.folder / "project" / "src").mkdir(parents=True)
+    (room.folder / "project" / "src" / "tool.py").touch()
+    (room.work / "link").symlink_to("0")
+    room.as_seen_by(3, room.work / "link").symlink_to(room.folder / "project")
+    python = room.folder / "lr=0.1 python"
+    python.write_text(f'#!/bin/sh\nexec {sys.executable} "$@"')
+    python.chmod(0o755)
+    words = f"--ssh lab3,root@lab3 {PATIENT} --python '{python}' --strategy atuo -m tool"
+    job = start(words, variables=f"PWD={room.work}/link PYTHONPATH=src:../../project/src")
+    job.ends(2, "unknown strategy 'atuo'")
+    job.shows("lab3, root@lab3 are one machine")
+
+
+def test_a_login_that_reads_its_input_gets_no_order(room, start):
+    (room.home(1) / ".bashrc").write_text("timeout 1 cat > ~/heard; exit 3")
+    start(f"--ssh lab1 {PATIENT} train.py").ends(2, "lab1: manyhands does not start")
+    assert not (room.home(1) / "heard").read_text()
+
+
+@pytest.mark.skipif(not shutil.which("nft"), reason="needs nftables")
+def test_a_firewall_at_the_users_machine_is_named(room, start):
+    rules = "table ip t {\n chain in {\n type filter hook input priority 0\n iif != lo tcp sport != 22 drop\n }\n}"
+    subprocess.run([*room.enter.split(), "nft", "-f", "-"], input=rules, text=True, check=True)
+    start(f"--ssh lab1 {PATIENT} train.py").ends(2, "lab1: cannot connect back to your machine")
+
+
 def test_each_host_that_cannot_take_part_is_named_with_its_remedy(room, start):
-    job = start(f"--ssh lab1,off,no-sshd,unknown,locked,lab3 {PATIENT} train.py")
+    job = start(
+        f"--ssh lab1,off,no-sshd,behind-jump,broken-proxy,unknown,locked,lab3 {PATIENT} train.py",
+        variables="--ignore-signal=HUP",
+    )
     job.ends(2)
     for line in (
         r"off: ssh cannot connect \(No route to host\).*'ssh off' works",
-        r"no-sshd: ssh cannot connect \(Connection refused\)",
+        "broken-proxy: ssh cannot connect",
+        r"no-sshd, behind-jump: ssh cannot connect \(Connection refused\)",
         "unknown: ssh does not know the host's key yet: run 'ssh unknown'",
         "locked: ssh needs a password.*ssh-copy-id locked",
         "lab3: cannot enter the folder .* add --copy",
     ):
         job.shows(f"manyhands: error: {line}")
-    assert job.output.count("error") == 5
+    assert job.output.count("error") == 6
+    assert until(lambda: not room.processes())
 
+
+def test_a_silent_host_is_named(room, start):
+    """The line is the same whether ssh or the launcher gives up first."""
     start("--ssh silent --wait 1 train.py").ends(2, "silent: ssh gets no answer in time")
+    assert until(lambda: not room.processes())
+
+
+def test_a_wrong_python_is_named(room, start):
     start(f"--ssh lab1,lab2 {PATIENT} --python 'a b;c' train.py").ends(2, "lab1, lab2: there is no Python at a b;c")
     (room.home(1) / "bare").write_text(f'#!/bin/sh\nexec {sys.executable} -I -S "$@"')
     (room.home(1) / "bare").chmod(0o755)
     start(f"--ssh lab1 {PATIENT} --python '~/bare' train.py").ends(2, "lab1: ~/bare lacks manyhands: install it there")
+
+
+def test_a_job_that_never_starts_leaves_no_copy(room, start):
     (room.work / "alone.py").touch()
     start(f"--ssh lab3,lab1 {PATIENT} --copy --strategy atuo ../alone.py").ends(2, "atuo")
     assert until(lambda: not room.processes())
@@ -118,7 +173,10 @@ def test_each_host_that_cannot_take_part_is_named_with_its_remedy(room, start):
 
 @pytest.mark.parametrize("ending", ["ctrl-c", "two ctrl-c", "failure", "kill"])
 def test_no_process_stays(ending, room, start):
-    job = start(f"--ssh lab1 {PATIENT} --grace 9999 train.py {'--stay' if ending == 'two ctrl-c' else ''}")
+    job = start(
+        f"--ssh lab1 {PATIENT} --grace 9999 train.py {'--stay' if ending == 'two ctrl-c' else ''}",
+        variables=f"TMPDIR={room.folder}",
+    )
     job.shows("running", times=2)
     if ending == "failure":
         job.allow("fail-1")
@@ -135,6 +193,20 @@ def test_no_process_stays(ending, room, start):
     assert until(lambda: not room.processes())
     assert (job.folder / "saved-0").exists()
     assert (job.folder / "saved-1").exists() == (ending != "failure")
+    assert not list(room.folder.glob("manyhands-*"))
+
+
+def test_a_script_ends_with_a_killed_keeper(room, start):
+    script = "import time\nprint('running')\ntime.sleep(9999)"
+    job = start(f"--ssh lab1 {PATIENT} train.py", script, f"TMPDIR={room.folder}")
+    job.shows("running", times=2)
+    keepers = [process for process in room.processes() if keeper.MODULE in process.cmdline()]
+    assert len(keepers) == 2
+    for process in keepers:
+        process.suspend()
+    for process in [job.process, *keepers]:
+        process.kill()
+    assert until(lambda: not room.processes())
 
 
 def test_the_end_of_one_job_spares_another_and_a_range_of_hosts_outlives_one(room, start):

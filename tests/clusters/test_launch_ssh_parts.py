@@ -38,6 +38,7 @@ def test_host_files(text, hosts, encoding, tmp_path):
         ("$(b)@a", "which is no host"),
         ("lab[1-4]", "which is no host"),
         ("lab1,2", "'2', which is no host"),
+        ("ssh://a:99999", "which is no host"),
         ("lab1:two", "which is no host"),
         ("a:2 slots=3", "slots twice"),
         pytest.param(",".join(f"a{number}" for number in range(301)), "at most 300 hosts", id="many"),
@@ -69,11 +70,9 @@ def write(folder, files):
 
 def copied(script, target):
     """Return the copy, and the files that arrive."""
-    copy, stream = folder_copy.FolderCopy(script), io.BytesIO()
-    copy.send(stream)
-    stream.seek(0)
+    copy = folder_copy.FolderCopy(script)
     target.mkdir()
-    folder_copy.receive(stream, target)
+    folder_copy.receive(io.BytesIO(copy.pack()), target)
     return copy, {path.relative_to(target).as_posix() for path in target.rglob("*") if path.is_file()}
 
 

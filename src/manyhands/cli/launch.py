@@ -23,7 +23,7 @@ from manyhands.clusters.launch.supervision import Supervision
 from manyhands.utils.bounds import Bounds, Few, Port
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system import firewall, main_module, network, output, shell, signals, terminal
-from manyhands.utils.system.plain import IS_PLAIN, wants_plain
+from manyhands.utils.system.plain import IS_PLAIN, PLAIN, wants_plain
 
 if TYPE_CHECKING:
     from manyhands.clusters.launch.settings import HostSettings
@@ -149,6 +149,7 @@ def _run_here(options: Launch, command: ScriptCommand, supervision: Supervision 
 def _run_supervised(options: Launch, command: ScriptCommand, supervision: Supervision) -> int:
     """Leave the last line to the supervisor, which has one for all hosts."""
     try:
+        supervision.end_with_keeper()
         return _run_here(options, command, supervision)
     except (UserError, RunError) as error:
         supervision.tell_failure(error)
@@ -236,6 +237,8 @@ def _check_script(options: Launch) -> None:
     elif not options.print and not os.path.isfile(options.script):
         if not options.script.endswith(".py") and main_module.may_be_module(options.script):
             advice = f"to run a module, write -m {options.script}"
+        elif options.ssh and not options.script.endswith(".py"):
+            advice = "check its path, and write the hosts without spaces, as in --ssh lab1,lab2"
         elif options.hosts == "1" or options.ssh:
             advice = "check its path"
         else:
@@ -374,17 +377,14 @@ def _begin(options: Launch, command: ScriptCommand, supervision: Supervision | N
 
 def _invite(options: Launch, settings: "HostSettings", command: ScriptCommand) -> None:
     options.say(f"the store listens at {addresses.endpoint(*settings.store)}, on {settings.interface}")
-    if settings.supervision:
-        options.say(TRUST)
-        return
     others = [address for address in addresses.usable_addresses() if address != settings.address]
-    if others and not options.address:
+    if others and not (options.address or settings.supervision):
         options.say(f"if the others reach this machine at {' or '.join(others)}, give that as --address")
     options.say(TRUST)
     if settings.address != network.LOOPBACK and (rule := firewall.rule_of_active_firewall(settings.address)):
         options.say(f"if this machine's firewall keeps a host out, run: {rule.replace(settings.address, 'ADDRESS')}")
-    options.say("on each other machine, run:")
-    if not options.quiet:
+    if not (options.quiet or settings.supervision):
+        options.say("on each other machine, run:")
         print(_command_for_others(options, settings, command), flush=True)
 
 
@@ -411,7 +411,7 @@ def _join(options: Launch, command: ScriptCommand, supervision: Supervision | No
 
     if terminal.is_watched():
         options.say(f"connecting to {options.join}")
-    request = JoinRequest(options.join, options.port, options.wait)
+    request = JoinRequest(options.join, options.port, options.wait, is_supervised=bool(supervision))
     store = request.store
     with nullcontext() if supervision else request.telling_refusal():
         hosts = request.read_hosts(tries_network=not options.skip_checks)
@@ -498,8 +498,10 @@ def _supervise(options: Launch, command: ScriptCommand) -> None:
     from manyhands.clusters.launch.ssh.keeper import KeeperOrder
     from manyhands.clusters.launch.ssh.supervisor import SshJob, Supervisor, with_this_machine_first
 
-    order = KeeperOrder(os.getcwd(), command.name, command.is_module, "", _read_variables(options.env), options.grace)
-    hosts = with_this_machine_first(read_hosts(options.ssh))
+    order = KeeperOrder(
+        _working_folders(), command.name, command.is_module, "", _read_variables(options.env), options.grace
+    )
+    hosts = with_this_machine_first(read_hosts(options.ssh), options.wait)
     options = replace(options, hosts=options.hosts or str(len(hosts)))
     counts = _read_hosts(options.hosts)
     if len(hosts) not in counts:
@@ -523,8 +525,20 @@ def _supervise(options: Launch, command: ScriptCommand) -> None:
     Supervisor(job, options.say).run()
 
 
+def _working_folders() -> list[str]:
+    """Return the real path, and the shell's. On a file server, only the second may be the one that its clients have."""
+    try:
+        folder = os.getcwd()
+    except FileNotFoundError:
+        raise UserError("the current folder has been deleted: start in another one") from None
+    of_shell = os.environ.get("PWD", "")
+    if os.path.isabs(of_shell) and os.path.realpath(of_shell) == folder:
+        return [folder, of_shell]
+    return [folder]
+
+
 def _read_variables(names: str) -> dict[str, str]:
-    variables = {}
+    variables = {PLAIN: "1"} if wants_plain() else {}
     for name in filter(None, map(str.strip, names.split(","))):
         if name not in os.environ:
             raise UserError(f"--env takes names of variables, and your shell has no '{name}': export it first")

@@ -10,11 +10,9 @@ from pathlib import Path
 from typing import TextIO
 
 from manyhands.clusters.emulated_hosts.hosts import INTERFACE, Hosts
-from manyhands.utils.system import signals
+from manyhands.utils.system import output, signals
 
 VARIABLES = {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", "GLOO_SOCKET_IFNAME": INTERFACE}
-NO_NAME = "[c10d] The hostname of the client socket cannot be retrieved"
-"""torch warns of this at each connection, because the hosts have no name server"""
 
 
 def run_on_hosts(
@@ -57,7 +55,7 @@ def run_on_hosts(
 
 def _copy(lines: Iterable[str], target: TextIO, host: int) -> None:
     for line in lines:
-        if NO_NAME in line:
+        if output.NO_HOST_NAME.decode() in line:  # the hosts have no name server
             continue
         with suppress(OSError):  # even if nobody reads on, the command must be able to write
             target.write(f"[host {host}] {line.rstrip()}\n")

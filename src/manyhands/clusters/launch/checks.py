@@ -94,11 +94,11 @@ class HostChecks:
         if tries_network:
             hosts = self._call_all(hosts)
         if hosts:
-            address, fingerprint = store.read(f"script/{hosts[0]}")
-            for warning in ScriptFingerprint(*fingerprint).differences(script, address, self._settings.address):
+            _, name, fingerprint = store.read(f"script/{hosts[0]}")
+            for warning in ScriptFingerprint(*fingerprint).differences(script, name, self._settings.name):
                 store.warnings.post(warning)
         self._compare_nccl(hosts[:1])
-        store.write(f"script/{self.arrival}", (self._settings.address, script))
+        store.write(f"script/{self.arrival}", (self._settings.address, self._settings.name, script))
         self._describe_host()
         store.write(f"present/{self.arrival}", True)
 
@@ -143,9 +143,9 @@ class HostChecks:
                 self._try_messages(self._connect(host, sockets)[0], measures=measures)
             self._swap(host, "link", self._link if measures else None)
         except _HostGone:
-            address, _ = self._store.read(f"script/{host}")
+            address, name, _ = self._store.read(f"script/{host}")
             if address in self._store.roster().members:
-                self._store.warnings.post(f"{address} has not answered in time, so its connections are not checked")
+                self._store.warnings.post(f"{name} has not answered in time, so its connections are not checked")
                 return True
             self._store.write(f"present/{host}", False)
             return False

@@ -35,7 +35,7 @@ class ScriptFingerprint(NamedTuple):
         return cls(Path(name).name, list(map(crc32, _lines(file))), neighbours, _with_values(arguments))
 
     def differences(self, other: "ScriptFingerprint", here: str, there: str) -> Iterator[str]:
-        """Yield a warning for each kind. ``here`` and ``there``: the addresses of this script and of the other."""
+        """Yield a warning for each kind. ``here`` and ``there``: the hosts of this script and of the other."""
         lines = enumerate(zip_longest(self.lines, other.lines), 1)
         line = next((number for number, (ours, theirs) in lines if ours != theirs), None)
         if self.name != other.name and (line or not self.lines):

@@ -85,7 +85,8 @@ class JobHost:
         ``checks``: those that it has passed; None if it has only the store.
         """
         self._checks = checks
-        with TemporaryDirectory(prefix="manyhands-launch-", ignore_cleanup_errors=True) as folder:
+        scratch = self._settings.supervision.scratch if self._settings.supervision else None
+        with TemporaryDirectory(prefix="manyhands-launch-", dir=scratch, ignore_cleanup_errors=True) as folder:
             failure = "it was interrupted"
             try:
                 if checks:

@@ -20,13 +20,27 @@ T = TypeVar("T")
 
 
 class JoinRequest:
-    """Connects to the store of ``--join``, within ``wait`` seconds. Each step raises UserError for an obstacle."""
+    """Connects to the store of ``--join``, within ``wait`` seconds. Each step raises UserError for an obstacle.
 
-    def __init__(self, name: str, port: int, wait: float) -> None:
+    ``is_supervised``: whether ``--ssh`` has started this host. The store is then known to listen already.
+    """
+
+    def __init__(self, name: str, port: int, wait: float, *, is_supervised: bool = False) -> None:
         self._store_at, self._wait = (addresses.resolve(name, "--join"), port), wait
-        self._wait_for_port()
+        if is_supervised:
+            self._check_port()
+        else:
+            self._wait_for_port()
         self._address = addresses.address_towards(self._store_at[0])
         self.store = self._ask(lambda: JobStore(*self._store_at))
+
+    def _check_port(self) -> None:
+        if error := why_unreachable(*self._store_at, min(PATIENCE, self._wait)):
+            own_address = addresses.address_towards(self._store_at[0])
+            raise UserError(
+                f"cannot connect back to your machine at {self._store_at[0]} ({error.strerror or error}): in its "
+                f"firewall, allow all TCP ports from {own_address}; or give another --address, or use a VPN"
+            )
 
     def _wait_for_port(self) -> None:
         error = why_unreachable(*self._store_at, min(PATIENCE, self._wait))

@@ -8,6 +8,8 @@ from math import inf
 from typing import NamedTuple
 
 from manyhands.utils.errors import RunError
+from manyhands.utils.system import signals
+from manyhands.utils.system.threads import in_background
 
 VARIABLE = "MANYHANDS_SUPERVISION"
 
@@ -36,7 +38,9 @@ class Supervision(NamedTuple):
     place: int
     """in the order of the ranks"""
     pipe: int
-    """a file descriptor that leads to the supervisor"""
+    """the file descriptor of a socket that leads to the keeper, and so to the supervisor"""
+    scratch: str
+    """a folder for temporary files, which the keeper removes even if it must kill this process"""
 
     @classmethod
     def claim(cls) -> "Supervision | None":
@@ -44,6 +48,16 @@ class Supervision(NamedTuple):
         if text := os.environ.pop(VARIABLE, ""):
             return cls(*json.loads(text))
         return None
+
+    def end_with_keeper(self) -> None:
+        """Let this process get SIGTERM if its keeper is killed. Nobody else could stop it then."""
+
+        def watch() -> None:
+            with suppress(OSError):
+                os.read(self.pipe, 1)
+            signals.raise_termination()
+
+        in_background(watch)
 
     def tell_store(self, address: str, port: int) -> None:
         self._tell("store", [address, port])

@@ -97,6 +97,15 @@ def end_group(process: subprocess.Popen[bytes]) -> None:
             os.killpg(process.pid, signal.SIGTERM)
 
 
+def wait_and_end_group(process: subprocess.Popen[bytes]) -> int:
+    """Return the exit code of a process of `start_apart`, and ask those that it leaves behind to end."""
+    status = process.wait()
+    if sys.platform != "win32":
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(process.pid, signal.SIGTERM)
+    return status
+
+
 def ask_to_end(process: subprocess.Popen[bytes]) -> None:
     """Send SIGTERM without polling the process, for which `wait_among_orphans` may be waiting."""
     if process.returncode is None:

@@ -15,6 +15,8 @@ from manyhands.utils.system import network, shell
 
 KEEPER = ("-P", "-m", keeper.MODULE)
 """the words after ``python``. With -P, no file in the current folder can hide a module"""
+OWN_NAME_ADDRESS = "127.0.1.1"
+"""to which Debian and Ubuntu resolve the machine's full name"""
 SSH_FAILED, CANNOT_RUN = 255, (126, 127)
 """exit statuses: of ssh itself, and of a command that cannot start"""
 
@@ -48,6 +50,7 @@ class SshClient:
             "ControlMaster": "no",  # or the user's other sessions could share this connection, and end with it
             "ClearAllForwardings": "yes",
             "RemoteCommand": "none",
+            "LogLevel": "INFO",  # with less, ssh would not say why it fails
         }
         options = [f"-o{name}={value}" for name, value in settings.items()]
         variables = ["PYTHONUNBUFFERED=1"]
@@ -56,12 +59,15 @@ class SshClient:
         python = shlex.quote(self.python)
         if self.python.startswith("~/"):
             python = f"~/{shlex.quote(self.python.removeprefix('~/'))}"
-        remote = " ".join(["exec", "env", *map(shlex.quote, variables), python, *KEEPER])
+        start = " ".join(["exec", python, *KEEPER])  # env itself would take a path with = for a variable
+        remote = shlex.join(["exec", "env", *variables, "sh", "-c", start])
         return ["ssh", "-T", *options, "--", host.destination, remote]
 
     def explain(self, host: SshHost, status: int, complaints: str) -> Obstacle:
         """Say why no keeper has answered. ``complaints``: what ssh and the host have written to standard error."""
-        last_line = (complaints.strip().splitlines() or [f"exit status {status}"])[-1]
+        last_line = last_complaint(complaints) or f"exit status {status}"
+        if status == SSH_FAILED and "timed out" in complaints:
+            return self.explain_silence(host)
         if status == SSH_FAILED:
             return _explain_ssh(host, complaints, last_line)
         other_python = "or name another Python with --python"
@@ -77,8 +83,16 @@ class SshClient:
 
     def explain_silence(self, host: SshHost) -> Obstacle:
         return Obstacle(
-            "ssh gets no answer in time", f"check that '{_login(host)}' works without a question, or raise --wait"
+            "ssh gets no answer in time",
+            f"check that the machine is on, and that '{_login(host)} true' ends without a question; or raise --wait",
         )
+
+
+def last_complaint(complaints: str) -> str:
+    """Return the last line that names a cause. If a jump host fails, ssh adds some that do not."""
+    lines = complaints.strip().splitlines() or [""]
+    causes = [line for line in lines if not re.search("UNKNOWN port|kex_exchange_id|stdio forwarding", line)]
+    return (causes or lines)[-1]
 
 
 def _explain_ssh(host: SshHost, complaints: str, last_line: str) -> Obstacle:
@@ -92,8 +106,9 @@ def _explain_ssh(host: SshHost, complaints: str, last_line: str) -> Obstacle:
         return Obstacle("the host's key has changed", f"find out why; '{_login(host)}' shows the details")
     if "Host key verification failed" in complaints:
         return Obstacle("ssh does not know the host's key yet", f"run '{_login(host)}' once, and confirm the key")
+    cause = re.sub(r"^(ssh|channel \d+): .*: ", "", last_line)  # without the address, so that hosts can share a line
     return Obstacle(
-        f"ssh cannot connect ({last_line.rpartition(': ')[2]})",
+        f"ssh cannot connect ({cause})",
         f"check the name, that the machine is on and runs sshd, and that '{_login(host)}' works",
     )
 
@@ -104,15 +119,19 @@ def _login(host: SshHost) -> str:
 
 def leads_to_this_machine(host: SshHost) -> bool:
     """Whether ssh would connect to this machine's own sshd. Another port or a proxy may lead anywhere."""
-    answer = subprocess.run(
-        ["ssh", "-G", "--", host.destination], stdin=subprocess.DEVNULL, capture_output=True, check=False
-    )
+    try:
+        answer = subprocess.run(
+            ["ssh", "-G", "--", host.destination], stdin=subprocess.DEVNULL, capture_output=True, check=False
+        )
+    except OSError:  # the connection will fail too, and say why
+        return False
     settings = dict(line.partition(" ")[::2] for line in os.fsdecode(answer.stdout).splitlines())
     if settings.get("port") != str(SSH_PORT) or settings.keys() & {"proxyjump", "proxycommand"}:
         return False
     name = settings.get("hostname", "")
     if name == socket.gethostname().lower():
         return True
+    own_addresses = network.own_addresses() | {OWN_NAME_ADDRESS}
     with suppress(OSError, ValueError):
-        return any(address in network.own_addresses() for *_, (address, *_) in socket.getaddrinfo(name, None))
+        return any(address in own_addresses for *_, (address, *_) in socket.getaddrinfo(name, None))
     return False

@@ -13,10 +13,9 @@ from contextlib import suppress
 from math import inf
 from typing import Any, NamedTuple
 
+from manyhands import __version__
 from manyhands.clusters.launch.ssh import keeper
-from manyhands.clusters.launch.ssh.folder_copy import FolderCopy
 from manyhands.clusters.launch.ssh.host_list import SshHost
-from manyhands.utils.errors import UserError
 from manyhands.utils.system import processes
 from manyhands.utils.system.threads import in_background
 
@@ -37,8 +36,7 @@ class SharedOutput:
         with self._lock, suppress(OSError):  # even if nobody reads on, the host must be able to write
             if NOTICE.match(line) and self._first_hosts.setdefault(line, host) != host:
                 return
-            stream.write(f"[{host.name}] {line}\n")
-            stream.flush()
+            print(f"[{host.name}] {line}\n", end="", file=stream, flush=True)
 
 
 class HostFailure(NamedTuple):
@@ -48,18 +46,23 @@ class HostFailure(NamedTuple):
 
 
 class KeeperConnection:
-    """Starts a keeper with a ``command``, prints its output, and keeps its other events in attributes.
+    """Starts a keeper with a ``command`` and an ``order``, prints its output, and keeps its other events in attributes.
 
     Another thread sets these, and then calls ``on_news``.
     """
 
     def __init__(
-        self, host: SshHost, command: Sequence[str], output: SharedOutput, on_news: Callable[[], None]
+        self,
+        host: SshHost,
+        command: Sequence[str],
+        order: keeper.KeeperOrder,
+        output: SharedOutput,
+        on_news: Callable[[], None],
     ) -> None:
-        self.host, self._output, self._on_news = host, output, on_news
+        self.host, self._order, self._output, self._on_news = host, order, output, on_news
         self.is_checked = self.is_started = False
-        self.client_address = self.hostname = ""
-        """the address from which the host sees ssh come, and what it calls itself"""
+        self.client_address = self.machine = ""
+        """the address from which the host sees ssh come, and a text that tells it from other machines"""
         self.copy_folder = ""
         self.store: tuple[str, int] | None = None
         self.failure: HostFailure | None = None
@@ -84,25 +87,13 @@ class KeeperConnection:
         """The last lines that the command has written to standard error."""
         return b"".join(self._complaints.copy()).decode(errors="replace")
 
-    def send(self, message: object) -> None:
-        self._write(json.dumps(message).encode() + b"\n")
-
-    def send_files(self, copy: FolderCopy) -> None:
+    def send_files(self, packed: bytes) -> None:
         """Begin to send them, in another thread."""
-
-        def send() -> None:
-            assert self._process.stdin
-            try:
-                copy.send(self._process.stdin)
-            except UserError as error:
-                self.failure = HostFailure(time.monotonic(), str(error))
-                self._hang_up()
-
-        in_background(send)  # if the pipe breaks, the keeper or ssh says why
+        in_background(lambda: self._write(packed))
 
     def start(self, start: keeper.Start) -> None:
         self.is_started = True
-        self.send(start)
+        self._send(start)
 
     def stop(self) -> None:
         """Let the script save and end."""
@@ -122,21 +113,23 @@ class KeeperConnection:
         self._hang_up()
         self._listening.join(2)
 
-    def _write(self, line: bytes) -> None:
+    def _send(self, message: object) -> None:
+        self._write(json.dumps(message).encode() + b"\n")
+
+    def _write(self, content: bytes) -> None:
         assert self._process.stdin
-        with suppress(OSError):  # `_listen` notices that the keeper has gone
-            os.write(self._process.stdin.fileno(), line)
+        keeper.write_unless_gone(self._process.stdin.fileno(), content)  # `_listen` notices if the keeper has gone
 
     def _hang_up(self) -> None:
         processes.end_group(self._process)  # with the user's ProxyCommand
 
     def _listen(self) -> None:
         for line in self._process.stdout or ():
-            _, mark, event = line.partition(keeper.MARK)
-            if mark and event.endswith(b"\n"):
+            event = line.partition(keeper.MARK)[2]
+            with suppress(json.JSONDecodeError, UnicodeDecodeError):  # the login's output, or a line that breaks off
                 self._note(*json.loads(event))
+        status = processes.wait_and_end_group(self._process)  # under nohup, a ProxyCommand would outlive its ssh
         if not self.has_ended:
-            status = self._process.wait()
             with suppress(TimeoutError):
                 self._complaining.result(1)
             self.is_lost = True
@@ -147,8 +140,10 @@ class KeeperConnection:
             case "out" | "err":
                 self._output.print(self.host, content, is_error=kind == "err")
                 return
+            case "ready":  # until now, a shell that the login has started might have read the order
+                self._send([__version__, self._order])
             case "checked":
-                self.client_address, self.hostname = content
+                self.client_address, self.machine = content
                 self.is_checked = True
             case "copied":
                 self.copy_folder = content

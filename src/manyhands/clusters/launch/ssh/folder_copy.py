@@ -1,5 +1,6 @@
-"""``--copy``: chooses the files of the script's folder, sends them, and writes them into a new folder on a host."""
+"""``--copy``: chooses the files of the script's folder, packs them, and writes them into a new folder on a host."""
 
+import io
 import json
 import os
 import shutil
@@ -109,8 +110,18 @@ class FolderCopy:
             ".gitignore or move it, and bring it to the hosts yourself if the script needs it"
         )
 
-    def send(self, stream: IO[bytes]) -> None:
-        """Write all entries for `receive`. Raises BrokenPipeError if the host has gone."""
+    def python_path(self, own_path: str) -> str:
+        """Return the PYTHONPATH for the working folder of a copy. Its entries lead to the copied files."""
+        copied = {self._root / entry.path for entry in self._entries}
+        entries = []
+        for entry in own_path.split(os.pathsep):
+            path = Path(os.path.realpath(entry))
+            entries.append(os.path.relpath(path) if path in copied else entry)
+        return os.pathsep.join(entries)
+
+    def pack(self) -> bytes:
+        """Return all entries for `receive`. They are read once, so that all hosts get the same."""
+        stream = io.BytesIO()
         for entry in self._entries:
             content = b""
             if stat.S_ISREG(entry.mode):
@@ -121,7 +132,7 @@ class FolderCopy:
             stream.write(json.dumps(entry._replace(size=len(content))).encode() + b"\n")
             stream.write(content)
         stream.write(b"null\n")
-        stream.flush()
+        return stream.getvalue()
 
 
 def _unreadable(error: OSError) -> UserError:
@@ -163,11 +174,11 @@ def make_new_folder(name: str) -> Path:
     """Make an empty folder for a copy, with a name that no other has had."""
     copies = Path.home() / COPIES
     copies.mkdir(exist_ok=True)
-    return Path(mkdtemp(prefix=f"{name[:80]}-{time.strftime('%Y%m%d-%H%M%S')}-", dir=copies))
+    return Path(mkdtemp(prefix=f"{name[:50]}-{time.strftime('%Y%m%d-%H%M%S')}-", dir=copies))
 
 
 def receive(stream: IO[bytes], root: Path) -> None:
-    """Write what `FolderCopy.send` has sent into a new folder. Raises EOFError if that breaks off."""
+    """Write the result of `FolderCopy.pack` into a new folder. Raises EOFError if that breaks off."""
     while (header := stream.readline()) != b"null\n":
         if not header.endswith(b"\n"):
             raise EOFError

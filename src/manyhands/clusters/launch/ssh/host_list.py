@@ -9,7 +9,7 @@ from manyhands.utils.config.text_files import as_utf8
 from manyhands.utils.errors import UserError
 
 USER, NAME, IPV6 = r"(\w[\w.@+-]*@)?", r"\w[\w.-]*", r"([\da-fA-F]{0,4}:){2,7}[\da-fA-F.]*(%[\w.-]+)?"
-DESTINATION = re.compile(rf"{USER}({NAME}|{IPV6})|ssh://{USER}({NAME}|\[{IPV6}\])(:\d+)?", re.ASCII)
+DESTINATION = re.compile(rf"{USER}({NAME}|{IPV6})|ssh://{USER}({NAME}|\[{IPV6}\])(:(?P<port>\d{{1,5}}))?", re.ASCII)
 """nothing that ssh could take for an option, or that a shell would interpret in the user's ProxyCommand"""
 MOST_SLOTS, SSH_PORT = 512, 22
 MOST_HOSTS = 300
@@ -87,7 +87,8 @@ def _read_host(entry: str, where: str) -> SshHost:
         if setting[1] in slots:
             raise UserError(f"{where} gives {setting[1]} twice: remove one")
         slots[setting[1]] = int(setting[2])
-    if destination.isdigit() or not DESTINATION.fullmatch(destination):
+    parts = DESTINATION.fullmatch(destination)
+    if not parts or destination.isdigit() or not 0 < int(parts["port"] or SSH_PORT) < 2**16:
         raise UserError(f"{where} has '{destination:.60}', which is no host: write one as lab1, me@lab1 or 10.0.0.2")
     count = slots.get("slots", max(slots.values(), default=None))
     if count is not None and not 1 <= count <= MOST_SLOTS:

@@ -4,6 +4,7 @@ Both talk in lines of JSON, over standard input and output. So no shell sees a p
 
 | the supervisor sends | the keeper answers |
 |---|---|
+| | ``ready`` |
 | the `KeeperOrder` | ``checked``, or ``failed`` |
 | the files, if it copies any | ``copied``, or ``failed`` |
 | the `Start` | ``out`` and ``err`` for each line of output, the events of `Supervision`, and at last ``ended`` |
@@ -18,18 +19,20 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
+from concurrent.futures import wait
 from contextlib import ExitStack, suppress
 from functools import partial
 from importlib.util import find_spec
 from math import inf
+from tempfile import TemporaryDirectory
 from typing import IO, Any, NamedTuple
 
 from manyhands import __version__
 from manyhands.clusters.launch import supervision
 from manyhands.clusters.launch.ssh import folder_copy
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import main_module, processes, signals
+from manyhands.utils.system import main_module, network, processes, signals
+from manyhands.utils.system.threads import in_background
 
 MODULE = "manyhands.clusters.launch.ssh.keeper"
 MARK = b"manyhands-keeper "
@@ -47,8 +50,8 @@ LONGEST_LINE = 1 << 20
 class KeeperOrder(NamedTuple):
     """What a host must have to take part."""
 
-    folder: str
-    """in which the script runs; for a copy, relative to that"""
+    folders: list[str]
+    """the paths under which a host may know the working folder; for a copy, one path relative to that"""
     script: str
     is_module: bool
     copy_name: str
@@ -75,6 +78,7 @@ class HostKeeper:
             with ExitStack() as unless_started:
                 order = self._prepare(unless_started)
                 start = Start(*self._read())
+                scratch = _make_scratch()
                 unless_started.pop_all()
         except EOFError:
             return
@@ -82,7 +86,9 @@ class HostKeeper:
             self._tell("failed", [str(error), 0.0])
             self._tell("ended", 2)
         else:
-            self._tell("ended", self._launch(order, start))
+            with scratch:
+                status = self._launch(order, start, scratch.name)
+            self._tell("ended", status)
 
     def _read(self) -> Any:
         line = self._orders.readline()
@@ -92,15 +98,14 @@ class HostKeeper:
 
     def _tell(self, kind: str, content: object) -> None:
         """Send an event, or drop it if the supervisor has gone: the script may still print while it saves."""
-        rest = MARK + json.dumps([kind, content]).encode() + b"\n"
-        with self._sending, suppress(OSError):
-            while rest:
-                rest = rest[os.write(1, rest) :]
+        with self._sending:
+            write_unless_gone(1, MARK + json.dumps([kind, content]).encode() + b"\n")
 
     # ---- before the start
 
     def _prepare(self, unless_started: ExitStack) -> KeeperOrder:
         """Check this host, and go to the script's folder."""
+        self._tell("ready", None)
         version, fields = self._read()
         if version != __version__:
             raise UserError(f"{sys.executable} has manyhands {__version__}: install {version} there, or give --python")
@@ -110,7 +115,8 @@ class HostKeeper:
         if not order.copy_name:
             _enter_own_folder(order)
         client = os.environ.get("SSH_CONNECTION", "").partition(" ")[0]
-        self._tell("checked", [client, socket.gethostname()])
+        machine = " ".join([socket.gethostname(), *sorted(network.own_addresses())])
+        self._tell("checked", [client, machine])
         if order.copy_name:
             self._enter_copy(order, unless_started)
             self._tell("copied", os.getcwd())
@@ -123,8 +129,9 @@ class HostKeeper:
             root = folder_copy.make_new_folder(order.copy_name)
             unless_started.callback(shutil.rmtree, root, ignore_errors=True)
             folder_copy.receive(self._orders, root)
-            (root / order.folder).mkdir(parents=True, exist_ok=True)
-            os.chdir(root / order.folder)
+            folder = root / order.folders[0]
+            folder.mkdir(parents=True, exist_ok=True)
+            os.chdir(folder)
         except OSError as error:
             raise UserError(
                 f"cannot write the copy into ~/{folder_copy.COPIES} ({error.strerror}): check that folder and the disk"
@@ -132,16 +139,17 @@ class HostKeeper:
 
     # ---- the job
 
-    def _launch(self, order: KeeperOrder, start: Start) -> int:
+    def _launch(self, order: KeeperOrder, start: Start, scratch: str) -> int:
         """Return the exit code of ``launch``, once none of its processes is left."""
         processes.adopt_orphans()
         signals.on_any_request_to_end(self._must_stop.set)
-        (events, to_events), (out, to_out), (err, to_err) = os.pipe(), os.pipe(), os.pipe()
+        (out, to_out), (err, to_err) = os.pipe(), os.pipe()
+        events, to_events = (end.detach() for end in socket.socketpair())
         variables = {
             "PATH": os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)]),
             "PWD": os.getcwd(),
             **order.variables,
-            supervision.VARIABLE: json.dumps(supervision.Supervision(start.name, start.place, to_events)),
+            supervision.VARIABLE: json.dumps(supervision.Supervision(start.name, start.place, to_events, scratch)),
         }
         launch = subprocess.Popen(
             [sys.executable, "-P", "-m", "manyhands", "launch", *start.arguments],
@@ -154,16 +162,16 @@ class HostKeeper:
         for pipe in (to_events, to_out, to_err):
             os.close(pipe)
         relays = [
-            _start_thread(partial(self._relay_events, os.fdopen(events, "rb"))),
-            _start_thread(partial(self._relay_output, out, "out")),
-            _start_thread(partial(self._relay_output, err, "err")),
+            in_background(partial(self._relay_events, os.fdopen(events, "rb"))),
+            in_background(partial(self._relay_output, out, "out")),
+            in_background(partial(self._relay_output, err, "err")),
         ]
-        _start_thread(self._follow_orders)
-        _start_thread(partial(self._stop_when_asked, launch, order.grace))
+        in_background(self._follow_orders)
+        in_background(partial(self._stop_when_asked, launch, order.grace))
         processes.wait_among_orphans(launch)
         processes.end_descendants(LEFTOVERS)
-        for relay in relays:
-            relay.join(LEFTOVERS)
+        while wait(relays, LEFTOVERS).not_done and self._sending.locked():
+            pass  # the user's pager, or a slow link, has not taken the last lines yet
         return launch.returncode
 
     def _follow_orders(self) -> None:
@@ -196,23 +204,34 @@ class HostKeeper:
                 self._tell(kind, line.rstrip("\r\n"))
 
 
+def write_unless_gone(pipe: int, content: bytes) -> None:
+    """Write all of it, or drop it if the reader has gone."""
+    rest = memoryview(content)
+    with suppress(OSError):
+        while rest:
+            rest = rest[os.write(pipe, rest) :]
+
+
 def _enter_own_folder(order: KeeperOrder) -> None:
+    folder = next(filter(os.path.isdir, order.folders), order.folders[0])
     try:
-        os.chdir(order.folder)
+        os.chdir(folder)
     except OSError as error:
         raise UserError(
-            f"cannot enter the folder {order.folder} ({error.strerror}): add --copy, or put the script there"
+            f"cannot enter the folder {folder} ({error.strerror}): add --copy, or put the script there"
         ) from None
+    sys.path += os.environ.get("PYTHONPATH", "").split(os.pathsep)  # Python took relative entries from the home
     if order.is_module and not main_module.may_be_module(order.script):
         raise UserError(f"there is no module '{order.script}': install it there, or add --copy")
     if not order.is_module and not os.path.isfile(order.script):
         raise UserError(f"there is no script {os.path.abspath(order.script)}: add --copy, or put it there")
 
 
-def _start_thread(work: Callable[[], None]) -> threading.Thread:
-    thread = threading.Thread(target=work, daemon=True)
-    thread.start()
-    return thread
+def _make_scratch() -> TemporaryDirectory[str]:
+    try:
+        return TemporaryDirectory(prefix="manyhands-keeper-", ignore_cleanup_errors=True)
+    except OSError as error:
+        raise UserError(f"cannot make a temporary folder ({error.strerror}): check /tmp and its disk") from None
 
 
 if __name__ == "__main__":

@@ -15,10 +15,9 @@ from ipaddress import ip_address
 from math import inf
 from typing import Protocol
 
-from manyhands import __version__
 from manyhands.clusters.launch.addresses import name_some
 from manyhands.clusters.launch.ssh import keeper
-from manyhands.clusters.launch.ssh.client import KEEPER, Obstacle, SshClient, leads_to_this_machine
+from manyhands.clusters.launch.ssh.client import KEEPER, Obstacle, SshClient, last_complaint, leads_to_this_machine
 from manyhands.clusters.launch.ssh.connection import HostFailure, KeeperConnection, SharedOutput
 from manyhands.clusters.launch.ssh.folder_copy import COPIES, FolderCopy
 from manyhands.clusters.launch.ssh.host_list import SshHost
@@ -28,8 +27,8 @@ from manyhands.utils.system import network, signals, terminal
 from manyhands.utils.system.processes import cause_of_end
 from manyhands.utils.system.threads import in_background
 
-LOOKUP = 2.0
-"""seconds to find out which of the names stands for this machine"""
+LOOKUP, CONNECTING = 0.1, 0.7
+"""shares of ``--wait``: to find out which of the names stands for this machine, and for the others to answer"""
 
 
 class LaunchArguments(Protocol):
@@ -41,12 +40,12 @@ class LaunchArguments(Protocol):
     def of_other(self, host: SshHost, store: tuple[str, int]) -> list[str]: ...
 
 
-def with_this_machine_first(hosts: Sequence[SshHost]) -> list[SshHost]:
+def with_this_machine_first(hosts: Sequence[SshHost], patience: float) -> list[SshHost]:
     """Return all hosts of the job. A host file usually lists this machine too, which must not take part twice."""
     if not shutil.which("ssh"):
         raise UserError("--ssh needs the program ssh: install OpenSSH's client, or use --hosts and --join")
     lookups = {host: in_background(partial(leads_to_this_machine, host)) for host in hosts}
-    wait(lookups.values(), LOOKUP)
+    wait(lookups.values(), LOOKUP * patience)
     own = [host for host, lookup in lookups.items() if lookup.done() and lookup.result()]
     first = own[0] if own else SshHost(socket.gethostname().partition(".")[0])
     return [first, *(host for host in hosts if host not in own)]
@@ -101,19 +100,35 @@ class Supervisor:
         job, (here, *others) = self._job, self._job.hosts
         if others:
             self._say(f"connecting to {name_some([host.name for host in others])}")
-        remote_order = job.order
-        if job.copy:
-            remote_order = job.order._replace(folder=job.copy.working_folder, copy_name=job.copy.folder.name)
+        else:
+            terminal.warn([f"{here.name} is this machine, so the job has no other host"], always=True)
+        remote_order = _order_for_copy(job.order, job.copy) if job.copy else job.order
         self._add(here, [sys.executable, *KEEPER], job.order)
         for host in others:
             self._add(host, job.client.command(host), remote_order)
-        remotes = self._connections[1:]
-        self._wait_until(lambda: all(host.is_checked or host.has_ended for host in remotes), 0.7 * job.client.wait)
-        self._refuse([host for host in remotes if host.has_ended or not host.is_checked])
+        first, *remotes = self._connections
+        seconds = CONNECTING * job.client.wait
+        self._wait_until(lambda: all(host.is_checked or host.has_ended for host in remotes), seconds)
+        self._wait_until(lambda: first.is_checked or first.has_ended)
+        self._refuse([host for host in self._connections if host.has_ended or not host.is_checked])
+        self._warn_of_twins()
 
     def _add(self, host: SshHost, command: Sequence[str], order: keeper.KeeperOrder) -> None:
-        self._connections.append(KeeperConnection(host, command, self._output, self._news.set))
-        self._connections[-1].send([__version__, order])
+        try:
+            self._connections.append(KeeperConnection(host, command, order, self._output, self._news.set))
+        except OSError as error:
+            raise UserError(
+                f"cannot start {command[0]} for {host.name} ({error.strerror}): check that program, and 'ulimit -a'"
+            ) from None
+
+    def _warn_of_twins(self) -> None:
+        names_by_machine = defaultdict(list)
+        for connection in self._connections:
+            names_by_machine[connection.machine].append(connection.host.destination)
+        for names in names_by_machine.values():
+            if len(names) > 1:
+                warning = f"{name_some(names)} are one machine, so their processes share its devices: name it once"
+                terminal.warn([warning], always=True)
 
     def _copy(self, copy: FolderCopy) -> None:
         remotes = self._connections[1:]
@@ -123,8 +138,9 @@ class Supervisor:
         if copy.left_out:
             line += f", without {name_some(copy.left_out, most=6)}"
         self._say(line)
+        packed = copy.pack()
         for connection in remotes:
-            connection.send_files(copy)
+            connection.send_files(packed)
         self._wait_until(lambda: all(host.copy_folder or host.has_ended for host in remotes))
         self._refuse([host for host in remotes if host.has_ended])
         self._say(f"{remotes[0].host.name} works in {remotes[0].copy_folder}")
@@ -154,7 +170,7 @@ class Supervisor:
         """Start this machine first, because the others need the port of its store."""
         first, *remotes = self._connections
         arguments = self._job.arguments
-        first.start(keeper.Start(arguments.of_first(first.host, _own_address(remotes)), first.host.name, 0))
+        first.start(keeper.Start(arguments.of_first(first.host, _own_address(first, remotes)), first.host.name, 0))
         self._wait_until(lambda: first.store or first.has_ended)
         if first.store:
             for place, remote in enumerate(remotes, 1):
@@ -206,14 +222,21 @@ class Supervisor:
         return f"{cause.host.name}: {_failure_of(cause).message}"
 
 
-def _own_address(remotes: Sequence[KeeperConnection]) -> str:
+def _order_for_copy(order: keeper.KeeperOrder, copy: FolderCopy) -> keeper.KeeperOrder:
+    variables = order.variables.copy()
+    if path := os.environ.get("PYTHONPATH"):
+        variables["PYTHONPATH"] = copy.python_path(path)
+    return order._replace(folders=[copy.working_folder], copy_name=copy.folder.name, variables=variables)
+
+
+def _own_address(first: KeeperConnection, remotes: Sequence[KeeperConnection]) -> str:
     """Return the private address of this machine from which all hosts see ssh come; empty if there is no such one."""
     seen = {remote.client_address for remote in remotes}
     if len(seen) != 1 or not seen <= network.own_addresses():
         return ""
     address = ip_address(seen.pop())
     if address.is_loopback:  # a tunnel looks the same
-        are_all_here = all(remote.hostname == socket.gethostname() for remote in remotes)
+        are_all_here = all(remote.machine == first.machine for remote in remotes)
         return network.LOOPBACK if are_all_here else ""
     has_chosen_network = os.environ.get("GLOO_SOCKET_IFNAME") not in (None, "", network.loopback_interface())
     if has_chosen_network or address.is_global or address.version == 6:
@@ -226,6 +249,6 @@ def _failure_of(connection: KeeperConnection) -> HostFailure:
         return connection.failure
     cause = cause_of_end(connection.status)
     if connection.is_lost:
-        reason = (connection.complaints.strip().splitlines() or [cause])[-1]
+        reason = last_complaint(connection.complaints) or cause
         return HostFailure(-inf, f"the connection is lost ({reason}): check the machine, and start the job again")
     return HostFailure(connection.ended_at, f"launch was ended there ({cause})")
