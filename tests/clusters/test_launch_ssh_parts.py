@@ -24,8 +24,9 @@ from manyhands.utils.errors import UserError
     ],
     ids=["deepspeed", "open mpi", "mpich", "colons"],
 )
-def test_host_files(text, hosts, tmp_path):
-    (tmp_path / "hosts").write_bytes(text.encode())
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_host_files(text, hosts, encoding, tmp_path):
+    (tmp_path / "hosts").write_bytes(text.encode(encoding))
     assert read_hosts(str(tmp_path / "hosts")) == hosts
 
 
@@ -35,6 +36,12 @@ def test_host_files(text, hosts, tmp_path):
         ("a,-oProxyCommand=x", "which is no host"),
         ("a;b", "which is no host"),
         ("$(b)@a", "which is no host"),
+        ("lab[1-4]", "which is no host"),
+        ("lab1,2", "'2', which is no host"),
+        ("ssh://a:99999", "which is no host"),
+        ("lab1:two", "which is no host"),
+        ("a:2 slots=3", "slots twice"),
+        pytest.param(",".join(f"a{number}" for number in range(301)), "at most 300 hosts", id="many"),
         ("a b", "has 'b' after a host"),
         ("a:2222", "write ssh://a:2222"),
         ("a:22", "write ssh://a:22"),
@@ -49,6 +56,12 @@ def test_wrong_hosts_are_refused(text, expected):
         read_hosts(text)
 
 
+def test_a_long_host_file_is_not_cut(tmp_path):
+    (tmp_path / "hosts").write_text(f"a\n{'#' * 1_000_000}\nb")
+    with pytest.raises(UserError, match="too large"):
+        read_hosts(str(tmp_path / "hosts"))
+
+
 def write(folder, files):
     for name, content in files.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
@@ -57,11 +70,9 @@ def write(folder, files):
 
 def copied(script, target):
     """Return the copy, and the files that arrive."""
-    copy, stream = folder_copy.FolderCopy(script), io.BytesIO()
-    copy.send(stream)
-    stream.seek(0)
+    copy = folder_copy.FolderCopy(script)
     target.mkdir()
-    folder_copy.receive(stream, target)
+    folder_copy.receive(io.BytesIO(copy.pack()), target)
     return copy, {path.relative_to(target).as_posix() for path in target.rglob("*") if path.is_file()}
 
 
