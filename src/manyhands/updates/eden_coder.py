@@ -59,7 +59,7 @@ class EdenCoder:
         return seeds.entropy(self.seed, "eden", self.worker, step)
 
     def seed_of_means(self, step: int) -> int:
-        """Return the seed for the way back. It is the same for all slices, so one process can code them together."""
+        """Return the seed for the way back. It does not depend on the worker, so one process can code all slices."""
         return seeds.entropy(self.seed, "eden", "means", step)
 
     def is_exact(self, number: int) -> bool:

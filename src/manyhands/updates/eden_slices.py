@@ -117,7 +117,7 @@ class _Trip:
         self._whole.decode_mean(torch.cat([shares[0], *sections], dim=1), numbers, numbers)
 
     def decode(self, messages: Tensor, numbers: Tensor) -> None:
-        """Write the numbers in the messages of all slices, which may come from different workers."""
+        """Write the numbers in the messages of all slices, each of which may have a seed of its own."""
         start = 0
         for owner, message in enumerate(messages[None].split_with_sizes(self.lengths, dim=1)):
             if self.lengths[owner]:

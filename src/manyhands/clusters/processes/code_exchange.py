@@ -41,7 +41,7 @@ class HostGroups(NamedTuple):
         return self.first_ranks if self.own_host.rank() == 0 else None
 
 
-class Parcel(NamedTuple):
+class CodeParcel(NamedTuple):
     """A part of this host's gradient, with all that its coding needs."""
 
     part: Part
@@ -98,7 +98,7 @@ class CodeExchange:
         self._started = 0
         self._threads = SpareThreads()
 
-    def start(self, parcel: Parcel) -> Callable[[], object]:
+    def start(self, parcel: CodeParcel) -> Callable[[], object]:
         """Begin to replace a part by its mean, without a wait for other ranks. Return what completes that."""
         if not (between := self._between):
             return partial(self._complete, parcel, partial(parcel.empty, sum(parcel.lengths[-1])))
@@ -120,7 +120,7 @@ class CodeExchange:
         del self._channels[self._started :]
         self._started = 0
 
-    def _channels_for(self, group: dist.ProcessGroup, parcel: Parcel) -> list[Channel]:
+    def _channels_for(self, group: dist.ProcessGroup, parcel: CodeParcel) -> list[Channel]:
         """Those of the last pass have their receives posted. Other bits or buckets need new ones."""
         place, lengths = self._started, parcel.lengths
         self._started += 1
@@ -130,7 +130,7 @@ class CodeExchange:
             self._channels[place : place + 1] = [(lengths, [Channel(group, trip) for trip in incoming])]
         return self._channels[place][1]
 
-    def _complete(self, parcel: Parcel, arrival: Arrival) -> None:
+    def _complete(self, parcel: CodeParcel, arrival: Arrival) -> None:
         """This runs in autograd's thread, so all ranks make their collective operations in the same order."""
         messages = to_device(arrival(), parcel.vector.device)
         if own_host := self._own_host:
@@ -143,7 +143,7 @@ def sends_directly(group: dist.ProcessGroup, device: torch.device) -> bool:
     return device.type == "cpu" or dist.get_backend(group) == "gloo"
 
 
-def _send_directly(host: int, channels: list[Channel], parcel: Parcel, message: Tensor) -> Tensor:
+def _send_directly(host: int, channels: list[Channel], parcel: CodeParcel, message: Tensor) -> Tensor:
     """The path for Gloo. Its collectives would need a round trip for each hop, and only two can run at once."""
     turns = [channel.begin_turn() for channel in channels]
     if isinstance(parcel.part, SlicedPart):
@@ -153,7 +153,7 @@ def _send_directly(host: int, channels: list[Channel], parcel: Parcel, message: 
     return turns[-1].result()
 
 
-def _start_collectives(group: dist.ProcessGroup, parcel: Parcel) -> Arrival:
+def _start_collectives(group: dist.ProcessGroup, parcel: CodeParcel) -> Arrival:
     """The path for NCCL. Only the GPU waits, and a stream of its own averages the slice, beside the backward pass."""
     message, arrived = parcel.encode(), parcel.empty(sum(parcel.lengths[-1]))
     if isinstance(parcel.part, SlicedPart):

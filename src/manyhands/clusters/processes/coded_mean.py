@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from manyhands.clusters.processes.accumulation import Accumulation
-from manyhands.clusters.processes.code_exchange import CodeExchange, HostGroups, Parcel
+from manyhands.clusters.processes.code_exchange import CodeExchange, CodeParcel, HostGroups
 from manyhands.clusters.processes.mean_check import MeanCheck
 from manyhands.nodes.node import Node
 from manyhands.tasks.shapes import hooks_on
@@ -97,12 +97,12 @@ class CodedMean:
         code_kernels(vector)  # so that no two threads load them
         parts, seeds = coder.parts(numbers, strides), (coder.seed_of(step), coder.seed_of_means(step))
         for part in parts:
-            parcel = Parcel(part, len(self._node.workers), vector, notes, *seeds, on_arrival)
+            parcel = CodeParcel(part, len(self._node.workers), vector, notes, *seeds, on_arrival)
             self._run_in_order(partial(self._send, parcel), waits=self._lacks_room(parcel.held_bytes))
         self._after_exchanges(partial(self.accumulation.add_back, numbers, gradients, notes))
         return parts
 
-    def _send(self, parcel: Parcel) -> None:
+    def _send(self, parcel: CodeParcel) -> None:
         while self._lacks_room(parcel.held_bytes):
             self._under_way.popleft()[1]()
         self._under_way.append((parcel.held_bytes, self._exchange.start(parcel)))
