@@ -51,6 +51,8 @@ class DropInChooser(StrategyChooser):
     """Chooses exact DDP, compressed gradients or streaming SGD, and prefers them in this order."""
 
     _follows_ddp = True
+    _is_preliminary = False
+    """whether the latest trial has begun before the shares of ``--balance``. Its choice holds until they apply"""
 
     @cached_property
     def facts(self) -> ScriptFacts:
@@ -73,9 +75,10 @@ class DropInChooser(StrategyChooser):
         self._run(STREAMING)
 
     def _time_step(self) -> None:
-        if self.facts.awaits_shares:
-            return
         if not self._moments:
+            if self._is_preliminary and self.facts.awaits_shares:
+                return
+            self._is_preliminary = self.facts.awaits_shares and not self.choice
             self._first_sample = self._sample()
         super()._time_step()
 
@@ -108,7 +111,8 @@ class DropInChooser(StrategyChooser):
         if _drift_apart(told) and not self._streams:
             if choice.strategy.startswith(STREAMING_SGD):
                 return replace(choice, reason="the hosts have resumed from optimizers that differ")
-            notify(DRIFTING)
+            if not self._is_preliminary:
+                notify(DRIFTING)
         unhindered = choose(replace(conditions, allowed=conditions.allowed | {STREAMING_SGD}, free_memory=None))
         if unhindered.strategy == choose(conditions).strategy:
             return choice
@@ -118,6 +122,12 @@ class DropInChooser(StrategyChooser):
     def _needs_another_trial(self, choice: StrategyChoice, told: Sequence[Mapping[str, Any]]) -> bool:
         """A script that accumulates without ``no_sync`` shows its habits only after many backward passes."""
         begins_streaming = choice.strategy.startswith(STREAMING_SGD) and not self._streams
+        if self._is_preliminary:  # shorter steps will need at least as much compression
+            if not begins_streaming:
+                self._run(choice.strategy)
+            elif COMPRESSED in self._allowed(told):
+                self._run(TWO_BITS)
+            return True
         return begins_streaming and min(rank["updates"] for rank in told) < FEWEST_UPDATES
 
     def _adopt(self, choice: StrategyChoice) -> None:
