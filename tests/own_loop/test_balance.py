@@ -1,7 +1,8 @@
 """``launch --balance``, against a plain loop with the whole batch. The second host is three times slower."""
 
 import time
-from itertools import count
+from itertools import chain, count, pairwise
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -13,9 +14,12 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from ddp_scripts import IMPORTED
 from hosts import on_hosts, own_rank
+from manyhands.own_loop import choosing
 from manyhands.own_loop.balance.epoch import divide
 from manyhands.own_loop.balance.speeds import Measurement, ShareSearch
 from manyhands.own_loop.drop_in.replacement import balance_batches, replace_ddp
+from manyhands.own_loop.link import WorkersLink
+from manyhands.strategies.auto import StrategyChoice
 
 SAMPLES, TOTAL, EPOCHS = range(32 * 17 + 12), 32, 2
 DATA = torch.randn(len(SAMPLES), 5, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
@@ -59,6 +63,10 @@ class Clock:
         self.now += len(indices) * 10**6 * (3 if own_rank() >= dist.get_world_size() / 2 else 1)
 
 
+def read_ahead(loader):
+    return (batch for batch, _ in pairwise(chain(loader, [None])))
+
+
 def script(habit, shares=(), strategy="all-reduce", new_model=new_model, total=TOTAL):
     replace_ddp(strategy)
     balance_batches(shares)
@@ -79,7 +87,7 @@ def script(habit, shares=(), strategy="all-reduce", new_model=new_model, total=T
         model.train(habit != "other modes" or rank == 0)
         sampler.set_epoch(epoch)
         seen.append([])
-        for indices in loader:
+        for indices in read_ahead(loader) if habit == "reads ahead" else loader:
             if (habit == "skips" and len(indices) != size) or ("skips smaller" in habit and len(indices) < size):
                 continue
             clock.work(indices)
@@ -109,6 +117,42 @@ def test_measured_shares_give_the_weights_of_one_host(habit, tmp_path):
     ranks = on_hosts(tmp_path, script, habit, imported=IMPORTED)
     check(ranks, (24, 8), alone())
     assert "--shares 24,8" in ranks[0].printed
+
+
+@slow
+def test_a_script_that_reads_ahead_is_divided_after_it_has_taken_a_short_batch(tmp_path):
+    for rank, size in zip(on_hosts(tmp_path, script, "reads ahead", imported=IMPORTED), (24, 8), strict=True):
+        weights, (first, second) = rank.result
+        assert_close(weights, alone(), atol=1e-6, rtol=0)
+        assert (len(first[-2]), len(second[-2])) == (16, size)
+        assert rank.printed.count("reads ahead") == 1
+
+
+def with_auto():
+    """The steps after which auto sets a strategy. It wants four bits for equal batches, and two for divided ones."""
+    changes, run = [], choosing.StrategyChooser._run
+
+    def choose(conditions):
+        strategy = f"all-reduce:compression=eden:{4 if conditions.step_seconds > 0.04 else 2}"
+        return StrategyChoice(strategy=strategy, reason="", seconds_per_step=conditions.step_seconds, worth=1)
+
+    def note(chooser, strategy):
+        changes.append((chooser._node.done, strategy.rpartition("=")[2]))
+        run(chooser, strategy)
+
+    with (
+        patch.multiple(choosing, choose=choose, measure_link=lambda *_: WorkersLink(1e4, 0, 0.04)),
+        patch.object(choosing.StrategyChooser, "_run", note),
+    ):
+        script("plain", strategy="auto")
+    return changes
+
+
+@slow
+def test_auto_compresses_as_early_as_usual_and_chooses_again_for_the_shares(tmp_path):
+    for rank in on_hosts(tmp_path, with_auto, imported=IMPORTED):
+        assert rank.result == [(4, "eden:4"), (10, "eden:2")]
+        assert rank.printed.count("auto chose") == 1
 
 
 @slow
@@ -288,6 +332,10 @@ def test_proportional_costs_need_one_change():
 
 def test_fixed_costs_are_fitted_from_the_first_trial():
     assert set(searched([100, 100], [1, 3])[1:]) == {(192, 64)}
+
+
+def test_the_fit_of_a_trial_corrects_even_a_small_error():
+    assert searched([3, 3], [0.6, 1.5], 120)[:2] == [(170, 70), (172, 68)]
 
 
 def test_hosts_with_a_fixed_step_time_return_to_equal_batches_for_good():

@@ -44,9 +44,12 @@ LOSSES = dict.fromkeys(["mean", "two views", "time first", "list of samples", "t
 LOSSES |= dict.fromkeys(["penalty", "two models"], True)
 LOSSES |= dict.fromkeys(["total count", "async count", "functional count", "count in subgroup", "gathered"], False)
 LOSSES |= dict.fromkeys(["neighbour", "own samples too", "joined with own samples", "cut in two"], False)
-HABITS = dict.fromkeys(["none", "accumulates", "logs", "barrier", "peeks", "validates", "scores"], True)
+HABITS = dict.fromkeys(["none", "accumulates", "logs", "logs much", "barrier", "peeks", "validates", "scores"], True)
 HABITS |= dict.fromkeys(["center", "skips other sizes", "breaks at other size", "scores in training mode"], False)
 HABITS |= dict.fromkeys(["skips smaller", "breaks at smaller", "skips some", "limits its epochs", "late center"], False)
+HABITS |= dict.fromkeys(["center of one number", "skips tiny", "sums each sample", "sums own gradient"], False)
+BY_SIZE = ["skips other sizes", "breaks at other size", "skips smaller", "breaks at smaller", "skips tiny"]
+READING_AHEAD = ["reads ahead", "in threes", "thread"]
 
 
 class Script(NamedTuple):
@@ -58,19 +61,19 @@ class Script(NamedTuple):
     @property
     def must_be_divided(self):
         # With such loaders, nothing shows whether a sum after one batch's pass is for the next batch.
-        hides_batch = self.loader in ("in threes", "thread") and self.habit == "logs"
+        hides_batch = self.loader in ("in threes", "thread") and self.habit.startswith("logs")
         # A second pass then looks like the first on the next batch, at a rank for which both have the same size.
         hides_batch |= self.reads_ahead and self.loss in ("two passes", "two models")
         return LOADERS[self.loader] and LOSSES[self.loss] and HABITS[self.habit] and not hides_batch
 
     @property
     def reads_ahead(self):
-        return self.loader in ("reads ahead", "in threes", "thread")
+        return self.loader in READING_AHEAD
 
     @property
     def stops_one_rank(self):
         """Whether the launcher would have to end the others."""
-        return "smaller" in self.habit and (self.is_stated or self.reads_ahead)
+        return self.is_stated and self.habit.endswith(("smaller", "tiny"))
 
 
 class Outcome(NamedTuple):
@@ -86,7 +89,8 @@ class Outcome(NamedTuple):
 def generated_scripts(seed, number):
     """Each trait once by itself, and then mixtures, most of which --balance must divide."""
     alone = [Script(loader=loader) for loader in LOADERS] + [Script(loss=loss) for loss in list(LOSSES)[1:]]
-    alone += [Script(habit=habit) for habit in list(HABITS)[1:]] + [Script("thread", habit="skips other sizes")]
+    alone += [Script(habit=habit) for habit in list(HABITS)[1:]]
+    alone += [Script(loader, habit=habit) for loader in READING_AHEAD for habit in BY_SIZE]
     choose = random.Random(seed).choices
     traits = [
         choose(list(kinds), [1 + 4 * is_safe for is_safe in kinds.values()], k=number)
@@ -159,6 +163,8 @@ class Training:
         self.parameters = list(chain.from_iterable(model.parameters() for model in self.models))
         self.optimizer = torch.optim.SGD(self.parameters, 0.05)
         self.center, self.sizes, self.scores = torch.zeros(10, dtype=torch.float64), [], []
+        self.log, self.scale = torch.zeros(25), torch.ones((), requires_grad=script.habit == "sums own gradient")
+        self.optimizer.add_param_group({"params": self.scale})
 
     def new_loader(self, *, shuffle=True):
         sampler = DistributedSampler(self.samples, shuffle=shuffle)
@@ -239,13 +245,24 @@ class Training:
             for loss in self.losses(inputs):
                 if habit == "barrier":
                     dist.barrier()
-                loss.backward()
+                (self.scale * loss).backward()
+        if self.scale.requires_grad:
+            dist.all_reduce(self.scale.grad.data)
         if is_last:
             self.optimizer.step()
             self.optimizer.zero_grad()
         self.sizes.append(len(inputs))
         if habit == "logs":
             dist.all_reduce(torch.tensor([loss.item(), len(inputs)]))
+        if habit == "logs much":
+            dist.all_reduce(loss)
+            dist.all_reduce(counts := torch.bincount(inputs.argmax(1), minlength=25))
+            self.log += counts * loss.detach()
+        if habit == "sums each sample":
+            dist.all_reduce(inputs.detach().sum(1))
+        if habit == "center of one number":
+            dist.all_reduce(total := inputs.detach().square().sum())
+            self.center = 0.7 * self.center + 0.3 * total / (len(inputs) * self.world)
         if habit == "center" or (habit == "late center" and len(self.sizes) > 20):
             dist.all_reduce(total := inputs.detach().sum(0).repeat(2) + len(inputs))
             self.center.lerp_(total / (len(inputs) * self.world), 0.3)
@@ -267,6 +284,8 @@ class Training:
         for batches in self.epochs(loader):
             for number, indices in enumerate(batches, 1):
                 is_refused = len(indices) < BATCH if "smaller" in habit else len(indices) % BATCH
+                if habit == "skips tiny":
+                    is_refused = len(indices) < 11
                 if (is_refused and habit.startswith("breaks at")) or (number > 14 and habit == "limits its epochs"):
                     break
                 if number == 9 if habit == "skips some" else is_refused and habit.startswith("skips"):
@@ -329,8 +348,6 @@ def run_scripts(scripts):
 def most_lost_steps(script):
     if script.habit.startswith("breaks at") and script.loader in ("endless", "cycle"):
         return EPOCHS * FULL_BATCHES  # the script's epochs are not those of its loader
-    if script.loader == "thread" or (script.habit.startswith("breaks at") and script.reads_ahead):
-        return FULL_BATCHES
     return FEW
 
 
@@ -349,11 +366,14 @@ def fault_of(script, plain, balanced):
         return ""
     if balanced.error or len(balanced.warnings) > 1:
         return f"not just one warning: {told}"
+    if script.reads_ahead and script.habit in BY_SIZE and len(balanced.sizes) != len(plain.sizes):
+        return f"{len(balanced.sizes)} steps instead of exactly {len(plain.sizes)}"
     if script.habit.startswith("breaks at") and "next epoch" in told and not is_exact:
         return f"another result, although {told}"
     if len(plain.sizes) - len(balanced.sizes) > most_lost_steps(script):
         return f"{len(balanced.sizes)} steps instead of {len(plain.sizes)}"
-    shows_at_once = script.habit == "center" or not (LOSSES[script.loss] or script.loss == "joined with own samples")
+    shows_at_once = not (LOSSES[script.loss] or script.loss == "joined with own samples")
+    shows_at_once |= script.habit.startswith(("center", "sums"))
     if shows_at_once and not is_exact:
         return f"another result, although the first steps show that {told}"
     if sum(size != plain.sizes[0] for size in balanced.sizes[len(balanced.sizes_until_warning) :]) > 3 * FEW:

@@ -1,11 +1,14 @@
 """One rank's account for the whole run: which batch each pass has, and so which weight its gradient gets."""
 
+import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from itertools import islice
+from functools import partial
+from itertools import chain, islice
 from weakref import WeakKeyDictionary
 from zlib import crc32
 
+import torch
 from torch import nn
 
 from manyhands.own_loop.balance.collectives import Collective
@@ -13,8 +16,12 @@ from manyhands.own_loop.balance.epoch import LOCK, CutBatch, Epoch
 from manyhands.own_loop.balance.gauges import Gauge, Lengths, gauges_for, lengths_of
 from manyhands.own_loop.balance.loaders import Loaders
 from manyhands.own_loop.balance.script_line import script_line
+from manyhands.own_loop.balance.sums import check_before_pass, follow
 from manyhands.own_loop.steps.hooks import with_gradients
 from manyhands.own_loop.torch_private import at_end_of_pass
+
+THREAD_MARGIN = 16
+"""batches that another thread may read beyond what it has been seen to"""
 
 
 @dataclass(eq=False)
@@ -41,8 +48,12 @@ class BatchAccount:
         """of the latest backward pass that had a batch"""
         self.new_batches = 0
         """that passes have claimed"""
-        self.most_requests = 0
-        """between two claims; more than 1 if the script reads ahead"""
+        self.reads_ahead = False
+        """whether the script has had a later batch at a pass. Skipping a batch of the same size looks the same"""
+        self.trained_sizes: set[int] = set()
+        self._thread = threading.current_thread()
+        self._most_requests = 0
+        """between two claims"""
         self.allows_repeats = True
         """whether a pass may have a batch that an earlier one has claimed"""
         self._talk = ""
@@ -59,9 +70,15 @@ class BatchAccount:
         """The weight of the gradients in the running backward pass."""
         return self.batch.factor if self.batch else 1.0
 
+    def is_skipping(self, epoch: Epoch) -> bool:
+        """Return whether the script has asked for more batches without a pass than it usually reads ahead."""
+        margin = 0 if epoch.reader is self._thread else THREAD_MARGIN
+        return 0 < self._most_requests < epoch.requests - margin
+
     # ---- forward passes
 
     def before_forward(self, model: nn.Module, inputs: object) -> None:
+        check_before_pass(chain([inputs], model.buffers()))
         with LOCK:
             self.forward = self._identify(model, lengths_of(inputs))
             self._reached, self._is_after_pass = [], False
@@ -106,7 +123,8 @@ class BatchAccount:
         self._claimed, epoch = batch, batch.epoch
         if batch.number >= epoch.claimed:
             self.new_batches += 1
-            self.most_requests = max(self.most_requests, epoch.requests)
+            self._most_requests = max(self._most_requests, epoch.requests)
+            self.reads_ahead |= epoch.requests > 1 or epoch.reader is not threading.current_thread()
             epoch.claimed, epoch.requests = batch.number + 1, 0
 
     def after_forward(self, outputs: object) -> None:
@@ -148,6 +166,7 @@ class BatchAccount:
         forward.is_booked = True
         if batch := forward.batch:
             self._enter(batch.epoch)
+            self.trained_sizes.add(min(batch.sizes))
         if batch and batch.is_divided:
             self._checksum = crc32(repr((batch.sizes, batch.epoch.order)).encode(), self._checksum)
         if forward.doubt and self.epoch:  # a warm-up does no harm
@@ -171,7 +190,9 @@ class BatchAccount:
     # ---- communication
 
     def note_request(self, epoch: Epoch | None) -> None:
-        """Note that the training's thread turns to a loader. What it has sent so far is about earlier batches."""
+        """Note that the script turns to a loader. What it has sent so far is about earlier batches."""
+        if threading.current_thread() is not self._thread:
+            return
         self._is_after_pass = False
         is_within_pass = not self.forward.is_booked and self.forward.batch and self.forward.batch.epoch is epoch
         if epoch and not is_within_pass:
@@ -179,10 +200,24 @@ class BatchAccount:
 
     def note_talk(self, call: Collective) -> None:
         """Note that the script communicates. Its loss may then depend on the other ranks, and on their batch sizes."""
-        if self._is_after_pass and self.epoch and self.epoch.is_open and not call.may_be_for_log:
-            self._object_to(f"its {call.name}{script_line()} sends more after a step than a few sums for a log")
-        elif not self._talk and (not self.forward.is_booked or self._has_batches_left()):
+        if self._is_after_pass and self.epoch and self.epoch.is_open:
+            self._expect_log(call, self.epoch.batch_size)
+        if not self._talk and (not self.forward.is_booked or self._has_batches_left()):
             self._talk = call.name + script_line()
+
+    def _expect_log(self, call: Collective, batch_size: int) -> None:
+        """Object, now or later, unless this call after a step is for a log. Python's numbers cannot be followed."""
+        sent, name = call.tensors[-1], call.name + script_line()
+        if sent.dtype == torch.uint8 and not call.is_sum:  # pickled objects
+            return
+        alarm = partial(self._object_to, f"the result of its {name} may return into the training")
+        are_followed = [call.is_in_place and follow(tensor, alarm) for tensor in call.tensors]
+        if sent.numel() == 1:
+            return
+        if not call.is_sum or sent.numel() % batch_size == 0:
+            self._object_to(f"its {name} may send values for each sample")
+        elif not all(are_followed):
+            alarm()
 
     def _has_batches_left(self) -> bool:
         epochs = [epoch for epoch in self._loaders.epochs if not self.epoch or epoch.source is self.epoch.source]

@@ -22,8 +22,10 @@ from manyhands.own_loop.balance.loaders import LoaderCallbacks, Loaders
 from manyhands.own_loop.balance.script_line import script_line
 from manyhands.own_loop.balance.skips import SkipCheck
 from manyhands.own_loop.balance.speeds import Measurement, ShareSearch
+from manyhands.own_loop.balance.sums import stop_following
 from manyhands.own_loop.balance.timing import StepClock
 from manyhands.own_loop.balance.votes import Votes
+from manyhands.own_loop.checks import parameters_of
 from manyhands.own_loop.steps.hooks import uncompiled
 from manyhands.own_loop.torch_private import BatchNorm
 from manyhands.own_loop.worker import Worker
@@ -56,12 +58,14 @@ class _Report(NamedTuple):
     """batches that are issued, but not delivered"""
     rates: tuple[str, ...] = ()
     """of its optimizers"""
+    proven_size: int = 0
+    """of the smallest batch that it has trained on, if it reads ahead"""
 
 
 class Balancer(LoaderCallbacks):
     """One for all DDP models of a process. ``stated``: the shares of the hosts or ranks; none to measure them.
 
-    The ranks change their shares only at a meeting. In between, each step has a vote, with which any rank can call one.
+    The ranks change their shares only at a meeting. While they have shares, any rank can call one in a step's vote.
     """
 
     def __init__(self, loaders: Loaders, stated: Sequence[float]) -> None:
@@ -69,8 +73,8 @@ class Balancer(LoaderCallbacks):
         if stated and world % len(stated):
             raise UserError(f"--shares has {len(stated)} numbers for {world} ranks: give one for each host or rank")
         self._shares: Shares = tuple(share for share in stated for _ in range(world // len(stated)))
-        self._is_stated = self._has_divided = bool(stated)
-        self._is_off = self._has_batch_norm = False
+        self._is_stated = self._has_divided = self._needs_votes = bool(stated)
+        self._is_off = self._has_batch_norm = self._has_told_limit = False
         self._objection = ""
         """that the other ranks have yet to hear"""
         self._told: set[str] = set()
@@ -80,7 +84,7 @@ class Balancer(LoaderCallbacks):
         self.optimizers = WeakSet[Optimizer]()
         self.clock, self._search, self._votes = StepClock(), ShareSearch(world), Votes()
         self._account = BatchAccount(loaders, self._object_to)
-        self._skips = SkipCheck(self._account, self._votes, self.give_up)
+        self._skips = SkipCheck(self._votes, self.give_up)
         self._training_modes: list[bool] = []
         """of the models in the last step"""
         self._steps, self._next_meeting = 0, 1 if stated else FIRST_MEETING
@@ -95,8 +99,8 @@ class Balancer(LoaderCallbacks):
 
     @property
     def is_settling(self) -> bool:
-        """Whether the first shares have yet to reach the model. It is the same at all ranks."""
-        return not self._is_off and (self._settled_at is None or self._steps < self._settled_at)
+        """Whether the first measured shares have yet to reach the model. It is the same at all ranks."""
+        return not (self._is_off or self._is_stated) and (self._settled_at is None or self._steps < self._settled_at)
 
     # ---- models
 
@@ -124,6 +128,7 @@ class Balancer(LoaderCallbacks):
 
     def _object_to(self, reason: str) -> None:
         """Note what this rank cannot account for. It may have taken its last step, so it does not wait to say so."""
+        stop_following()
         if self._is_off or self._objection or reason in self._told:
             return
         self._objection = reason
@@ -142,7 +147,8 @@ class Balancer(LoaderCallbacks):
         if not self._is_off:
             self._tell(reason, keeps_shares=False)
         self._is_off, self._shares = True, ()
-        self._skips.cancel()
+        self._skips.expect(())
+        stop_following()
 
     def lose_run(self, reason: str) -> None:
         """Give up unless the shares are stated, because the ranks cannot meet without a run."""
@@ -167,9 +173,9 @@ class Balancer(LoaderCallbacks):
         """Divide an epoch that begins like the training. Any other waits for a meeting after its first passes."""
         has_training_modes = self._modes() == self._training_modes
         if has_training_modes:
-            self._skips.make_up(epoch)
+            self._skips.before_epoch(epoch)
         if epoch.source.is_for_training:
-            if has_training_modes and not self._skips.may_have_skipped:
+            if has_training_modes:
                 self._apply_shares(epoch, 0)
         elif self._is_stated and self._shares and any(self._modes()):  # they may limit a device's memory
             latest = self._account.epoch
@@ -179,27 +185,27 @@ class Balancer(LoaderCallbacks):
             self._skips.note_stated_epoch(epoch)
 
     def _apply_shares(self, epoch: Epoch, first_batch: int) -> None:
-        if not self._skips.is_waiting:
+        if not self._skips.new_sizes:
             epoch.change(self._shares, first_batch)
         elif max(1, first_batch) < epoch.full_batches:  # a script may skip a short batch, or only look at the first
             epoch.change(self._shares, max(1, first_batch))
 
     def before_request(self, epoch: Epoch | None) -> None:
-        if self._skips.is_in_training_thread:
-            self._account.note_request(epoch)
-        self._skips.check()
+        self._account.note_request(epoch)
+        self._skips.before_request(epoch)
         if not (epoch and epoch.shares):
             return
         if epoch.is_complete:
             if self._is_stated:
                 self._skips.note_stated_epoch(epoch)
-        elif self._skips.is_skipping(epoch) and any(batch.is_divided for batch in epoch.unclaimed()):
+        elif self._account.is_skipping(epoch) and any(batch.is_divided for batch in epoch.unclaimed()):
             self._object_to(f"its loop{epoch.line} does not train on all its batches")
             if not epoch.claimed:  # an evaluation, which no meeting will interrupt
                 epoch.change((), len(epoch.issued))
 
     def before_delivery(self, epoch: Epoch) -> None:
-        self._skips.follow_smallest(epoch)
+        if epoch is self._account.epoch:
+            self._skips.before_delivery(epoch.issued[epoch.delivered - 1])
 
     # ---- passes
 
@@ -207,7 +213,7 @@ class Balancer(LoaderCallbacks):
     def before_forward(self, wrapper: nn.Module, inputs: object) -> None:
         """Call this before each forward pass with gradients."""
         self._account.before_forward(wrapper, inputs)
-        self._skips.after_claim()
+        self._skips.before_forward(self._account.forward.batch)
 
     @uncompiled
     def after_forward(self, outputs: object) -> None:
@@ -237,7 +243,8 @@ class Balancer(LoaderCallbacks):
             self.clock.note_wait(timer, began)
 
     def _check_talk(self, call: Collective) -> None:
-        self._account.note_talk(call)
+        if not self._is_off:
+            self._account.note_talk(call)
         batch = self._account.forward.batch
         if self._has_divided and call.would_fail(batch.size if batch and batch.is_divided else None):
             raise UserError(
@@ -278,7 +285,7 @@ class Balancer(LoaderCallbacks):
         is_consistent = len({checksum for _, checksum in votes}) <= 1
         if self._steps == self._next_meeting or not is_consistent or any(calls for calls, _ in votes):
             self._meet(leader, is_consistent=is_consistent)
-        if is_vote and self._has_divided and not self._is_off:
+        if is_vote and self._needs_votes and not self._is_off:
             self._votes.cast([self._calls_meeting(), self._account.take_checksum()])
         node.timer.lap("waiting", "for all")
 
@@ -298,6 +305,7 @@ class Balancer(LoaderCallbacks):
     def _meet(self, leader: Worker, *, is_consistent: bool) -> None:
         """All ranks have the same reports, and so come to the same decision."""
         leader.node.timer.catch_up()
+        had_shares = bool(self._shares)  # their batches may still be on the way
         with LOCK:
             told = leader.job.gather("the balancing of its batches", tuple(self._report()), may_take_long=True)
             reports = [_Report(*report) for report in told]
@@ -311,6 +319,7 @@ class Balancer(LoaderCallbacks):
                 self._choose_shares(epoch, reports)
                 if self._shares != epoch.shares:
                     self._apply_shares(epoch, max(issued))
+        self._needs_votes = had_shares or bool(self._shares)
         pause = min(self._steps, int(LONGEST_PAUSE / max(1e-4, *(report.mean_seconds for report in reports))))
         self._next_meeting = self._steps + (FIRST_MEETING if self._search.is_in_trial else max(FIRST_MEETING, pause))
 
@@ -323,6 +332,8 @@ class Balancer(LoaderCallbacks):
         if self._steps - self._last_new_batch[0] >= FIRST_MEETING:
             self._object_to(f"it trains on batches that it has kept, and not on new ones from its loader{epoch.line}")
         groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
+        if any(map(self._has_unweighted_parameters, self.optimizers)):
+            self._object_to(f"its loop{epoch.line} also trains parameters outside of DDP")
         return _Report(
             objection=self._objection,
             mean_seconds=mean_seconds,
@@ -331,7 +342,13 @@ class Balancer(LoaderCallbacks):
             issued=None if epoch.has_successor else len(epoch.issued),
             in_loader=len(epoch.issued) - epoch.delivered,
             rates=tuple(sorted({f"{float(group.get('lr') or 0):.4g}" for group in groups})),
+            proven_size=min(self._account.trained_sizes) if self._account.reads_ahead else 0,
         )
+
+    def _has_unweighted_parameters(self, optimizer: Optimizer) -> bool:
+        wrapped = {parameter for wrapper in self._accumulators for parameter in wrapper.parameters()}
+        trained = {parameter for parameter in parameters_of(optimizer) if parameter.requires_grad}
+        return bool(trained & wrapped and trained - wrapped)
 
     def _heed(self, reports: list[_Report], *, is_consistent: bool, can_change: bool) -> None:
         """Warn, give up or stop, if any rank has an objection or the ranks differ."""
@@ -375,10 +392,21 @@ class Balancer(LoaderCallbacks):
         if not (self._is_off or self._is_stated) and len(times) == len(reports):
             self.clock.restart()
             busy_seconds, step_seconds = zip(*times, strict=True)
-            new_sizes = self._search.next_sizes(Measurement(sizes, busy_seconds, max(step_seconds)), least)
-            if self._search.has_undone:
-                inform_on_host(f"step {self._steps:,}: --balance undoes its last change, which has saved no time")
-            if new_sizes != sizes:
-                self._shares = new_sizes if min(new_sizes) < max(new_sizes) else ()
-                self._has_divided = True
-                self._skips.expect(new_sizes)
+            proven_size = min(epoch.batch_size, max(report.proven_size for report in reports))
+            self._try_shares(Measurement(sizes, busy_seconds, max(step_seconds)), least, proven_size, epoch.line)
+
+    def _try_shares(self, now: Measurement, least: int, proven_size: int, line: str) -> None:
+        """A script that reads ahead would skip a batch too late to mend that, so it gets no less than it has taken."""
+        sizes = self._search.next_sizes(now, max(least, proven_size))
+        if self._search.has_undone:
+            inform_on_host(f"step {self._steps:,}: --balance undoes its last change, which has saved no time")
+        if sizes != now.sizes:
+            self._shares, self._has_divided = sizes if min(sizes) < max(sizes) else (), True
+            self._skips.expect(() if proven_size else sizes)
+        elif proven_size and not self._has_told_limit and (best := self._search.better_sizes(now, least)) != sizes:
+            self._has_told_limit = True
+            inform_on_host(
+                f"--balance gives no rank fewer than {proven_size} samples until the script has trained on a shorter "
+                f"batch, because its loop{line} reads ahead or skips batches. If it takes any size, give --shares: "
+                f"{','.join(map(str, best))} would suit"
+            )

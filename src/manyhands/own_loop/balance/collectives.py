@@ -19,8 +19,6 @@ FOR_WEIGHTS = ("manyhands.", "torch.nn.parallel.", "torch.distributed.algorithms
 """callers whose tensors do not depend on the batch"""
 BETWEEN = ("torch.distributed.", "torch._")
 """modules that only pass a call on"""
-MOST_FOR_LOG = 7
-"""numbers in one sum"""
 
 
 class Collective(NamedTuple):
@@ -31,16 +29,12 @@ class Collective(NamedTuple):
     """the outputs, and then the inputs; none for a barrier"""
     group: dist.ProcessGroup
     is_of_batch_norm: bool
+    is_in_place: bool
+    """False for the operators, which return a new tensor"""
 
     @property
     def is_sum(self) -> bool:
         return self.name in ("all_reduce", "reduce")
-
-    @property
-    def may_be_for_log(self) -> bool:
-        """Whether it has only a few sums, one number of each rank, or pickled objects."""
-        tensor = self.tensors[-1]
-        return tensor.dtype == torch.uint8 or tensor.numel() <= (MOST_FOR_LOG if self.is_sum else 1)
 
     @contextmanager
     def weighted(self, factor: float) -> Iterator[None]:
@@ -86,11 +80,11 @@ class Collectives:
             method = getattr(dist.ProcessGroup, name)
             signature = (method.__doc__ or "") if callable(method) else ""
             if any(line.endswith("Work") for line in signature.splitlines() if "->" in line):
-                setattr(dist.ProcessGroup, name, _watched(name, method))
+                setattr(dist.ProcessGroup, name, _watched(name, method, is_in_place=True))
         wrap_functional_collectives(_watched)
 
 
-def _watched(name: str, usual: Callable[..., Any]) -> Callable[..., Any]:
+def _watched(name: str, usual: Callable[..., Any], *, is_in_place: bool = False) -> Callable[..., Any]:
     """Wrap a function whose first argument is the group."""
     name = name.strip("_").replace("allto", "all_to_").replace("allg", "all_g").replace("allr", "all_r")
 
@@ -102,7 +96,7 @@ def _watched(name: str, usual: Callable[..., Any]) -> Callable[..., Any]:
         tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
         if any(tensor.is_meta for tensor in tensors):  # the compiler is tracing
             return usual(group, *args, **kwargs)
-        with around(Collective(name, tensors, group, caller == SYNC_BATCH_NORM)):
+        with around(Collective(name, tensors, group, caller == SYNC_BATCH_NORM, is_in_place)):
             work = usual(group, *args, **kwargs)
             is_blocking = any(not getattr(options, "asyncOp", True) for options in (*args, *kwargs.values()))
             if is_blocking and work is not None:  # the caller would wait only after the block

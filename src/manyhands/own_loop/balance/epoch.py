@@ -89,6 +89,8 @@ class Epoch:
         self.delivered = self.claimed = 0
         self.requests = 0
         """how often the script has asked for a batch since the last claim"""
+        self.reader = threading.current_thread()
+        """that has asked last"""
         self.is_released = False
         """whether the script has let go of its iterator"""
         self.by_size: dict[int, CutBatch] = {}

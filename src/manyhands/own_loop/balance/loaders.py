@@ -1,5 +1,6 @@
 """The patch of ``DataLoader``. It keeps track of the epochs that may be of the training."""
 
+import threading
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -80,7 +81,7 @@ class Loaders:
 
     def note_request(self, epoch: Epoch) -> None:
         with LOCK:
-            epoch.requests += 1
+            epoch.requests, epoch.reader = epoch.requests + 1, threading.current_thread()
             self.epochs = [other for other in self.epochs if other is not epoch and not other.is_abandoned] + [epoch]
             self.callbacks.before_request(epoch)
 

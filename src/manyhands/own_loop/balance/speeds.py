@@ -5,8 +5,8 @@ from typing import NamedTuple
 
 from manyhands.own_loop.balance.epoch import Sizes
 
-FIRST_GAIN, LATER_GAIN = 1.1, 1.02
-"""by which new shares must promise to shorten the step. Equal hosts keep their batches, in spite of noise"""
+FIRST_GAIN, FITTED_GAIN, LATER_GAIN = 1.1, 1.01, 1.02
+"""by which new shares must promise to shorten the step: from equal parts, right after a trial, and later"""
 CLEAR_GAIN = 1.05
 """with which they pass their trial. Half of the promised gain is enough too"""
 SMALLEST_FOR_PAIRS = 8
@@ -42,6 +42,7 @@ class StepCost(NamedTuple):
 def fastest_sizes(costs: Sequence[StepCost], batch_size: int, least: int) -> Sizes:
     """Return the parts with which the last rank finishes first. ``batch_size``: the script's, for each rank."""
     unit = 2 if batch_size % 2 == 0 and batch_size >= SMALLEST_FOR_PAIRS else 1
+    least += least % unit
     sizes = [least] * len(costs)
     for _ in range(len(costs) * (batch_size - least) // unit):
         rank = min(range(len(costs)), key=lambda rank: costs[rank].seconds(sizes[rank] + unit))
@@ -64,7 +65,7 @@ class ShareSearch:
         return self._before_trial is not None
 
     def next_sizes(self, now: Measurement, least: int) -> Sizes:
-        """Return the parts for the coming steps. ``least``: the fewest samples for a rank; even, unless it is 1."""
+        """Return the parts for the coming steps. ``least``: the fewest samples for a rank."""
         before, self._before_trial = self._before_trial, None
         if before and sum(before.sizes) != sum(now.sizes):  # the script has changed its batch size
             before = None
@@ -72,12 +73,20 @@ class ShareSearch:
         self.has_undone = before is not None and _gain(before, now) < self._needed_gain
         if before and self.has_undone:
             return before.sizes
-        sizes = fastest_sizes(self._costs, sum(now.sizes) // len(now.sizes), least)
-        promised_gain = max(now.busy_seconds) / max(map(StepCost.seconds, self._costs, sizes))
-        if promised_gain < (FIRST_GAIN if min(now.sizes) == max(now.sizes) else LATER_GAIN):
-            return now.sizes
-        self._before_trial, self._needed_gain = now, 1 + min(CLEAR_GAIN - 1, (promised_gain - 1) / 2)
+        sizes = self.better_sizes(now, least, FITTED_GAIN if before else LATER_GAIN)
+        if sizes != now.sizes:
+            self._before_trial, self._needed_gain = now, min(CLEAR_GAIN, (1 + self._promised_gain(now, sizes)) / 2)
         return sizes
+
+    def better_sizes(self, now: Measurement, least: int, gain: float = FIRST_GAIN) -> Sizes:
+        """Return the fastest parts by the last fit if they promise this gain, and otherwise the present ones."""
+        sizes = fastest_sizes(self._costs, sum(now.sizes) // len(now.sizes), least)
+        if min(now.sizes) == max(now.sizes):  # equal hosts keep their batches, in spite of noise
+            gain = FIRST_GAIN
+        return sizes if self._promised_gain(now, sizes) >= gain else now.sizes
+
+    def _promised_gain(self, now: Measurement, sizes: Sizes) -> float:
+        return max(now.busy_seconds) / max(map(StepCost.seconds, self._costs, sizes))
 
     def _fit(self, rank: int, before: Measurement | None, now: Measurement) -> StepCost:
         size, seconds = now.sizes[rank], now.busy_seconds[rank]

@@ -1,6 +1,5 @@
 """What the ranks tell each other between two meetings, without waiting for each other in a step."""
 
-import json
 import time
 from collections.abc import Sequence
 
@@ -43,14 +42,13 @@ class Votes:
             work.wait()
         return votes.tolist()
 
-    def post(self, topic: str, numbers: Sequence[int]) -> None:
+    def post(self, topic: str, *, answer: bool) -> None:
         """Leave an answer for any rank that asks."""
-        self._store.set(f"{topic} {self._rank}", json.dumps(numbers))
+        self._store.set(f"{topic} {self._rank}", str(answer))
 
-    def read(self, topic: str, rank: int) -> list[int]:
+    def read(self, topic: str, rank: int) -> bool:
         """Wait for this rank's answer, and return it."""
-        numbers: list[int] = json.loads(self._store.get(f"{topic} {rank}"))
-        return numbers
+        return self._store.get(f"{topic} {rank}") == b"True"
 
     def arrives_within(self, seconds: float, topic: str, rank: int) -> bool:
         """Return whether this rank's answer comes in time. The store's own timeout would print a warning."""
