@@ -37,7 +37,7 @@ class Hosts(NamedTuple):
 HOSTS = {
     "two": Hosts((0.0006, 0.0015), (0, 0), epochs=12),
     "fixed": Hosts((0, 0), (0.03, 0.06), epochs=8),
-    "eight": Hosts((0.003,) * 3 + (0.006,) * 3 + (0.012,) * 2, (0,) * 8, epochs=3),
+    "eight": Hosts((0.003,) * 3 + (0.006,) * 3 + (0.012,) * 2, (0,) * 8, epochs=2),
 }
 
 
