@@ -14,7 +14,7 @@ from manyhands.own_loop.steps.hooks import uncompiled
 from manyhands.own_loop.torch_private import base_of, shares_storage, tree_leaves
 
 Alarm = Callable[[], None]
-_alarms: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+_alarms: Any = WeakIdKeyDictionary()
 """for each followed tensor, what to call if it may reach the training. That must call `stop_following`"""
 _results: deque[tuple[ref[Tensor], ref[UntypedStorage], Alarm | None]] = deque(maxlen=256)
 """the latest, with an alarm if their memory is new. ``other.data = result`` shows only in memory that outlives them"""
