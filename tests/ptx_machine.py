@@ -243,17 +243,6 @@ class Launch:
         columns = [self._read(name, instruction.type) for name in _names_in(instruction.operands[1])]
         memory.write(addresses, np.column_stack(columns).view(np.uint8))
 
-    def _atom(self, instruction: Instruction) -> np.ndarray:
-        """Take a maximum, the only atomic operation of our kernels. It returns the values from before."""
-        assert "max" in instruction.modifiers, instruction
-        (memory, addresses), kind = self._place(instruction, instruction.operands[1]), numpy_type(instruction.type)
-        distinct, of_thread = np.unique(addresses, return_inverse=True)
-        values = memory.read(distinct, kind.itemsize).view(kind)
-        before = values[of_thread, 0]
-        np.maximum.at(values[:, 0], of_thread, self._read(instruction.operands[2], instruction.type))
-        memory.write(distinct, values.view(np.uint8))
-        return before
-
     # ---- within a warp
 
     def _shfl(self, instruction: Instruction) -> np.ndarray:

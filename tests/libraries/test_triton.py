@@ -29,7 +29,7 @@ def own_cache(tmp_path_factory):
 def test_the_compiled_kernels_have_the_bits_of_pytorch(gpu, code):
     with emulated_triton("cuda", gpu, runs=True) as binaries:
         trials.compare_with_cpu(import_kernels(code), CPU, code, "Triton")
-    assert len(binaries) == (2 if code == SIGNS else 4)
+    assert len(binaries) == (2 if code == SIGNS else 5)
 
 
 def test_other_layouts_need_no_other_binaries_than_the_trial():
@@ -40,7 +40,17 @@ def test_other_layouts_need_no_other_binaries_than_the_trial():
         for tensors in (vectors, matrices + vectors):
             layout = layout_at(tuple(CodedTensor(*tensor) for tensor in tensors), 2)
             assert trials.try_eden(layout, import_kernels(EDEN), CPU).equal(trials.try_eden(layout, IN_PYTORCH, CPU))
-    assert len(binaries) == 4
+    assert len(binaries) == 5
+
+
+def test_a_matrix_of_several_tiles_has_the_bits_of_pytorch():
+    layout = layout_of(((3, 5), (7,), (258, 259)), 2)
+    numbers = torch.randn(layout.size, generator=torch.Generator().manual_seed(0)) ** 7
+    message, expected = torch.zeros(2, layout.message_bytes, dtype=torch.uint8)
+    IN_PYTORCH.encode(numbers, layout, 1, expected)
+    with emulated_triton("cuda", T4, runs=True):
+        import_kernels(EDEN).encode(numbers, layout, 1, message)
+    assert message.equal(expected)
 
 
 def test_slices_of_three_workers_have_the_bits_of_pytorch(monkeypatch):
@@ -57,7 +67,7 @@ def test_slices_of_three_workers_have_the_bits_of_pytorch(monkeypatch):
     monkeypatch.setattr(exchange, "_coder_for", lambda *_: nullcontext(kernels))
     with emulated_triton("cuda", T4, runs=True) as binaries:
         assert mean().equal(expected)
-    assert len(binaries) == 4
+    assert len(binaries) == 5
 
 
 @pytest.mark.parametrize("gpu", [("cuda", 89), ("hip", "gfx1100")], ids=str)
@@ -65,7 +75,7 @@ def test_they_compile_for_other_gpus(gpu):
     with emulated_triton(*gpu, runs=False) as binaries:
         trials.try_signs(import_kernels(SIGNS), CPU)
         trials.try_eden(layout_of(trials.TRIAL_SHAPES, 2), import_kernels(EDEN), CPU)
-    assert len(binaries) == 6
+    assert len(binaries) == 7
 
 
 def test_the_machine_notices_a_write_beyond_a_tensor():

@@ -1,6 +1,7 @@
 """The messages of `manyhands.updates.eden_codes`, with one launch of each kernel for all tensors of a vector."""
 
 from functools import lru_cache
+from math import ceil
 
 import torch
 import triton
@@ -18,7 +19,7 @@ from manyhands.plugins.kernels.gpu.common import (
 )
 from manyhands.updates import eden_codes, eden_layout, eden_scales
 from manyhands.updates.eden_codes import LEVELS
-from manyhands.updates.eden_layout import CodeLayout
+from manyhands.updates.eden_layout import CodeLayout, TensorPlace
 from manyhands.utils.system.tensors import to_device
 
 BLOCK, WORDS, SEED_BYTES = map(tl.constexpr, (eden_codes.BLOCK, eden_layout.WORDS, eden_codes.SEED_BYTES))
@@ -26,16 +27,19 @@ NEGATIVE_ZERO, NAN, SMALLEST = map(tl.constexpr, (eden_codes.NEGATIVE_ZERO, eden
 FIRST_MULTIPLIER, SECOND_MULTIPLIER = map(tl.constexpr, eden_codes.MULTIPLIERS)
 LEVEL_SHIFT, HIGHEST_LEVEL = map(tl.constexpr, (eden_scales.LEVEL_SHIFT, eden_scales.HIGHEST_LEVEL))
 LOWEST_BASE, MOST_EXCESS = map(tl.constexpr, (eden_scales.LOWEST_BASE, eden_scales.MOST_EXCESS))
-START, SIZE, PLACE, FIRST_BLOCK, ROWS, COLUMNS, FIRST_MEASURE, FIRST_ROW, FIELDS = map(tl.constexpr, range(9))
-"""the columns of `_table`: a `TensorPlace`, and the rows of the tensors before it"""
+START, SIZE, PLACE, FIRST_BLOCK, ROWS, COLUMNS, FIRST_MEASURE = map(tl.constexpr, range(7))
+FIRST_ROW, FIRST_TILE, FIELDS = map(tl.constexpr, range(7, 10))
+"""the columns of `_table`: a `TensorPlace`, and the rows and the tiles of the tensors before it"""
 
 
 def encode(numbers: Tensor, layout: CodeLayout, seed: int, message: Tensor) -> None:
     table = _table(layout, numbers.device)
     if rows := sum(tensor.rows for tensor in layout.tensors):
-        measures, highest = table.new_zeros(2, layout.blocks_start, dtype=torch.int32)
-        measure_kernel[(rows,)](numbers, measures, highest, table, len(table), **OPTIONS)
-        shorten_kernel[(len(table),)](message, measures, highest, table, **OPTIONS)
+        of_rows = table.new_empty(rows, 2, dtype=torch.int32)
+        of_tiles = table.new_empty(sum(map(_tiles_of, layout.tensors)), BLOCK.value, 2, dtype=torch.int32)
+        row_kernel[(rows,)](numbers, of_rows, table, len(table), **OPTIONS)
+        tile_kernel[(len(of_tiles),)](numbers, of_rows, of_tiles, table, len(table), **OPTIONS)
+        shorten_kernel[(len(table),)](message, of_rows, of_tiles, table, **OPTIONS)
     arguments = numbers, message, seed, layout.blocks_start, table, len(table), layout.bits, *LEVELS[layout.bits]
     encode_kernel[(layout.blocks,)](*arguments, **OPTIONS)
 
@@ -49,17 +53,20 @@ def decode(messages: Tensor, layout: CodeLayout, mean: Tensor) -> None:
 @lru_cache(maxsize=1024)
 def _table(layout: CodeLayout, device: torch.device) -> Tensor:
     places = torch.tensor(layout.tensors, dtype=torch.int64, device="cpu")
-    rows = places[:, ROWS.value]
-    return to_device(torch.column_stack([places, rows.cumsum(0) - rows]), device)
+    counts = places.new_tensor([(tensor.rows, _tiles_of(tensor)) for tensor in layout.tensors])
+    return to_device(torch.column_stack([places, counts.cumsum(0) - counts]), device)
 
 
-@triton.jit(do_not_specialize=["vector", "highest", "tensors"])
-def measure_kernel(
-    vector: tl.tensor, measures: tl.tensor, highest: tl.tensor, table: tl.tensor, tensors: tl.tensor
-) -> None:
-    """Measure a row, and raise the measures of its columns and the highest level of its matrix."""
+def _tiles_of(tensor: TensorPlace) -> int:
+    """Count the squares of `BLOCK` rows and columns that cover a matrix."""
+    return ceil(tensor.rows / eden_codes.BLOCK) * ceil(tensor.columns / eden_codes.BLOCK)
+
+
+@triton.jit(do_not_specialize=["vector", "tensors"])
+def row_kernel(vector: tl.tensor, of_rows: tl.tensor, table: tl.tensor, tensors: tl.tensor) -> None:
+    """Find the top and the excess of a row."""
     tensor = _find(table, tensors, FIRST_ROW, own_block())
-    first, rows, columns = _matrix(tensor)
+    columns = tl.load(tensor + COLUMNS)
     row = own_block() - tl.load(tensor + FIRST_ROW)
     numbers = vector + tl.load(tensor + START) + row * columns
     tops, sums, counts = tl.zeros([BLOCK], tl.int32), tl.zeros([BLOCK], tl.int64), tl.zeros([BLOCK], tl.int64)
@@ -70,28 +77,68 @@ def measure_kernel(
         start += BLOCK
     top = tl.max(tops)
     typical = tl.maximum((tl.sum(sums) // tl.maximum(tl.sum(counts), 1)).to(tl.int32), top - MOST_EXCESS)
-    tl.store(measures + first + row, top)
-    tl.store(measures + first + rows + columns + row, top - typical + 128)
-    tl.atomic_max(highest + first, top, sem="relaxed")
-    while (start > 0) & (top > 0):
-        start -= BLOCK
-        at = start + tl.arange(0, BLOCK)
-        levels, column_tops = _levels(numbers, at, columns), measures + first + rows + at
-        tl.atomic_max(column_tops, levels, at < columns, sem="relaxed")
-        tl.atomic_max(column_tops + rows + columns, levels - typical + 128, at < columns, sem="relaxed")
+    tl.store(of_rows + 2 * own_block(), top)
+    tl.store(of_rows + 2 * own_block() + 1, top - typical + 128)
 
 
-@triton.jit(do_not_specialize=["message", "highest"])
-def shorten_kernel(message: tl.tensor, measures: tl.tensor, highest: tl.tensor, table: tl.tensor) -> None:
+@triton.jit(do_not_specialize=["vector", "tensors"])
+def tile_kernel(
+    vector: tl.tensor, of_rows: tl.tensor, of_tiles: tl.tensor, table: tl.tensor, tensors: tl.tensor
+) -> None:
+    """Find the top and the excess of each column of a tile. Whole columns of a tall matrix would leave the GPU idle."""
+    tensor = _find(table, tensors, FIRST_TILE, own_block())
+    _, rows, columns = _matrix(tensor)
+    tile, tiles_across = own_block() - tl.load(tensor + FIRST_TILE), tl.cdiv(columns, BLOCK)
+    row, at = tile // tiles_across * BLOCK, tile % tiles_across * BLOCK + tl.arange(0, BLOCK)
+    end = tl.minimum(row + BLOCK, rows)
+    vector += tl.load(tensor + START)
+    of_rows += 2 * tl.load(tensor + FIRST_ROW)
+    tops, excesses = tl.zeros([BLOCK], tl.int32), tl.zeros([BLOCK], tl.int32)
+    while row < end:
+        levels = _levels(vector + row * columns, at, columns)
+        row_top, row_excess = tl.load(of_rows + 2 * row), tl.load(of_rows + 2 * row + 1)
+        tops = tl.maximum(tops, levels)
+        excesses = tl.maximum(excesses, tl.where(row_top > 0, levels - row_top + row_excess, 0))
+        row += 1
+    pairs = of_tiles + 2 * (own_block() * BLOCK + tl.arange(0, BLOCK))
+    tl.store(pairs, tops)
+    tl.store(pairs + 1, excesses)
+
+
+@triton.jit(do_not_specialize=["message"])
+def shorten_kernel(message: tl.tensor, of_rows: tl.tensor, of_tiles: tl.tensor, table: tl.tensor) -> None:
     """Write the measures of a matrix as bytes."""
-    first, rows, columns = _matrix(table + own_block() * FIELDS)
-    end = 2 * (rows + columns)
-    base = tl.maximum((tl.load(highest + first, end > 0, 0) | 3) - 255, LOWEST_BASE)
-    while end > 0:
-        end -= 8 * BLOCK
-        at = end + tl.arange(0, 8 * BLOCK)
-        levels = tl.load(measures + first + at, at >= 0) - tl.where(at < rows + columns, base, 0)
-        tl.store(message + first + at, tl.maximum(levels, 0).to(tl.uint8), at >= 0)
+    tensor = table + own_block() * FIELDS
+    first, rows, columns = _matrix(tensor)
+    of_rows += 2 * tl.load(tensor + FIRST_ROW)
+    of_tiles += 2 * tl.load(tensor + FIRST_TILE) * BLOCK
+    tops, start = tl.zeros([BLOCK], tl.int32), 0 * rows
+    while start < rows:
+        at = start + tl.arange(0, BLOCK)
+        tops = tl.maximum(tops, tl.load(of_rows + 2 * at, at < rows, 0))
+        start += BLOCK
+    base = tl.maximum((tl.max(tops) | 3) - 255, LOWEST_BASE)
+    _store_highest(message + first, rows + columns, base, of_rows, 1, rows)
+    _store_highest(message + first + rows, rows + columns, base, of_tiles, tl.cdiv(rows, BLOCK), columns)
+
+
+@triton.jit
+def _store_highest(
+    tops: tl.tensor, gap: tl.tensor, base: tl.tensor, pairs: tl.tensor, height: tl.tensor, width: tl.tensor
+) -> None:
+    """Store the highest tops of ``pairs`` [height, width in whole blocks, 2], and the excesses ``gap`` bytes later."""
+    start = 0 * width
+    while start < width:
+        at = start + tl.arange(0, 2 * BLOCK)
+        top, excess, line = tl.zeros([2 * BLOCK], tl.int32), tl.zeros([2 * BLOCK], tl.int32), 0 * width
+        while line < height:
+            pair = pairs + 2 * (line * tl.cdiv(width, BLOCK) * BLOCK + at)
+            top = tl.maximum(top, tl.load(pair, at < width, 0) - base)
+            excess = tl.maximum(excess, tl.load(pair + 1, at < width, 0))
+            line += 1
+        tl.store(tops + at, top.to(tl.uint8), at < width)
+        tl.store(tops + gap + at, excess.to(tl.uint8), at < width)
+        start += 2 * BLOCK
 
 
 @triton.jit(do_not_specialize=["vector", "message", "seed", "blocks_start", "tensors"])

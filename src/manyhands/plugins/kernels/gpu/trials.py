@@ -14,7 +14,7 @@ from manyhands.updates.eden_layout import CodeLayout
 from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
 
 CPU = torch.device("cpu")
-TRIAL_SHAPES = ((1000,), (30, 50), (2, 600), (3,), (20, 5))
+TRIAL_SHAPES = ((1000,), (30, 50), (2, 600), (3,), (140, 3))
 IN_PYTORCH = SimpleNamespace(
     encode=eden_codes.encode_in_pytorch,
     decode=eden_codes.decode_in_pytorch,
