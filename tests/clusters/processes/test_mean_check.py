@@ -3,6 +3,7 @@
 from dataclasses import replace
 from math import prod
 
+import numpy as np
 import pytest
 import torch
 
@@ -36,16 +37,16 @@ FAULTS = {
 }
 
 
-def is_accepted(eden, workers, gradient, monkeypatch, fault=lambda mean, vectors: mean, seed=0):
+def is_accepted(eden, workers, gradient, monkeypatch, fault=lambda mean, vectors: mean, seed=0, shapes=SHAPES):
     """Be the first rank. The sum over the ranks adds what the others' checks have noted."""
     torch.manual_seed(seed)
-    vectors = [torch.cat([gradient(shape).flatten() for shape in SHAPES]) for _ in range(workers)]
-    coder = eden.coder(SHAPES, workers)
+    vectors = [torch.cat([gradient(shape).flatten() for shape in shapes]) for _ in range(workers)]
+    coder = eden.coder(shapes, workers)
     mean = coder.mean_of([replace(coder, worker=rank).encode(vector, seed) for rank, vector in enumerate(vectors)])
     checks, bucket = [mean_check.MeanCheck(None) for _ in vectors], vectors[0].clone()
     monkeypatch.setattr("torch.distributed.get_world_size", lambda group: workers)
     for check, vector in zip(checks, [bucket, *vectors[1:]], strict=True):
-        check.note(vector, range(len(SHAPES)), coder, factor=1)
+        check.note(vector, range(len(shapes)), coder, factor=1)
     of_others = [sum(torch.cat([noted.sample, noted.norms]) for check in checks[1:] for noted in check._buckets)]
     monkeypatch.setattr("torch.distributed.all_reduce", lambda own, group: of_others and own.add_(of_others.pop()))
     bucket.copy_(fault(mean, vectors))
@@ -62,3 +63,22 @@ def test_right_means_pass(eden, workers, gradient, monkeypatch):
 @pytest.mark.parametrize("workers", [2, 4])
 def test_wrong_means_fail(workers, fault, monkeypatch):
     assert not is_accepted(Eden(2), workers, torch.randn, monkeypatch, FAULTS[fault])
+
+
+@pytest.mark.parametrize("shape", [(128, 128), (96, 256), (100, 100)])
+@pytest.mark.parametrize("spoiled", [np.s_[:48], np.s_[48:], np.s_[:, :64], np.s_[:, 1::2]], ids=str)
+def test_the_sample_covers_the_whole_matrix(shape, spoiled, monkeypatch):
+    def negate(mean, vectors):
+        mean.view(shape)[spoiled] *= -1
+        return mean
+
+    assert not is_accepted(Eden(4), 2, torch.randn, monkeypatch, negate, shapes=(shape,))
+
+
+def test_a_large_last_row_is_no_fault(monkeypatch):
+    """In a language model, it may belong to the token that ends each text."""
+
+    def gradient(shape):
+        return torch.cat([torch.randn(shape[0] - 1, shape[1]), 30 * torch.randn(1, shape[1])])
+
+    assert is_accepted(Eden(2), 2, gradient, monkeypatch, shapes=((128, 256),))

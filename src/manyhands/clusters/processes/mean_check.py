@@ -7,6 +7,7 @@ limits are so wide that noise alone practically never exceeds them.
 from collections.abc import Sequence
 from functools import partial
 from math import sqrt
+from random import Random
 from typing import NamedTuple
 
 import torch
@@ -22,8 +23,8 @@ from manyhands.utils.system.tensors import to_device
 
 EARLY_PASSES = (1, 2, 24)
 """DDP has its final buckets only from the second pass on"""
-SAMPLED, STRIDE = 256, 2**31 - 1
-"""numbers of each tensor, and a prime that spreads them over it"""
+SAMPLED = 256
+"""numbers of each tensor"""
 ROUNDING = 0.05
 """errors and biases below this share of a tensor's typical number never count"""
 DEVIATIONS, MOST_OUTLIERS = 3, 0.25
@@ -113,9 +114,13 @@ class MeanCheck:
 
 
 def _places(sizes: Sequence[int]) -> Tensor:
-    places, start = [], 0
+    """Draw a place in each of a tensor's equal stretches. A fixed stride would meet only few rows or columns."""
+    places, start, random = [], 0, Random(0)  # the same with any PyTorch
+    draws = torch.tensor([random.getrandbits(48) for _ in range(SAMPLED)], dtype=torch.int64, device="cpu")
     for size in sizes:
-        places.append(start + torch.arange(min(size, SAMPLED), device="cpu") * STRIDE % size)
+        count = min(size, SAMPLED)
+        bounds = torch.arange(count + 1, device="cpu") * size // count
+        places.append(start + bounds[:-1] + draws[:count] % bounds.diff())
         start += size
     return torch.cat(places)
 
