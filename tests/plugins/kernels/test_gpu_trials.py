@@ -100,6 +100,25 @@ def test_a_child_is_needed_once_for_each_code_and_triton_and_in_doctor(install_t
     assert len(children) == 4
 
 
+@pytest.mark.parametrize("content", [b"surv", bytes(8), b"\xff\n\xfe"])
+def test_a_damaged_outcome_is_replaced(content, install_triton, children, tmp_path):
+    install_triton("")
+    child.check_survival(CPU, EDEN)
+    (file,) = (tmp_path / "cache").iterdir()
+    file.write_bytes(content)
+    for _ in range(2):
+        child.check_survival(CPU, EDEN)
+    assert len(children) == 2
+
+
+@pytest.mark.slow
+def test_a_child_on_a_full_gpu_proves_nothing(install_triton, tmp_path, capsys):
+    install_triton("import torch; raise torch.OutOfMemoryError")
+    assert exchange.eden_kernels(CPU, 2) is None
+    assert "while the GPU is idle" in the_line(capsys)
+    assert not (tmp_path / "cache").exists()
+
+
 @pytest.mark.parametrize(("tool", "remedy"), [("", "apt install gcc"), ("gcc", "Python.h. Install Python's headers")])
 def test_a_missing_tool_is_named(tool, remedy, install_triton, children, monkeypatch, tmp_path, capsys):
     install_triton("raise OSError('gcc main.c -O3 -shared returned non-zero exit status 1')")

@@ -24,7 +24,10 @@ from manyhands.utils.system.processes import Background, cause_of_end
 
 TIME_LIMIT = 60.0
 """seconds. Importing PyTorch and compiling take about ten"""
-BEGINS, SURVIVED = "the trial begins", "survived"
+BEGINS, LACKS_MEMORY, SURVIVED = "the trial begins", "out of memory", "survived"
+"""the lines that the child prints"""
+TRIAL = "Triton's trial"
+WHEN_IDLE = "Run 'manyhands doctor' while the GPU is idle"
 
 
 def check_survival(device: torch.device, code: Code, *, is_fresh: bool = False) -> None:
@@ -35,7 +38,7 @@ def check_survival(device: torch.device, code: Code, *, is_fresh: bool = False) 
     if not is_fresh:
         with suppress(OSError, ValueError):
             outcome = file.read_text(encoding="utf-8")
-    if not outcome:
+    if not outcome.startswith((SURVIVED, TRIAL)):
         outcome = _run_child(device, code)
         with suppress(OSError):  # without a cache, each start only takes longer
             file.parent.mkdir(parents=True, exist_ok=True)
@@ -69,6 +72,8 @@ def _run_child(device: torch.device, code: Code) -> str:
     finally:
         process.finish(0)
     lines = process.last_output(2**24).strip().splitlines()
+    if LACKS_MEMORY in lines:
+        raise KnownFault(f"the GPU has no memory left for {TRIAL}", WHEN_IDLE)
     if SURVIVED in lines:
         return SURVIVED
     if status is None:
@@ -77,8 +82,8 @@ def _run_child(device: torch.device, code: Code) -> str:
         last_words = next((f": {line.strip()[:200]}" for line in lines[-1:] if line != BEGINS), "")
         end = f"has ended its process ({cause_of_end(status)}{last_words})"
     if BEGINS not in lines:
-        raise KnownFault(f"the preparation of Triton's trial {end}", "Run 'manyhands doctor' while the GPU is idle")
-    return f"Triton's trial {end}"
+        raise KnownFault(f"the preparation of {TRIAL} {end}", WHEN_IDLE)
+    return f"{TRIAL} {end}"
 
 
 def try_kernels(device_name: str, module: str, bits: int) -> None:
@@ -88,8 +93,11 @@ def try_kernels(device_name: str, module: str, bits: int) -> None:
         torch.cuda.set_device(device)
     one = torch.ones(1, dtype=torch.float32, device=device)
     print(BEGINS, flush=True)
-    with suppress(Exception):
+    try:
         compare_with_cpu(import_kernels(code), device, code, "Triton")
+    except Exception as error:
+        if isinstance(error, torch.OutOfMemoryError):  # the parent may get further, and abort there
+            print(f"\n{LACKS_MEMORY}", flush=True)
     (one + one).item()
     print(f"\n{SURVIVED}", flush=True)
 
