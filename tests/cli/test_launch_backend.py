@@ -69,6 +69,30 @@ def test_two_builds_of_nccl_are_named_and_gloo_trains(start):
     with_gloo.shows("mean gradient 1.5", times=2)
 
 
+CHOOSING_GPUS = f"""
+import os, sys, types, torch, torch.distributed as dist
+sys.path.append({str(Path(__file__).parents[1])!r})
+import emulated_nccl
+rank, is_early, all_reduce = int(os.environ["RANK"]), sys.argv[1] == "early", dist.all_reduce
+gpu = 1 - rank if is_early else rank
+emulated_nccl.own_gpus(types.SimpleNamespace(rank=gpu, local_rank=gpu))
+torch.cuda.device_count, torch.cuda.nccl.version = lambda: 2, lambda: (2, 29, 7)
+torch.cuda.set_device(gpu if is_early else 0)
+def add_up(tensor, group=None, **options):
+    print(f"rank {{rank}} tries GPU {{torch.cuda.current_device()}} in {{'its own' if group else 'the default'}} group")
+    return all_reduce(tensor, group=group, **options)
+dist.all_reduce = add_up
+dist.init_process_group("nccl")
+"""
+
+
+@pytest.mark.parametrize(("choice", "tried"), [("early", "GPU 0 in the default"), ("late", "GPU 1 in its own")])
+def test_the_default_group_meets_only_the_gpus_that_the_script_has_chosen(choice, tried, start):
+    host = start(f"{FIRST} --hosts 1 --per-host 2 train.py {choice}", CHOOSING_GPUS)
+    host.ends(0)
+    assert f"rank 1 tries {tried}" in host.output
+
+
 def test_a_group_that_pytorch_makes_for_a_mesh_gets_no_time_limit(start):
     script = "import threading, torch\ntorch.distributed.init_device_mesh('cpu', [2])\nprint(threading.enumerate())"
     host = start(f"{FIRST} --hosts 1 --per-host 2 train.py", script)

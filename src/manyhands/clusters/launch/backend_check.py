@@ -83,30 +83,48 @@ class BackendCheck:
         backends = "cuda:nccl" if dist.get_backend() == "nccl" else str(dist.get_backend_config())
         if "cpu:gloo" in backends:
             self._try_collectives(CPU)
-        if "cuda:nccl" not in backends:
-            return
+        if "cuda:nccl" in backends:
+            self._try_nccl(is_needed="cpu:gloo" not in backends)
+
+    def _try_nccl(self, *, is_needed: bool) -> None:
+        """If the script may choose other GPUs later, use a group of our own.
+
+        Otherwise a rank that changes its GPU would wait for a new communicator, while the others use the old one.
+        """
         self.cancel()  # CUDA may take long to start
-        device = _gpu_of_rank()
+        count, local_rank = gpu_count(), int(os.environ["LOCAL_RANK"])
+        chosen = _chosen_gpu() if count else None
+        counts, choices, lacks_gpu = zip(*self._meet("choice", (count, chosen, local_rank >= count)), strict=True)
+        self.cancel()
+        if not all(counts):
+            return
+        is_guess = max(counts) > 1 and all(choice is None for choice in choices)
+        device = _start_gpu(local_rank % count if is_guess else chosen or 0)
         told = self._meet("gpu", device and (NcclBuild.of_this_host(), _identity_of(device)))
         if not (device and all(told)):
             return
+        if is_guess and not any(lacks_gpu) and len({gpu for _, gpu in told}) < len(told):
+            return  # several hosts are one machine, and only the script knows how they divide its GPUs
         self._known_fault = _conflict_among(told)
-        if self._known_fault and "cpu:gloo" in backends:  # the script may never use NCCL
+        if self._known_fault and not is_needed:
             return
         self._uses_nccl = True
         try:
             with torch.cuda.device(device):
-                self._try_collectives(device)
+                group = dist.new_group(backend="nccl") if is_guess else None
+                self._try_collectives(device, group)
+                if group:
+                    dist.destroy_process_group(group)
         except RuntimeError as error:
             raise self._known_fault or KnownFault(str(error).partition("\n")[0], NCCL_REMEDY) from None
 
-    def _try_collectives(self, device: torch.device) -> None:
+    def _try_collectives(self, device: torch.device, group: dist.ProcessGroup | None = None) -> None:
         ranks, numbers = (torch.arange(size, dtype=torch.float32, device=CPU) for size in (self._world, NUMBERS))
         expected = ranks[:, None] + numbers
         total, own = (expected[self._rank].to(device, copy=True) for _ in range(2))
         gathered = [torch.zeros_like(own) for _ in range(self._world)]
-        for work in dist.all_reduce(total, async_op=True), dist.all_gather(gathered, own, async_op=True):
-            work.wait()
+        dist.all_reduce(total, group=group, async_op=True).wait()
+        dist.all_gather(gathered, own, group=group, async_op=True).wait()
         if not (total.cpu().equal(expected.sum(0)) and torch.stack(gathered).cpu().equal(expected)):
             raise Unsupported(f"rank {self._rank} has got wrong numbers")
 
@@ -130,13 +148,16 @@ class BackendCheck:
         os._exit(1)
 
 
-def _gpu_of_rank() -> torch.device | None:
-    """Start the GPU that the script has chosen, or else the usual one of this rank. None if that cannot be used."""
-    if not (count := gpu_count()):
-        return None
+def _chosen_gpu() -> int | None:
+    """Return the GPU that the script has chosen. None may also mean ``set_device(0)``, which leaves no sign."""
     assert dist.group.WORLD
-    index = torch.cuda.current_device() or int(os.environ["LOCAL_RANK"]) % count
-    device: torch.device = dist.group.WORLD.bound_device_id or torch.device("cuda", index)
+    bound = dist.group.WORLD.bound_device_id
+    return bound.index if bound else torch.cuda.current_device() or None
+
+
+def _start_gpu(index: int) -> torch.device | None:
+    """Return this GPU, or None if it cannot be used."""
+    device = torch.device("cuda", index)
     try:
         torch.zeros(1, dtype=torch.float32, device=device)
     except RuntimeError:  # the script may want another one
