@@ -1,8 +1,8 @@
 """Finds races between the streams of the emulated GPU, although that computes at once.
 
 The processor, each stream and each group of NCCL is a queue with a vector clock. Two accesses to the same bytes race if
-one writes, and the clock of the later one does not include the earlier one. All threads count as one processor, and
-memory is never used again after it is freed.
+one writes, and the clock of the later one does not include the earlier one. All threads count as one processor, but
+a thread that sends over Gloo must itself have waited for its message. Memory is never used again after it is freed.
 """
 
 import threading
@@ -55,6 +55,7 @@ class StreamOrder:
         for name in COLLECTIVES:
             setattr(dist, name, partial(self._communicate, getattr(dist, name)))
         self._patch_waits()
+        self._patch_sending()
 
     def order(self, queue: Hashable, *, after: Clock) -> None:
         """Let all further work of a queue come after this moment."""
@@ -93,6 +94,30 @@ class StreamOrder:
         Stream.synchronize = lambda stream: self.order(PROCESSOR, after=self._now(queue_of(stream)))
         Stream.wait_event = lambda stream, event: self.order(queue_of(stream), after=event.moment)
         Stream.wait_stream = lambda stream, other: self.order(queue_of(stream), after=self._now(queue_of(other)))
+
+    def _patch_sending(self) -> None:
+        """A thread knows what has ended before its start, and the events that it has waited for."""
+        start, synchronize, send = threading.Thread.start, Event.synchronize, dist.ProcessGroup.send
+        known: dict[threading.Thread, Clock] = {}
+
+        def start_thread(thread: threading.Thread) -> None:
+            known[thread] = self._now(PROCESSOR)
+            start(thread)
+
+        def await_event(event: Event) -> None:
+            synchronize(event)
+            if (thread := threading.current_thread()) in known:
+                known[thread] |= event.moment
+
+        def send_tensors(group: dist.ProcessGroup, tensors: list[Tensor], *args: Any) -> Any:
+            with self._lock, torch._C.DisableTorchFunction():
+                now = self._now(PROCESSOR)
+                clock = known.get(threading.current_thread(), now) | Clock({PROCESSOR: now[PROCESSOR]})
+                for tensor in tensors:
+                    self._access(PROCESSOR, clock, "send", tensor, writes=False)
+            return send(group, tensors, *args)
+
+        threading.Thread.start, Event.synchronize, dist.ProcessGroup.send = start_thread, await_event, send_tensors
 
     def _compute(self, carry_out: Callable[..., Any], function: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         waits, result = the_gpu().waits.total(), carry_out(function, args, kwargs)
@@ -136,15 +161,15 @@ class StreamOrder:
             self.order(queue, after=self._clocks[PROCESSOR])
             self._clocks[queue][queue] += 1
             for tensor in read:
-                self._access(queue, name, tensor, writes=False)
+                self._access(queue, self._clocks[queue], name, tensor, writes=False)
             for tensor in written:
-                self._access(queue, name, tensor, writes=True)
+                self._access(queue, self._clocks[queue], name, tensor, writes=True)
 
-    def _access(self, queue: Hashable, name: str, tensor: Tensor, *, writes: bool) -> None:
+    def _access(self, queue: Hashable, clock: Clock, name: str, tensor: Tensor, *, writes: bool) -> None:
         numbers = tensor.host if isinstance(tensor, OnGPU) else tensor
         if numbers.is_meta or numbers.is_sparse or not numbers.numel():
             return
-        storage, clock = numbers.untyped_storage(), self._clocks[queue]
+        storage = numbers.untyped_storage()
         _, history = self._histories.setdefault(storage.data_ptr(), (storage, {}))
         last = sum((size - 1) * stride for size, stride in zip(numbers.shape, numbers.stride(), strict=True))
         access = Access(queue, numbers.data_ptr(), numbers.data_ptr() + (last + 1) * numbers.itemsize, writes)

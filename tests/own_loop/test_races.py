@@ -18,10 +18,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.unix]
 EDEN, SLICES = "all-reduce:compression=eden:2", "all-reduce:compression=eden:2,reduce=slices"
 
 
-def take_gpu():
+def take_gpu(backend="nccl"):
     own_gpus(ProcessRank.of_torchrun())
     torch.cuda.set_device(emulated_gpu.the_gpu().device)
-    dist.init_process_group("nccl")
+    dist.init_process_group(backend)
     StreamOrder()
 
 
@@ -39,23 +39,26 @@ def races_of(strategy, steps=3):
     return list(gpu.faults)
 
 
-def train_with_all_waits():
-    take_gpu()
+def train_with_all_waits(backend):
+    take_gpu(backend)
     return [race for strategy in (EDEN, SLICES, "streaming-sgd:period=1") for race in races_of(strategy)]
 
 
-@pytest.mark.parametrize("per_host", [1, 2])
-def test_there_are_no_races(per_host, tmp_path):
-    assert [rank.result for rank in on_hosts(tmp_path, train_with_all_waits, per_host=per_host)] == [[]] * 2 * per_host
+@pytest.mark.parametrize(("backend", "per_host"), [("nccl", 1), ("nccl", 2), ("gloo", 1)])
+def test_there_are_no_races(backend, per_host, tmp_path):
+    ranks = on_hosts(tmp_path, train_with_all_waits, backend, per_host=per_host)
+    assert [rank.result for rank in ranks] == [[]] * 2 * per_host
 
 
 def train_without_a_wait():
     take_gpu()
     with patch.object(QueuedWork, "wait"):
-        return [races_of(strategy, steps=1) for strategy in (EDEN, SLICES)]
+        races = [races_of(strategy, steps=1) for strategy in (EDEN, SLICES)]
+    with patch.object(emulated_gpu.Event, "synchronize"):
+        return [*races, races_of("streaming-sgd:period=1")]
 
 
 def test_a_missing_wait_is_a_race(tmp_path):
     first, _ = on_hosts(tmp_path, train_without_a_wait)
-    for races, operation in zip(first.result, ["all_gather", "all_to_all_single"], strict=True):
+    for races, operation in zip(first.result, ["all_gather", "all_to_all_single", "copy_"], strict=True):
         assert any(f"races with {operation}" in race for race in races), races
