@@ -20,6 +20,7 @@ import torch
 from gpu_checks import Check, Failed, Found, within
 from manyhands.utils.system.device import gpu_count
 
+PYTHON = (sys.executable,)
 SCRIPT = Path(__file__).with_name("gpu_script.py")
 EDEN = "all-reduce:compression=eden:2"
 CODED_LOSS, EXACT_WEIGHTS = 0.15, 1e-3
@@ -61,7 +62,7 @@ def launch(options: tuple[str, ...], device: str) -> list[dict[str, Any]]:
     with tempfile.TemporaryDirectory() as folder, ExitStack() as ending:
         script, hosts = [str(SCRIPT), folder, device.partition(":")[0], _backend(device)], []
         for number, role in enumerate(roles):
-            command = [sys.executable, "-m", "manyhands", "launch", *role, "--port", port, *options, *script]
+            command = [*PYTHON, "-m", "manyhands", "launch", *role, "--port", port, *options, *script]
             host = ending.enter_context(subprocess.Popen(command, env=os.environ | _variables(number, device)))
             ending.callback(host.terminate)
             hosts.append(host)

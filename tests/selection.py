@@ -76,7 +76,7 @@ TESTED_IN = {
     "CHANGELOG.md": "docs/test_links",
     "CONTRIBUTING.md": "docs/test_blocks docs/test_links",
     "README.md": "docs/test_blocks docs/test_links docs/test_pages_of_studies test_readme",
-    "benchmarks/": "test_benchmarks test_gpu_benchmark test_worth",
+    "benchmarks/": "test_benchmarks test_gpu_benchmark test_gpu_benchmark_launch test_worth",
     "constraints.txt": "test_packaging",
     "docs/": "docs/",
     "examples/": "examples/ own_methods/test_examples",

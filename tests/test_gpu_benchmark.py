@@ -46,14 +46,6 @@ def test_checks_pass_on_the_processor(capsys: pytest.CaptureFixture[str]) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.unix
-def test_the_checks_of_launch_pass_on_the_processor(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(BENCHMARKS)
-    for name, check in importlib.import_module("gpu_launch").checks().items():
-        assert "ms per step over gloo" in check.act("cpu").text, name
-
-
-@pytest.mark.slow
 def test_the_checks_of_codes_pass_on_the_processor(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(BENCHMARKS)
     codes = importlib.import_module("gpu_codes")
