@@ -92,7 +92,7 @@ def test_local_steps_draw_their_batches_with_the_method_of_the_node() -> None:
 @pytest.mark.parametrize(
     ("base", "name", "member"),
     [
-        (Node, "shards", lambda self, vector: [vector]),
+        (Node, "mean_started", property(lambda self: False)),
         (Node, "reach", lambda self, steps, pull=0.0: 1.0),
         (Node, "weights", property(lambda self: None)),
         (Node, "steps_per_epoch", property(lambda self: 1)),

@@ -4,7 +4,7 @@ The rest of the package knows nothing of them. An import hook serves the old pat
 a module when it is imported. So nothing here may import another part of the package, or torch, before it is called.
 
 The tables are in `paths`, `modules`, `node`, `strategies`, `values`, `results`, `commands` and `compare`. Their tools
-are in `imports`, `members`, `warning` and `words`.
+are in `imports`, `members`, `warning` and `words`. Only a user's own node imports `node_fields` and `node_overrides`.
 """
 
 from manyhands._compat.names import commands, modules, node, results, strategies, values  # noqa: F401  (the tables)

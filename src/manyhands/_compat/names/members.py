@@ -45,6 +45,7 @@ class OldMembers:
         self._bridges: list[_Bridge | _Around | _PartBridge | _Notice] = []
         self._watched: list[_Member] = []
         self._added: list[str] = []
+        self._adapters: list[str] = []
         after_import(module)(self._attach)
 
     def renamed(self, *, use: str = "", **new_names: str) -> None:
@@ -96,11 +97,15 @@ class OldMembers:
     def overriding(self, kind: type) -> dict[str, str]:
         """Return the `answered` members that a user's class overrides, by their new names."""
         answered = [member for member in self._members if isinstance(member, _Answered)]
-        return {member.new: member.name for member in answered if _overrides(kind, member.name)}
+        return {member.new: member.name for member in answered if overrides(kind, member.name)}
 
     def added(self, names: str) -> None:
         """New members that every run needs. A subclass that has its own use for one of the ``names`` is warned."""
         self._added += names.split()
+
+    def adapted_by(self, path: str) -> None:
+        """Import the function at this ``path`` when a user defines a subclass, and call it with that class."""
+        self._adapters.append(path)
 
     def listed_in(self, path: str, names: str) -> None:
         """Let ``dir()`` of a subclass show these members, because a release has listed them there."""
@@ -195,10 +200,12 @@ class OldMembers:
 
     def _adapt(self, kind: type) -> None:
         for member in self._members:
-            if isinstance(member, _Removed) and _overrides(kind, member.name):
+            if isinstance(member, _Removed) and overrides(kind, member.name):
                 raise UserError(f"{kind.__name__}.{member.name} is no longer called: {member.use}")
         for bridge in self._bridges:
             bridge.add_to(kind)
+        for path in self._adapters:
+            find(path)(kind)
         for member in self._watched:
             if _defines(kind, member) and not any(bridge.serves(kind, member.name) for bridge in self._bridges):
                 warnings.warn(
@@ -244,6 +251,16 @@ def inherited(instance: Any, old: str) -> Any:
 def built_in(kind: type, name: str) -> Any:
     """The member that a user's class would inherit from this package."""
     return next((vars(base)[name] for base in kind.__mro__ if _is_ours(base) and name in vars(base)), None)
+
+
+def with_members(part: Any, module: str, **members: Any) -> None:
+    """Give one object further members, in a class of that ``module``. Those of a user's module come before ours."""
+    kind = type(part)
+    added = type(kind.__name__, (kind,), {"__module__": module, **members})
+    if _is_ours(added) and not _is_ours(kind):
+        added.__bases__ = (next(filter(_is_ours, kind.__mro__)),)
+        added = type(kind.__name__, (kind, added), {"__module__": kind.__module__})
+    part.__class__ = added
 
 
 def with_old_signature(current: Function, old: Function, name: str, use: str) -> Function:
@@ -427,7 +444,7 @@ class _Bridge(NamedTuple):
         definer = _definer(kind, self.name)
         if definer and not _is_ours(definer):  # the user's own, or a bridge
             return
-        overridden = [hook for hook in self.hooks if _overrides(kind, hook)]
+        overridden = [hook for hook in self.hooks if overrides(kind, hook)]
         for hook in overridden:
             old = built_in(kind, hook)
             warn(f"overriding {hook} in {kind.__name__}", old.use if isinstance(old, _Member) else self.name)
@@ -435,7 +452,7 @@ class _Bridge(NamedTuple):
             setattr(kind, self.name, self.make(kind))
 
     def serves(self, kind: type, old: str) -> bool:
-        return old in self.hooks and _overrides(kind, old)
+        return old in self.hooks and overrides(kind, old)
 
 
 class _Around(NamedTuple):
@@ -476,13 +493,13 @@ class _PartBridge(NamedTuple):
         def assign_part(instance: Any, name: str, value: Any) -> None:
             if name == self.part:
                 leading_back = {one.new: property(partial(_read, instance, one.name)) for one in members}
-                value.__class__ = type(kind.__name__, (type(value),), {"__module__": kind.__module__, **leading_back})
+                with_members(value, kind.__module__, **leading_back)
             assign(instance, name, value)
 
         kind.__setattr__ = assign_part
 
     def serves(self, kind: type, old: str) -> bool:
-        return any(one.name == old for one in self.members) and _is_code(_own(kind, old)) and _overrides(kind, old)
+        return any(one.name == old for one in self.members) and _is_code(_own(kind, old)) and overrides(kind, old)
 
 
 class _Notice(NamedTuple):
@@ -492,11 +509,11 @@ class _Notice(NamedTuple):
 
     def add_to(self, kind: type) -> None:
         for member in self.members:
-            if member.name in vars(kind) and _overrides(kind, member.name):
+            if member.name in vars(kind) and overrides(kind, member.name):
                 warn(f"overriding {member.name} in {kind.__name__}", f"manyhands.{member.part}.register")
 
     def serves(self, kind: type, old: str) -> bool:
-        return any(member.name == old for member in self.members) and _overrides(kind, old)
+        return any(member.name == old for member in self.members) and overrides(kind, old)
 
 
 def _defines(kind: type, member: _Member) -> bool:
@@ -545,7 +562,7 @@ def _replacement(function: Function, name: str, kind: Any) -> Function:
     return method
 
 
-def _overrides(kind: type, name: str) -> bool:
+def overrides(kind: type, name: str) -> bool:
     """Whether a user's class overrides an old member. A class for a later release may have its own use for the name."""
     definer, old = _definer(kind, name), built_in(kind, name)
     if definer is None or _is_ours(definer):

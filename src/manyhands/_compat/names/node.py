@@ -1,9 +1,11 @@
 """Old members of `Node`."""
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import wraps
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from manyhands._compat.names.imports import renamed
+from manyhands._compat.names.imports import after_import, renamed
 from manyhands._compat.names.members import OldMembers, find, inherited
 
 if TYPE_CHECKING:
@@ -81,6 +83,28 @@ node.moved(
     held="stage",
     part_gradient="gradient",
 )
+node.adapted_by("_compat.names.node_fields.accept_old_fields")
+node.adapted_by("_compat.names.node_overrides.serve_overrides")
+
+
+@after_import("nodes.node")
+def _take_old_fields(module: ModuleType) -> None:
+    """Built-in clusters do not pass here, because each has an ``__init__`` of its own."""
+    usual, current = module.Node.__init__, module.Node.__dataclass_fields__.keys()
+
+    @wraps(usual)
+    def init(self: "Node", /, **fields: Any) -> None:
+        if fields.keys() - current:
+            fields = find("_compat.names.node_fields.current_fields")(module.Node, fields)
+        usual(self, **fields)
+
+    module.Node.__init__ = init
+
+
+def _usual(path: str) -> Any:
+    """Find a function without the detour that `node_overrides` may have given it."""
+    function = find(path)
+    return getattr(function, "usual", function)
 
 
 @node.method("clip", use="model_part.clip")
@@ -122,12 +146,12 @@ def _number(self: "Node", value: float) -> Any:
 
 @node.method("shards", use="layout.shard")
 def _shards(self: "Node", vector: "Tensor") -> Any:
-    return find("strategies.parameter_server.shards")(self, vector)
+    return _usual("strategies.parameter_server.shards")(self, vector)
 
 
 @node.method("statistics_aside", use="manyhands.strategies.gossip.statistics_aside(node)")
 def _statistics_aside(self: "Node") -> Any:
-    return find("strategies.gossip.statistics_aside")(self)
+    return _usual("strategies.gossip.statistics_aside")(self)
 
 
 @node.method("stay_away", use="manyhands.trainer.membership.stay_away(node)")
@@ -178,8 +202,8 @@ async def _mix(self: "Node", mixing: Mapping[int, float], to: Iterable[int] | No
 node.called_by("model_part", "clip")
 node.called_by("batch_source", "batch_of")
 node.watched(
-    "add_up add_up_positions all_combine average_in_place draw gather_positions mean_started number post reach shards "
-    "start_all_gather start_reduce_scatter statistics_aside stay_away",
+    "add_up add_up_positions all_combine average_in_place gather_positions mean_started post reach "
+    "start_all_gather start_reduce_scatter stay_away",
     steps_per_epoch="plan.steps_per_epoch",
     account="meter.account",
     state="storage.kept",
