@@ -53,7 +53,7 @@ def current_fields(kind: Any, fields: dict[str, Any]) -> dict[str, Any]:
         return fields
     warn(f"Node({old[0]}=)", "Runtime.make_nodes, and change the node that it makes")
     parts = _copied_parts(fields) if fields.keys() >= set(PARTS) else _new_parts(fields)
-    holder = object.__new__(Node)
+    holder = object.__new__(Node)  # type: ignore[type-abstract]
     vars(holder).update(parts)
     for name in old:
         if name not in OF_MODEL_PART:
