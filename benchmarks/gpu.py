@@ -198,6 +198,7 @@ def markdown(results: Sequence[Result], device: str) -> str:
     """The results as tables."""
     facts: dict[str, Any] = next((result.get("figures", {}) for result in results if result["name"] == "machine"), {})
     names = {"accelerator": "", "driver": "driver ", "cpu": "", "cores": "cores: ", "torch": "torch ", "cuda": "CUDA "}
+    names |= {"nccl": "NCCL ", "gpus": "GPUs: ", "manyhands": "manyhands "}
     said = [f"{word}{facts[name]}" for name, word in names.items() if facts.get(name)]
     lines = [f"`python benchmarks/gpu.py --device {device}`: {', '.join(said)}.", ""]
     if measured := [result["figures"] for result in results if "rates" in result.get("figures", {})]:
@@ -210,6 +211,8 @@ def markdown(results: Sequence[Result], device: str) -> str:
             lines.append(f"| {figures['what']} | {figures['unit']} | {' | '.join(cells)} | {auto} |")
         lines.append("")
     lines += [*verdicts(results), ""]
+    if any(result["name"].startswith("launch") for result in results):
+        lines += ["The hosts of `launch` share this machine, so their times show costs, but no savings.", ""]
     for result in results:
         if result["word"] in ("fails", "hangs"):
             lines.append(f"- {result['name']} {result['word']}: {short(result)}")
