@@ -107,6 +107,21 @@ def test_after_a_wrong_first_mean_all_get_the_weights_of_ddp(way, strategy, rank
         assert "manyhands doctor" in one_line_with("travel uncompressed from now on", lines)
 
 
+def train_with_wrong_messages(way, strategy, factor):
+    encode = eden_codes.encode
+    if own_rank():
+        patch.object(eden_codes, "encode", lambda numbers, *others: encode(factor * numbers, *others)).start()
+    return train(way, strategy), train("DDP", None)
+
+
+@pytest.mark.fails_a_trial
+@pytest.mark.parametrize("factor", [0, 0.5, torch.nan])
+@pytest.mark.parametrize(("way", "strategy"), [("wrapper", EDEN), ("distribute", f"{EDEN},reduce=slices")])
+def test_after_a_wrong_first_message_all_get_the_weights_of_ddp(way, strategy, factor, hosts, tmp_path):
+    for weights, expected in hosts.call(tmp_path, train_with_wrong_messages, way, strategy, factor):
+        assert_close(weights, expected, rtol=0, atol=0)
+
+
 def train_with_later_fault(first_step):
     steps = []
     spoil_decoding([1], is_on=lambda: len(steps) >= first_step)
