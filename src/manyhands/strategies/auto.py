@@ -16,7 +16,8 @@ from manyhands.strategies.diloco import DiLoCo
 from manyhands.strategies.local_sgd import LocalSGD
 from manyhands.strategies.streaming_sgd import StreamingSGD
 from manyhands.updates.compression import Uncompressed
-from manyhands.updates.eden import BUCKETS, SLICES_CODE_LIKE, USUAL_BUCKET, USUAL_TILE, VARIANCES, Eden
+from manyhands.updates.eden import BUCKETS, SLICES_CODE_LIKE, USUAL_BUCKET, VARIANCES, Eden
+from manyhands.updates.eden_layout import USUAL_TILE
 from manyhands.utils.config.units import format_seconds, format_size
 from manyhands.utils.errors import UserError
 

@@ -26,9 +26,6 @@ VARIANCES = {1: pi / 2 - 1, 2: 0.1331, 4: 0.0117}
 """by bits: E‖C(v) − v‖² / ‖v‖². It is D / (1 − D), where D is the squared error of rounding a standard normal number"""
 BUCKETS, SMALLEST_BUCKET, USUAL_BUCKET = 10, 2**17, 25 * 2**20
 """the most buckets of a small model; and the least and the most bytes in one. The most is PyTorch's default"""
-SMALLEST_TILE, USUAL_TILE = 2**10, 2**14
-"""the numbers of a slice that have their own scales. Those of a usual tile add an eighth to its two bits. A small model
-has smaller tiles, so that all workers get some"""
 SLICES_CODE_LIKE = 3
 """With slices, any number of workers code for as long as so many do without them."""
 

@@ -2,11 +2,15 @@
 
 from dataclasses import dataclass
 from math import prod
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from torch import Tensor
+if TYPE_CHECKING:
+    from torch import Tensor
 
 WORDS = 16
+SMALLEST_TILE, USUAL_TILE = 2**10, 2**14
+"""the numbers of a slice that have their own scales. Those of a usual tile add an eighth to its two bits. A small model
+has smaller tiles, so that all workers get some"""
 
 
 class CodedTensor(NamedTuple):
@@ -20,7 +24,7 @@ class CodedTensor(NamedTuple):
     strides: tuple[int, ...] | None = None
     """its order in the vector, if that may not be the contiguous one"""
 
-    def view_in(self, vector: Tensor) -> Tensor:
+    def view_in(self, vector: "Tensor") -> "Tensor":
         numbers = vector[self.start : self.start + prod(self.shape)]
         return numbers.as_strided(self.shape, self.strides) if self.strides else numbers.view(self.shape)
 
@@ -62,7 +66,7 @@ class CodeLayout:
     def message_bytes(self) -> int:
         return self.blocks_start + self.blocks * block_bytes(self.bits)
 
-    def blocks_in(self, message: Tensor) -> Tensor:
+    def blocks_in(self, message: "Tensor") -> "Tensor":
         """Return a view, uint8 [blocks, bytes]."""
         return message[self.blocks_start :].view(self.blocks, block_bytes(self.bits))
 

@@ -16,9 +16,8 @@ import torch
 from torch import Tensor
 
 from manyhands.updates import chunks
-from manyhands.updates.eden import SMALLEST_TILE, USUAL_TILE
 from manyhands.updates.eden_codes import SEED_BYTES
-from manyhands.updates.eden_layout import CodedTensor
+from manyhands.updates.eden_layout import SMALLEST_TILE, USUAL_TILE, CodedTensor
 from manyhands.updates.eden_parts import CodedPart, CodedPiece, section_bytes
 
 Shape = tuple[int, ...]
