@@ -18,7 +18,6 @@ class FedSAM(FedAvg):
 
     rho: float = 0.05
     """distance of those weights"""
-    local_passes = 2
 
     def local_step(self, model, optimizer, batch, local):
         optimizer.zero_grad()
@@ -44,7 +43,6 @@ class Distilling(FedAvg):
     """weight of the distillation term"""
     temperature: float = 2.0
     """softens the predictions of both models"""
-    local_passes = 4 / 3  # the teacher has no backward pass
 
     def local_loss(self, model, batch, local):
         inputs, targets = batch

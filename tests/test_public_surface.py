@@ -21,7 +21,7 @@ UNDOCUMENTED = {
     "evaluates_while_training family finish joint_steps name paper rebase_state regroup shown supported_faults "
     "symmetric url",
     "manyhands.strategies.federated:Federated": "aggregation bucket choose cohort collect deadline enough fraction "
-    "local_epochs local_steps over_selection privacy renew_mean secure selected shared_statistics statistics_in "
+    "local_epochs local_steps over_selection privacy secure selected shared_statistics statistics_in "
     "weight_share",
 }
 """public members from before the API page had to list them. Add none"""

@@ -13,7 +13,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.flop_counter import FlopCounterMode
 
 from manyhands.learner.adapters import adapt
-from manyhands.learner.inspection.flops import uncompiled
+from manyhands.learner.counting import uncompiled
 from manyhands.learner.parallel.passes import flops_of
 from manyhands.plugins.zoo.models import build
 from manyhands.tasks.cost import Cost, buckets

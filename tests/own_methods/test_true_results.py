@@ -251,7 +251,12 @@ class ReadsValues(FedAvg):
         self.apply(node, mean[0], 1 / mean[0].norm().item())
 
 
-@pytest.mark.parametrize("kind", [Sparse, ReadsValues, BusyServer, OwnLoops])
+class TwoPasses(FedAvg):
+    def local_loss(self, model, batch, local):
+        return (local.task_loss(model, batch) + local.task_loss(model, batch)) / 2
+
+
+@pytest.mark.parametrize("kind", [Sparse, ReadsValues, BusyServer, TwoPasses, OwnLoops])
 def test_times_on_another_network_are_those_of_a_training_there(kind, tmp_path):
     specification = replace(BASE, strategy=kind(), rounds=None, epochs=2, batch_size=8)
     (both,) = compare([specification], networks=["1G", "10Mbit/s"], out=tmp_path / "both", jobs=1).runs
@@ -324,18 +329,9 @@ class Returning(FedAvg):
         return node.weights + mean[0]
 
 
-class InPlainPyTorch(FedAvg):
-    async def client(self, node, received):
-        model = node.model(received[0])
-        inputs, targets = await node.load(node.next_batch())
-        torch.nn.functional.cross_entropy(model(inputs), targets).backward()
-        torch.optim.SGD(model.parameters(), node.lr).step()
-        return (node.weights_of(model) - received[0],)
-
-
 @pytest.mark.parametrize(
     ("strategy", "words"),
-    [(replying(lambda _: None), "returns None"), (Returning(), "ignores what update"), (InPlainPyTorch(), "no epochs")],
+    [(replying(lambda _: None), "returns None"), (Returning(), "ignores what update")],
 )
 def test_work_that_does_not_count_gets_a_warning(strategy, words, run, capsys):
     run(strategy)

@@ -474,6 +474,7 @@ REVISIONS: dict[int, Revision] = {
     CODED_LABELS: Revision("finds the classes of yes-or-no models, and of labels in other forms", _corrects("labels")),
     SLICES: Revision("lets more than two workers with eden average slices, and sends its buckets directly", _eden),
     UNWRAPPED: Revision("saves a model without the wrapper of torch.compile or DataParallel", _corrects("wrappers")),
+    45: Revision("measures the local steps of your own strategies, and checks their training options", _own_strategy),
 }
 
 

@@ -5,11 +5,12 @@ A loss is also configuration, so torch is imported only when something is comput
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from manyhands.learner.products import StepProducts
 from manyhands.utils.bounds import WithinOne
 from manyhands.utils.config.values import accept_fields
 from manyhands.utils.errors import UserError
@@ -157,14 +158,20 @@ class Objective:
     """float32 [T]"""
     fixed: tuple[range, ...] = ()
     """positions of parameters that are constants; what is beyond T does not count"""
-    kept: dict[str, Tensor] | None = None
-    """only for an update of your own: `Node.state`"""
+    kept: MutableMapping[str, Any] | None = None
+    """only for an update of your own: all that `Node.kept` has made"""
     optimizer_state: dict[str, Tensor] | None = None
     """only for such an update: the state with which it goes on, and which it changes; None: that of a new optimizer"""
     log: Callable[..., None] | None = None
     """only for such an update: `Node.log`"""
     cost: float = 1.0
     """the operations of a step on the simulated clock, as a multiple of those of the task's model"""
+    received: tuple[Tensor, ...] = ()
+    """only for an update of your own: what the server has sent for this round"""
+    note_use: Callable[[str], None] | None = None
+    """only for such an update: `WorkMeter.note_use`"""
+    measured: list[StepProducts] | None = None
+    """only for such an update: a list that gets the products of each step, if the simulated clock needs them"""
 
     def add_gradient(self, gradient: Tensor, parameters: Tensor) -> None:
         """Add the gradient of the other terms at ``parameters`` [T] to that of F, ``gradient`` [T], in place.

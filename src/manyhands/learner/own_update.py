@@ -1,14 +1,16 @@
 """Steps that your own code takes: a task's ``update``, or the ``local_step`` of a federated method."""
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, MutableMapping
 from contextlib import contextmanager, nullcontext
 from functools import cached_property, partial
 from math import isfinite
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
+from manyhands.learner.counting import counting_step, not_counting
 from manyhands.learner.learner import Learner, read_losses
 from manyhands.learner.loss import PLAIN, Contrast, Objective
 from manyhands.learner.model_copies import model_with
@@ -34,24 +36,35 @@ class LocalRound:
         learner: Learner,
         weights: Tensor,
         rank: int,
-        kept: dict[str, Tensor],
+        kept: MutableMapping[str, Any],
         log: Callable[..., None] | None = None,
     ) -> None:
         self._learner, self._weights, self._log = learner, weights.clone(), log
         self._weight: float | None = None
         """of the last `task_loss`"""
+        self._has_used_task_loss = False
         self.rank = rank
         """the number of the client"""
         self.number = 0
         """the number of the round, from 0"""
+        self.step = 0
+        """the number of the step in this call of `Node.train`, from 0"""
+        self.received: tuple[Tensor, ...] = ()
+        """the tensors that the server has sent for this round; do not change them"""
+        self.random: np.random.Generator = seeds.stream(learner.seed, rank, "local")
+        """a NumPy generator with its own seed for each client and step. PyTorch's random numbers have one, too"""
         self.kept = kept
-        """the client's tensors from `Node.kept`, by name. You can change them and add more. They are saved in
-        checkpoints"""
+        """the client's tensors, modules and optimizers from `Node.kept`, by name. You can change them, and add tensors.
+        They are saved in checkpoints"""
+
+    def _move_to(self, step: int, batch: Batch) -> None:
+        self.number, self.step, self._weight = batch.epoch, step, None
+        self.random = seeds.stream(batch.seed(self._learner.seed, self.rank, "local"))
 
     def task_loss(self, model: nn.Module, batch: Any) -> Tensor:
         """The loss that the task defines for a batch."""
         outcome = self._learner.step(model, batch, look=self._learner.traits.weighs)
-        self._weight = outcome.weight
+        self._weight, self._has_used_task_loss = outcome.weight, True
         return outcome.loss
 
     def log(self, **values: float | Tensor) -> None:
@@ -99,15 +112,17 @@ class UpdatingLearner(Learner):
         if (state := objective.optimizer_state) is None:
             optimizers, state = _Optimizers(self, optimizer, mask, objective), {}
         else:
-            optimizers = self._lasting[rank] = self._lasting.get(rank) or _Optimizers(self, optimizer, mask, PLAIN)
+            plain = Objective(note_use=objective.note_use)
+            optimizers = self._lasting[rank] = self._lasting.get(rank) or _Optimizers(self, optimizer, mask, plain)
         parameters = weights[: self.parameters]
         before = parameters.clone() if objective.traffic else parameters
         local = LocalRound(self, weights, rank, {} if objective.kept is None else objective.kept, objective.log)
+        local.received = objective.received
         losses: list[Tensor] = []
-        for batch in batches:
-            local.number, local._weight = batch.epoch, None
+        for step, batch in enumerate(batches):
+            local._move_to(step, batch)
             with optimizers.holding(state, batch, lr):
-                losses.append(self._update(optimizers.made, batch, local, contrast))
+                losses.append(self._update(optimizers.made, batch, local, objective, contrast))
             objective.restore(parameters, before)
             if not self._on_gpu and not isfinite(losses[-1]):
                 self.loader.check_numbers(batch, rank)
@@ -116,9 +131,15 @@ class UpdatingLearner(Learner):
             raise RunError(
                 "the strategy adds a term to the gradient in optimizer.step(), but the update never calls it"
             )
+        if objective.note_use and (optimizers.stepped or not self.local_step):
+            objective.note_use("optimizer")
+        if objective.note_use and (local._has_used_task_loss or not self.local_step):
+            objective.note_use("loss")
         return read_losses(losses)
 
-    def _update(self, optimizer: Any, batch: Batch, local: LocalRound, contrast: Contrast | None) -> Tensor:
+    def _update(
+        self, optimizer: Any, batch: Batch, local: LocalRound, objective: Objective, contrast: Contrast | None
+    ) -> Tensor:
         def update(model: nn.Module, data: Any) -> Any:
             if self.local_step:
                 return self.local_step(model, optimizer, data, local)
@@ -137,10 +158,13 @@ class UpdatingLearner(Learner):
             naming_faults(batch, rank),
             self._contrasting(contrast, data) if contrast else nullcontext(),
             self.precision.autocast(self.device),
+            nullcontext() if objective.measured is None else counting_step() as products,
         ):
             if torch.is_autocast_enabled(self.device.type):
                 torch.set_autocast_cache_enabled(False)  # a second pass would get the weights of the first
             outcome = self.step.of_update(update, self.module, data, look=self.traits.weighs)
+        if products and objective.measured is not None:
+            objective.measured.append(products)
         self.state.store(stepped=True)
         if self._constants:
             self._constants.check()
@@ -173,13 +197,16 @@ class _Optimizers:
         self.made = optimizer_for(learner.task, learner.module) if self._own else _BuiltIn(learner, optimizer, mask)
         """what the update gets"""
         self.stepped = False
-        """whether a step has added the terms"""
+        """whether the update has called a step, which adds the terms"""
         self._state = OptimizerState(as_list(self.made), self._parameters)
         self._initial = self._state.read()
         self._clip_norm = self._own.clip_norm if self._own else None
         if objective.traffic or self._clip_norm:
             for one in innermost(as_list(self.made)):
                 vars(one)["step"] = partial(self._step, one, one.step)
+        elif objective.note_use:
+            for one in innermost(as_list(self.made)):
+                vars(one)["step"] = partial(self._plain_step, one.step)
 
     @contextmanager
     def holding(self, state: State, batch: Batch, lr: float) -> Iterator[None]:
@@ -196,6 +223,10 @@ class _Optimizers:
             parameter.grad = None
         replace_state(state, after)
 
+    def _plain_step(self, step: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        self.stepped = True
+        return step(*arguments, **options)
+
     def _step(
         self, optimizer: torch.optim.Optimizer, step: Callable[..., Any], closure: Callable[[], Any] | None = None
     ) -> Any:
@@ -206,6 +237,7 @@ class _Optimizers:
         return step()
 
     @torch.no_grad()
+    @not_counting()
     def _adjust(self, optimizer: torch.optim.Optimizer) -> Tensor:
         """Change the gradients of an optimizer's parameters. Returns the value of the terms, for a line search."""
         own = dict.fromkeys(one for group in optimizer.param_groups for one in group["params"])
@@ -233,7 +265,7 @@ class _BuiltIn(torch.optim.Optimizer):
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         loss, (group,) = closure() if closure else None, self.param_groups
         parameters = group["params"]
-        with torch.no_grad(), torch.autocast(parameters[0].device.type, enabled=False):
+        with not_counting(), torch.no_grad(), torch.autocast(parameters[0].device.type, enabled=False):
             values = _joined(parameters)
             state = self.state[parameters[0]] = self.state[parameters[0]] or self._init(values)
             self._descend(values, _gradient_of(parameters), state, group["lr"])

@@ -49,6 +49,7 @@ class Compressor:
 
     def rounded(self, tensor: Tensor) -> Tensor:
         """Return a ``tensor`` in the type of ``--wire``. `Node.mean_gradient` rounds; `Node.send` does not."""
+        self.meter.note_use("wire")
         return tensor.to(self.wire) if self.wire and tensor.is_floating_point() and tensor.itemsize > 2 else tensor
 
     # ---- Single messages

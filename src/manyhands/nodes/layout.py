@@ -1,7 +1,7 @@
 """Where the parts of a model are in its flat vectors."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import accumulate, pairwise
 from math import prod
@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from manyhands.learner.adapters import Adapter
 from manyhands.optim.optimizers import shapes_of
+from manyhands.utils.errors import UserError
 from manyhands.utils.system.tensors import acts_as, dense_layers, shard, statistics_buffers, trainable
 
 Ranges = tuple[range, ...]
@@ -63,6 +64,8 @@ class Layout:
     """how many parameters the model has that are not trained, and so are not in the vector"""
     corrected: tuple[Corrected, ...] = ()
     """layers whose weights a server corrects after it has averaged their adapters"""
+    names: Mapping[str, range] = field(default_factory=dict, compare=False, repr=False)
+    """positions of each tensor, by its name in the model"""
 
     @classmethod
     def of(cls, module: nn.Module) -> "Layout":
@@ -73,6 +76,7 @@ class Layout:
         for tensor in (*parameters, *buffers):
             places[id(tensor)] = range(end, end := end + tensor.numel())
         layers = list(module.modules())
+        named = (*module.named_parameters(remove_duplicate=False), *module.named_buffers(remove_duplicate=False))
         return cls(
             parameters=sum(tensor.numel() for tensor in parameters),
             buffers=sum(tensor.numel() for tensor in buffers),
@@ -87,6 +91,7 @@ class Layout:
                 if isinstance(adapter := getattr(layer, "adapter", None), Adapter)
                 if isinstance(layer.weight, Tensor) and id(layer.weight) in places
             ),
+            names={name: places[id(tensor)] for name, tensor in named if id(tensor) in places},
         )
 
     def to_json(self) -> dict[str, int]:
@@ -118,6 +123,17 @@ class Layout:
         return size - self.parameters if size in (self.parameters + self.buffers, self.trained_size) else 0
 
     # ---- parts of the weights
+
+    def positions(self, *names: str) -> Ranges:
+        """The positions of the layers or tensors with these ``names``, such as ``"head"`` or ``"head.bias"``."""
+        found: set[range] = set()
+        for name in names:
+            parts = {part for path, part in self.names.items() if f"{path}.".startswith(f"{name}.")}
+            if not parts:
+                known = ", ".join([*self.names][:12]) + ", …" * (len(self.names) > 12)
+                raise UserError(f"the weights have no layer or tensor {name!r}: they have {known or 'no names here'}")
+            found |= parts
+        return _joined(found)
 
     def others(self, ranges: Iterable[range]) -> Ranges:
         """The positions in the weights outside the ranges, which are ascending."""
@@ -195,7 +211,10 @@ def _tensors(layers: Iterable[nn.Module]) -> list[Tensor]:
 
 def _places(tensors: Iterable[Tensor], places: dict[int, range]) -> Ranges:
     """The positions of some tensors, ascending; adjacent ranges are joined."""
-    found = {places[id(tensor)] for tensor in tensors if id(tensor) in places}
+    return _joined({places[id(tensor)] for tensor in tensors if id(tensor) in places})
+
+
+def _joined(found: Iterable[range]) -> Ranges:
     joined: list[range] = []
     for part in sorted(found, key=lambda part: part.start):
         if joined and joined[-1].stop == part.start:

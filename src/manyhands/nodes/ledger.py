@@ -209,6 +209,10 @@ class NodeAccount:
     trace: NodeTrace = field(default_factory=NodeTrace)
     travelled: int = 0
     """when the last message arrived that travelled while the node did something else (ns)"""
+    used: frozenset[str] = frozenset()
+    """the training options that a strategy of your own has used at the node"""
+    warnings: tuple[str, ...] = ()
+    """those of `Node.warn`, for ``run.json``"""
 
     @property
     def mean_loss(self) -> float | None:
@@ -228,6 +232,8 @@ class NodeAccount:
             "ledger": self.ledger.state(),
             "figures": dict(self.figures),
             **({"logged": dict(self.logged)} if self.logged else {}),
+            **({"used": sorted(self.used)} if self.used else {}),
+            **({"warnings": list(self.warnings)} if self.warnings else {}),
         }
 
     @classmethod
@@ -242,6 +248,8 @@ class NodeAccount:
             ledger=Ledger(**state["ledger"]),
             figures=dict(state.get("figures", {})),
             logged={name: (total, count) for name, (total, count) in state.get("logged", {}).items()},
+            used=frozenset(state.get("used", ())),
+            warnings=tuple(state.get("warnings", ())),
         )
 
     def book(self, kind: Kind, start: int, end: int, name: str = "") -> None:

@@ -9,7 +9,9 @@ from math import isfinite
 import torch
 from torch import Tensor
 
+from manyhands.learner.products import Products
 from manyhands.nodes.ledger import NodeAccount
+from manyhands.nodes.loaded_batches import LoadedBatches
 from manyhands.nodes.timeline import Timeline
 from manyhands.nodes.trace import Kind
 from manyhands.tasks.profile import LossFit
@@ -37,6 +39,8 @@ class WorkMeter:
     """whether a loss that is not finite is skipped; otherwise it ends the run"""
     repeats_batches: bool = False
     """whether a client has computed several gradients of one batch, each of which counts its samples"""
+    loaded: LoadedBatches | None = None
+    """the batches of a strategy of your own; None for a built-in strategy, which needs no watching"""
     _unweighed: Mapping[int, Batch] = field(default_factory=dict)
 
     # ---- Arithmetic. The simulation turns these amounts into time, and then resets them
@@ -45,6 +49,8 @@ class WorkMeter:
     """the memory traffic of vector arithmetic, in bytes"""
     matrix_flops: int = 0
     """the operations of the optimizer and of `Node.count_flops`"""
+    backward: Products = field(default_factory=Products)
+    """the products in the backward passes of a worker's own code"""
     compressions: Counter[Use] = field(default_factory=Counter)
     """the uses of the compression"""
     arithmetic: Kind = "compute"
@@ -78,10 +84,34 @@ class WorkMeter:
         with self.booking("compression"):
             yield
 
+    # ---- Strategies of your own
+
+    def watch_own_code(self, parameters: int) -> None:
+        """Begin to note the options that the strategy uses, and its own steps with so many ``parameters``."""
+
+        def count_step(samples: int) -> None:
+            self.account.samples += samples
+            self.vector_bytes += 12 * parameters  # as in a built-in local step
+
+        self.loaded = LoadedBatches(self.timeline, count_step)
+
+    def note_load(self, batch: Batch) -> None:
+        """Record that the strategy gets the samples of a ``batch`` for its own code."""
+        if self.loaded:
+            self.loaded.sizes.append(len(batch))
+            self.note_use("data")
+
+    def note_use(self, *options: str) -> None:
+        """Record that these training ``options`` have their effect now, such as ``"optimizer"`` or just ``"data"``."""
+        if self.loaded:
+            self.account.used = self.account.used.union(options)
+
     # ---- Losses
 
     def expect_losses(self, batches: Sequence[Batch]) -> None:
         """Let `note_loss` find the weights of these ``batches`` by their numbers."""
+        if self.loaded:
+            self.loaded.sizes.clear()  # a call of the node trains, and counts its samples itself
         if self.weigh_batch:
             self._unweighed = {batch.number: batch for batch in batches}
 
@@ -91,6 +121,7 @@ class WorkMeter:
         To read a loss from a GPU, the processor must wait until the GPU has finished the step. So such losses are read
         together: after some dozens of steps, and by `read_losses` at the end of an epoch or round.
         """
+        self.note_use("data", "precision")
         self.account.samples += samples
         weight: float = samples
         if self.weigh_batch and (batch := self._unweighed.get(step)):

@@ -21,7 +21,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import inf
-from typing import Any, Literal, get_args, overload
+from typing import Any, Literal, TypeVar, get_args, overload
 
 import numpy as np
 import torch
@@ -60,6 +60,7 @@ from manyhands.utils import seeds
 from manyhands.utils.errors import RunError
 
 Role = Literal["worker", "server"]
+Stateful = TypeVar("Stateful", bound=nn.Module | torch.optim.Optimizer)
 
 
 @copied_to_parts("workers", "seed", "optimizer")
@@ -113,11 +114,17 @@ class Node(ClusterCalls):
     state = Shortcut[dict[str, Tensor]]("storage.kept")
     """the tensors that `kept` has made, by name"""
 
-    def kept(self, name: str, initial: Tensor | None = None, *, role: StateRole | None = None) -> Tensor:
+    @overload
+    def kept(self, name: str, initial: Tensor | None = None, *, role: StateRole | None = None) -> Tensor: ...
+    @overload
+    def kept(self, name: str, initial: Callable[[], Stateful]) -> Stateful: ...
+    def kept(self, name: str, initial: Any = None, *, role: StateRole | None = None) -> Any:
         """Return the tensor of this ``name``, which lasts from one epoch or round to the next, and is in checkpoints.
 
         It starts as a copy of ``initial``, such as ``torch.zeros_like(node.weights)`` or ``node.initial_weights``. If
         you omit ``initial``, you get a warning, and the tensor starts as the initial weights.
+
+        To keep a module or its optimizer, pass a function that makes it. All nodes get the same random numbers there.
 
         ``role`` says what the tensor is. An ``"anchor"`` holds earlier weights, float32 [T] or [P]; if a script loads
         weights, the anchor gets them too. A ``"residual"`` holds what this worker has yet to send, so a new worker gets
@@ -128,6 +135,9 @@ class Node(ClusterCalls):
         if role == "residual":
             self.storage.residuals |= {name}
         if name not in self.state:
+            if not isinstance(initial, Tensor | None) or name in self.storage.kept_with_objects:
+                device = self.setup.tester_for("kept with anything but a tensor").device
+                return self.storage.kept_object(name, initial, self.seed, device)
             if initial is None:
                 warnings.warn(
                     f"node.kept({name!r}) starts as the initial weights, not as zeros: write node.kept({name!r}, "
@@ -151,6 +161,7 @@ class Node(ClusterCalls):
     @property
     def lr(self) -> float:
         """The current learning rate."""
+        self.meter.note_use("lr")
         return self.timeline.plan.lr_at(self.timeline.progress)
 
     async def batches(self) -> AsyncIterator[Batch]:
@@ -250,6 +261,7 @@ class Node(ClusterCalls):
         setup = self.setup
         if setup.duties and not setup.groups and all(setup.samples_per_worker):  # else it may load for other workers
             setup.duties.has_loaded = True
+        self.meter.note_load(batch)
         return await self._load(batch)
 
     def choose(
@@ -286,6 +298,7 @@ class Node(ClusterCalls):
         backward pass, as in DDP. Otherwise it starts after that pass.
         """
         await self._begin_gradient(batch)
+        self.meter.note_use("wire")
         if self._can_overlap(collective):
             return if_finite(self.storage.scaler, await self._overlapped_mean_gradient(batch))
         gradient = await self._raw_gradient(batch)
@@ -299,6 +312,7 @@ class Node(ClusterCalls):
         if not self.weighting.global_mean or len(self.workers) == 1:
             return gradient
         if self.weighting.sums:
+            self.meter.note_use("loss_mean")
             return gradient * len(self.workers)
         weight, (*others, last) = self.weighting.loss_weight(batch), self.setup.groups.get("pipeline", [self.rank])
         if self.rank == last:  # only it has seen the loss
@@ -310,6 +324,7 @@ class Node(ClusterCalls):
     def step(self, gradient: Tensor, scale: float = 1.0) -> None:
         """Take a step of the optimizer with a ``gradient``, float32 [T]. ``scale`` multiplies the learning rate."""
         storage = self.storage
+        self.meter.note_use("optimizer")
         if not storage.optimizer_state:
             self._note_optimizer()
         if not (storage.scales_loss and is_skipped(gradient)):
@@ -323,7 +338,7 @@ class Node(ClusterCalls):
         if self.setup.own_update and scale == 1:
             self._note_optimizer()
             self.meter.expect_losses([batch])
-            objective = Objective(kept=self.state, optimizer_state=self.storage.optimizer_state, log=self.log)
+            objective = self._for_own_update(Objective(optimizer_state=self.storage.optimizer_state))
             await self._train([batch], objective, None)
         else:
             (await self.prepare_step(batch))(scale)
@@ -361,8 +376,8 @@ class Node(ClusterCalls):
         local steps, for example at a deadline. If the node keeps its weights between rounds, the interrupted steps are
         then undone.
 
-        If this client trains a smaller model, ``cost`` is its share of the whole model's operations, such as 0.25. Only
-        the simulated time depends on it.
+        If this client only pretends to train a smaller model, as with a mask, ``cost`` is its share of the whole
+        model's operations, such as 0.25. The simulated clock then uses that share, and not the counted operations.
         """
         if not 0 < cost < inf:
             raise RunError(f"node.train takes a positive cost, such as 0.25 for a quarter of the model, not {cost}")
@@ -374,7 +389,9 @@ class Node(ClusterCalls):
         offset = None if offset is None else storage.spill.hold(offset)
         objective = Objective(pull, anchor, offset, fixed, cost=float(cost))
         if self.setup.own_update:
-            objective = replace(objective, kept=self.state, log=self.log)
+            objective = self._for_own_update(objective)
+        else:
+            self.meter.note_use("optimizer", "loss")
         self.meter.expect_losses(batches)
         if storage.scales_loss:
             for batch in batches:
@@ -412,9 +429,13 @@ class Node(ClusterCalls):
     def model(self, weights: Tensor | None = None) -> nn.Module:
         """Return a new copy of the model for plain PyTorch, in evaluation mode, with the node's or other ``weights``.
 
-        Training the copy changes neither the node nor ``weights``: read the result with `weights_of`.
+        Training the copy changes neither the node nor ``weights``: read the result with `weights_of`. A batch from
+        `load` counts as trained once a backward pass has gone through the copy.
         """
-        return model_with(self.setup.tester_for("model"), self.weights if weights is None else weights)
+        model = model_with(self.setup.tester_for("model"), self.weights if weights is None else weights)
+        if self.meter.loaded:
+            self.meter.loaded.watch(model)
+        return model
 
     def weights_of(self, model: nn.Module) -> Tensor:
         """Return the weights of such a copy of the ``model``, as a new vector, float32 [P]."""
@@ -614,6 +635,7 @@ class Node(ClusterCalls):
 
     def applied(self, option: str) -> None:
         """State that your own code has just applied an ``option``, such as ``"privacy"``, so that the run goes on."""
+        self.meter.note_use(option)
         if self.setup.duties:
             self.setup.duties.fulfil(option)
 
@@ -701,10 +723,15 @@ class Node(ClusterCalls):
             )
         if self.setup.own_update:
             self.warn("node.gradient computes the task's loss: only node.train uses local_loss and local_step")
+        self.meter.note_use("loss")
         self.meter.repeats_batches |= batch is self._last_batch and self.rank not in self.coordinators
         self._last_batch, batch.scaler = batch, self.storage.scaler
         self.meter.expect_losses([batch])
         await self._act_for(batch)
+
+    def _for_own_update(self, objective: Objective) -> Objective:
+        kept, note_use = self.storage.kept_with_objects, self.meter.note_use if self.setup.has_own_code else None
+        return replace(objective, kept=kept, log=self.log, received=self.storage.received, note_use=note_use)
 
     async def _raw_gradient(self, batch: Batch) -> Tensor:
         """Compute the gradient of a batch that has begun, before it is `_checked`."""

@@ -1,6 +1,7 @@
 """The tensors that a node keeps from step to step, and saves in checkpoints."""
 
-from collections.abc import Mapping
+from collections import ChainMap
+from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Literal
@@ -8,6 +9,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
+from manyhands.nodes.kept_objects import KeptObjects
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.meter import WorkMeter
 from manyhands.nodes.pending_all_reduce import PendingAllReduce
@@ -33,6 +35,10 @@ class Storage:
     initial_weights: Tensor
     kept: dict[str, Tensor] = field(default_factory=dict)
     """the tensors of `Node.kept` and of the compression, by name"""
+    objects: KeptObjects | None = None
+    """the modules and optimizers of `Node.kept`, once there are any"""
+    received: tuple[Tensor, ...] = ()
+    """what the server has sent, while a client of your own method trains"""
     residuals: frozenset[str] = frozenset()
     """the names that `Node.kept` has got with that role"""
     optimizer_state: dict[str, Tensor] = field(default_factory=dict)
@@ -143,6 +149,32 @@ class Storage:
 
     # ---- Kept tensors
 
+    def kept_object(self, name: str, initial: object, seed: int, device: torch.device) -> Any:
+        """Return the module or optimizer of this ``name``. The first call makes it from ``initial``."""
+        if isinstance(initial, Tensor | None):
+            raise RunError(f"node.kept({name!r}, …) needs its function in each call, because a resumed run calls it")
+        objects = self.objects = self.objects or KeptObjects()
+        if name not in objects.by_name:
+            objects.add(name, initial, self.kept, seed, device)
+            if self.meter.loaded and isinstance(made := objects.by_name[name], torch.nn.Module):
+                self.meter.loaded.watch(made)
+        return objects.by_name[name]
+
+    @property
+    def kept_with_objects(self) -> MutableMapping[str, Any]:
+        """All that `Node.kept` has made, by name. Assignments go to the tensors."""
+        return ChainMap[str, Any](self.kept, self.objects.by_name) if self.objects else self.kept
+
+    def kept_as_tensors(self) -> dict[str, Tensor]:
+        """Return the kept tensors, and those of the kept objects."""
+        for name, value in self.kept.items():
+            if not isinstance(value, Tensor):
+                raise RunError(
+                    f"checkpoints cannot hold {name!r}, which has the type {type(value).__name__}: keep a tensor, or "
+                    f"make a module or an optimizer with node.kept({name!r}, make)"
+                )
+        return self.kept | self.objects.tensors() if self.objects else self.kept
+
     @property
     def state_device(self) -> torch.device:
         return torch.device("cpu") if self.offloads else self.initial_weights.device
@@ -204,7 +236,7 @@ class Storage:
 
     def saved_tensors(self) -> dict[str, Tensor]:
         """Return the tensors for a checkpoint, by name."""
-        saved = {f"state/{key}": value for key, value in self.kept.items()}
+        saved = {f"state/{key}": value for key, value in self.kept_as_tensors().items()}
         saved |= {f"optimizer/{key}": value for key, value in self.optimizer_state.items()}
         if self.pending_mean:
             saved |= {f"state/{key}": value for key, value in self.pending_mean.state().items()}

@@ -44,6 +44,7 @@ class Weighting:
 
     def loss_weight(self, batch: Batch) -> Tensor:
         """Return what the loss of a computed ``batch`` is a mean over, such as its tokens, float32 [1]."""
+        self.storage.meter.note_use("loss_mean")
         return self.storage.initial_weights.new_full((1,), len(batch) if batch.weight is None else batch.weight)
 
     def by_weight(self, gradients: Sequence[Tensor], weights: Sequence[Tensor]) -> list[Tensor]:

@@ -1,8 +1,8 @@
 """Federated methods without common rounds: the server uses each update when it arrives."""
 
 from bisect import insort
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
 
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.cohort import Uniform
@@ -77,6 +77,8 @@ class ClientUpdate:
     """the weights that the client started from, float32 [P]"""
     staleness: int
     """how often the server has changed its weights since then"""
+    info: dict[str, Any] = field(default_factory=dict)
+    """the numbers and tensors that the client has returned beside its update, by name"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,7 +118,8 @@ class Asynchronous(Federated):
                 if message.tensors:
                     staleness = version - start_version
                     node.meter.count_staleness(staleness)
-                    updates.append(ClientUpdate(message.source, self.decode(node, message), start, staleness))
+                    reply = self.decode(node, message)
+                    updates.append(ClientUpdate(message.source, reply, start, staleness, message.info))
                 if updates and (len(updates) == self.updates_per_step or not (to_start or running)):
                     self.merge(node, sorted(updates, key=lambda update: update.client))
                     self._clamp_variances(node)

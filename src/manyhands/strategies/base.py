@@ -109,7 +109,8 @@ class Strategy(Component):
     """whether a server's workers keep their weights between rounds. A worker also keeps them if its first round reads
     them before it assigns any"""
     local_passes: ClassVar[float] = 1.0
-    """the number of forward and backward passes in `Federated.local_step`, from which the simulation takes its time"""
+    """the number of forward and backward passes in `Federated.local_step`. If you set it, the simulated clock uses it
+    instead of counting the step's operations. Dry runs cannot count, so they always use it"""
     divisible: ClassVar[bool] = False
     """whether the strategy works with `--mesh`, which splits each copy of the model among several workers"""
     symmetric: ClassVar[bool] = False

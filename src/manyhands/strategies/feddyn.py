@@ -56,7 +56,7 @@ class FedDyn(Federated):
         node.parameters.sub_(memory, alpha=1 / self.alpha)
 
     def regroup(self, kept: Kept, present: Ranks, samples: Sequence[int]) -> None:
-        self.renew_mean("memory", kept, present, samples)  # h is the mean over those who are there
+        self._renew_mean("memory", kept, present, samples)  # h is the mean over those who are there
 
     def memory(self, node: "Node") -> "Tensor":
         """h on the server and g_i on a client, float32 [T]."""

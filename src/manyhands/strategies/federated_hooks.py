@@ -1,13 +1,13 @@
 """Checks how a federated method of your own defines its hooks, and what these return."""
 
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import cache
-from inspect import iscoroutinefunction, isfunction, signature
+from inspect import iscoroutine, iscoroutinefunction, isfunction, signature
 from typing import TYPE_CHECKING, Any
 
 from manyhands.nodes.duties import OptionError
-from manyhands.nodes.message import Tensors
+from manyhands.nodes.message import NOTHING, Tensors
 from manyhands.strategies.base import Strategy
 from manyhands.strategies.subclasses import overrides
 from manyhands.updates.compression import Uncompressed
@@ -68,11 +68,9 @@ def warn_of_own_loop(strategy: Strategy, node: "Node", has_kept_optimizer: bool)
     for name, fits in _local_hooks(kind).items():
         if not fits:
             node.warn(f"{_how_to_define(kind, name)}, or the run does not call it; if only your code does, rename it")
-    has_drawn = node.batch_source.sampler is not None and node.batch_source.sampler.drawn > 0
     differences = {
         "keep their optimizer's state, such as momentum, between rounds": has_kept_optimizer,
         "count the samples of a batch again for each gradient": node.meter.repeats_batches,
-        "count no epochs and too little time, and no deadline stops them": has_drawn and not node.account.samples,
     }
     for difference, applies in differences.items():
         if applies:
@@ -89,12 +87,16 @@ def as_tensors(strategy: Strategy, hook: str, returned: Any) -> Tensors:
     """The tensors of a message. An empty message has another meaning, and a bare vector would travel in pieces."""
     from torch import Tensor
 
+    if iscoroutine(returned):
+        returned.close()
+        raise RunError(f"{hook} of {type(strategy).__name__} returns a coroutine: write await after return")
     is_sequence = isinstance(returned, Iterable) and getattr(returned, "ndim", 2) >= 2
     tensors = tuple(returned) if is_sequence else ()
     if not (tensors and all(isinstance(tensor, Tensor) for tensor in tensors)):
+        number = "{'name': number}" if hook == "client" else "torch.tensor([number])"
         raise RunError(
             f"{hook} of {type(strategy).__name__} must return a tuple of tensors, such as (vector,) or "
-            "(vector, torch.tensor([number]))"
+            f"(vector, {number})"
         )
     return tensors
 
@@ -111,7 +113,10 @@ def as_reply(
         return ()
     if overrides(kind, "encode"):  # it may take anything
         return returned  # type: ignore[no-any-return]
-    reply = as_tensors(strategy, "client", returned)
+    vectors, info = split_info(returned)
+    if info and not vectors and node.timeline.job != NOTHING:  # the inherited client was interrupted
+        return ()
+    reply = as_tensors(strategy, "client", vectors)
     states_sizes = overrides(kind, "reply_sizes") or overrides(kind, "reply_sizes_of")
     is_packed = is_masked or not isinstance(strategy.compression, Uncompressed)
     is_read_by_own_code = any(overrides(kind, name) for name in _READERS) and not is_packed
@@ -122,7 +127,41 @@ def as_reply(
                 f"client of {kind.__name__} returns vectors of the lengths {sizes}, but the server expects {expected}: "
                 "if that is intended, let reply_sizes return the length of each"
             )
-    return reply
+    return (*reply, info) if info else reply  # type: ignore[arg-type]
+
+
+def split_info(reply: Any) -> tuple[Any, Mapping[str, object]]:
+    """Return the vectors of a client's ``reply``, and the dict at its end, which is empty if it has none."""
+    has_info = isinstance(reply, Sequence) and reply and isinstance(reply[-1], Mapping)
+    return (reply[:-1], reply[-1]) if has_info else (reply, {})
+
+
+def warn_of_side_vectors(strategy: Strategy, node: "Node", reply: Tensors) -> None:
+    """Say that the options for updates also change the short vectors of a ``reply``, which may be losses or counts."""
+    is_attacker = any(fault.touches == "reply" for fault in node.setup.faults)
+    if not (reply and overrides(type(strategy), "client")) or (node.compressor.is_exact and not is_attacker):
+        return
+    sizes = [vector.numel() for vector in reply]
+    if min(sizes) < min(max(sizes), node.layout.parameters):
+        cause = "the attack" if node.compressor.is_exact else f"the compression {strategy.compression}"
+        node.warn(
+            f"{cause} changes every vector in a reply of {strategy.name}, also that of length {min(sizes):,}. To send "
+            "it exactly, return (update, {'name': value}) from client, and read reply.info in aggregate"
+        )
+
+
+@contextmanager
+def watching_personal(strategy: Strategy, node: "Node") -> Iterator[None]:
+    """Warn if a client gets the weights for its test in this block, where their journey counts as training."""
+    before = node.state.get("personal")
+    version = None if before is None else before._version
+    yield
+    after = node.state.get("personal")
+    if after is not None and (after is not before or after._version != version):
+        node.warn(
+            f"client_answer of {type(strategy).__name__} sets the weights that are tested, and the bytes and time of "
+            "ask_clients count as training. To test a model of the server for free, define tested_weights(node, client)"
+        )
 
 
 def as_ranks(strategy: Strategy, node: "Node", hook: str, clients: Iterable[int] | None) -> list[int]:

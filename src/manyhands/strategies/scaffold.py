@@ -66,7 +66,7 @@ class Scaffold(Federated):
         self.variate(node).add_(variate_change, alpha=self.weight_share(node, clients))
 
     def regroup(self, kept: Kept, present: Ranks, samples: Sequence[int]) -> None:
-        self.renew_mean("variate", kept, present, samples)  # c is the mean over those who are there
+        self._renew_mean("variate", kept, present, samples)  # c is the mean over those who are there
 
     def variate(self, node: "Node") -> "Tensor":
         """c on the server and c_i on a client, float32 [T]."""

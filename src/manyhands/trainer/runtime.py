@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import cache, cached_property, partial
+from functools import cached_property, partial
 from typing import Any, Literal, TypeVar, overload
 
 import torch
@@ -28,6 +28,7 @@ from manyhands.learner.step import TaskStep
 from manyhands.nodes.batch_source import BatchSource
 from manyhands.nodes.compressor import Compressor
 from manyhands.nodes.duties import Duties
+from manyhands.nodes.guard import guard
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.meter import WorkMeter
@@ -217,8 +218,14 @@ class Runtime:
         plan = WatchedPlan.of(experiment.plan) if runs_own_code(spec.strategy) else experiment.plan
         weigh_batch = learner.weigh if learner.traits.weighs and not record_privacy(spec) else None
         fit = LossFit() if experiment.placement.divided else learner.traits.loss_fit
-        warn = cache(lambda warning: terminal.warn([warning]))  # each warning once
         common, effects = self._common_setup(learner), Counter[str]()
+        warned: set[str] = set()
+
+        def warn(meter: WorkMeter, warning: str) -> None:
+            if warning not in warned:
+                warned.add(warning)
+                meter.account.warnings = tuple(dict.fromkeys([*meter.account.warnings, warning]))
+                terminal.warn([warning])
 
         def make(rank: int) -> Node:
             role: Role = "worker" if rank < spec.size else "server"
@@ -256,7 +263,7 @@ class Runtime:
                 coordinators=experiment.coordinators,
                 seed=experiment.training_seed,
                 optimizer=experiment.optimizer,
-                warn=warn,
+                warn=partial(warn, meter),
                 setup=setup,
                 timeline=timeline,
                 batch_source=BatchSource(timeline=timeline, sampler=self.sampler_of(rank), reads_ahead=reads_ahead),
@@ -266,6 +273,9 @@ class Runtime:
                 meter=meter,
             )
             self._give_part(node, learner)
+            if setup.has_own_code:
+                meter.watch_own_code(layout.parameters)
+                guard(node)
             return node
 
         return make

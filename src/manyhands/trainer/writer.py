@@ -25,6 +25,7 @@ from manyhands.trainer.earlier_privacy import with_earlier_rounds
 from manyhands.trainer.early import EarlyRows, Snapshot, position
 from manyhands.trainer.evaluator import PERSONAL, AtClient, Compute, Evaluator, Job
 from manyhands.trainer.kernel_choice import Kernels
+from manyhands.trainer.own_results import OwnResults
 from manyhands.trainer.own_strategy import must_earn_epsilon
 from manyhands.trainer.recorder import RecordedModel, Recorder
 from manyhands.trainer.records import for_the_report
@@ -133,6 +134,8 @@ class RunWriter:
         """writes what the cluster adds to the results; after the last checkpoint it would be too late"""
         self.measure_memory: Callable[[Ledger], None] = lambda ledger: None
         """notes the peak of this process in its ledger, once it has saved the model"""
+        self._own = OwnResults(self.evaluator, self.recorder, tester)
+        self._lead: Callable[[], Node] | None = None
         self._noted = Fallbacks()
         self._accounted = [(experiment.specification.size, experiment.specification.total)]
         if must_earn_epsilon(self._strategy):
@@ -176,6 +179,7 @@ class RunWriter:
 
     def follow(self, lead: Callable[[], Node]) -> None:
         """Tell the callback that the training begins. ``lead`` gives the first coordinator, for its progress."""
+        self._lead = lead
         record = self.recorder.folder.read_run()
         self.recorder.callback.on_train_begin(record, lambda: self.evaluator.progress(lead().progress))
 
@@ -223,7 +227,9 @@ class RunWriter:
         accounts, coordinators = [report.account for report in reports], self.experiment.coordinators
         parts = [report.evaluation for report in reports if report.evaluation]
         personal = {rank: report.tensors[PERSONAL] for rank, report in enumerate(reports) if PERSONAL in report.tensors}
+        personal = self._own.tested_weights(self._lead) or personal
         model = RecordedModel(weights, {} if self.evaluator.personal is None else personal)
+        self._own.check(model, accounts)
         evaluation, clients = self.evaluator.sum_up(
             parts or [self._evaluate(model, compute)],
             {rank: report.client for rank, report in enumerate(reports) if report.client},
@@ -292,7 +298,9 @@ class RunWriter:
             episode=for_the_report("episode", partial(self.evaluator.episode, self._tester, model.weights)),
         )
         self.write_own_results()
-        if warning := for_the_report("comparison with baselines", partial(self._poor_result, evaluation, model)):
+        if unchanged := self._own.unchanged_warning():
+            self.recorder.warn(unchanged)
+        elif warning := for_the_report("comparison with baselines", partial(self._poor_result, evaluation, model)):
             self.recorder.keep_warning(warning)
 
     def _poor_result(self, final: Evaluation, model: RecordedModel) -> str:
@@ -349,6 +357,7 @@ class RunWriter:
         """
         reports, evaluator = self.reports_of(nodes, now), self.evaluator
         coordinators = [nodes[rank] for rank in self.experiment.coordinators]
+        self._lead = lambda: coordinators[0]
         weights = self._runtime.assemble(coordinators)
         for node in coordinators:
             reports[node.rank].distance = self._runtime.squared_distance(node, weights)

@@ -160,6 +160,7 @@ def _take_due(module: ModuleType) -> None:
 
 
 federated = OldMembers("strategies.federated.Federated", listed=False)
+federated.renamed(use="a mean of your own in regroup", renew_mean="_renew_mean")
 federated.renamed(chosen="selected", share="weight_share", unpacked="decode")
 federated.renamed(
     use="the inherited server and worker, and the hooks that they call",

@@ -146,6 +146,7 @@ def dry_loop(
 
     def without_values(node: Node) -> Node:
         node.setup.duties = None
+        node.warn = lambda warning: None  # the training says it
         if not node.setup.groups:
             node.initial_weights = weights
         if not traced:

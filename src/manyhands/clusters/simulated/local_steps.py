@@ -1,8 +1,8 @@
 """Local steps of simulated nodes: when they end, and how many are done if the node is halted."""
 
 from bisect import bisect_left
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from typing import Generic, Protocol, TypeVar
 
 from torch import Tensor
@@ -11,6 +11,7 @@ from manyhands.clusters.simulated.clock import EventQueue, Resume, resumed
 from manyhands.clusters.simulated.devices import Devices, Mark
 from manyhands.clusters.simulated.order import ReplayedOrder
 from manyhands.learner.loss import Contrast, Objective
+from manyhands.learner.products import StepProducts
 from manyhands.nodes.message import NOTHING, Tensors
 from manyhands.nodes.node import Node
 from manyhands.tasks.rollouts import Actor
@@ -98,12 +99,39 @@ class LocalSteps:
 
         ``nominals``: how long each step takes by the profile (ns).
         """
-        steps = self._plan(node, start, nominals)
+        steps = self._plan(node, start, nominals, self._replayed(node))
         pending = None
         if steps.ends:
             pending = self._computing.train(node, batches[: len(steps.ends)], objective, contrast)
+        return await self._finish(steps, batches, pending)
+
+    async def run_measured(
+        self,
+        node: Node,
+        batches: Sequence[Batch],
+        objective: Objective,
+        contrast: Contrast | None,
+        start: int,
+        step_ns: Callable[[int, StepProducts], int],
+    ) -> bool:
+        """Like `run`, but compute first. ``step_ns(samples, products)`` then says how long each step has taken."""
+        most = self._replayed(node)
+        job, word = self._halted.get(node.rank, (None, 0))
+        if job == node.timeline.job and word <= start:
+            most = 0
+        measured: list[StepProducts] = []
+        pending = None
+        if begun := batches[:most]:
+            pending = self._computing.train(node, begun, replace(objective, measured=measured), contrast)
+            pending.result()
+        nominals = [step_ns(len(batch), products) for batch, products in zip(begun, measured, strict=False)]
+        return await self._finish(self._plan(node, start, nominals, most), batches, pending)
+
+    async def _finish(self, steps: _UnderWay, batches: Sequence[Batch], pending: Pending[list[float]] | None) -> bool:
+        """Wait for the end of the steps, and book those that were done."""
+        node = steps.node
         await self._until_end(steps)
-        node.account.book("compute", start, steps.end, "local steps")
+        node.account.book("compute", steps.start, steps.end, "local steps")
         done = batches[: len(steps.ends)]
         losses = pending.result() if pending else []
         for batch, loss in zip(done, losses, strict=False):
@@ -114,7 +142,7 @@ class LocalSteps:
 
     async def act(self, node: Node, start: int, nominals: Sequence[int]) -> int:
         """Act for samples that take this long by the profile (ns), until the node is halted; returns for how many."""
-        steps = self._plan(node, start, nominals)
+        steps = self._plan(node, start, nominals, self._replayed(node))
         await self._until_end(steps)
         node.account.book("acting", start, steps.end)
         return len(steps.ends)
@@ -124,8 +152,12 @@ class LocalSteps:
         await resumed()
         self._under_way.pop(steps.node.rank, None)
 
-    def _plan(self, node: Node, start: int, nominals: Sequence[int]) -> _UnderWay:
-        """When each step ends, as far as is known at the start."""
+    def _replayed(self, node: Node) -> int | None:
+        """How many of the next steps a repeated run has done, if they could be halted."""
+        return self._order.next(node.rank) if self._order and node.timeline.job != NOTHING else None
+
+    def _plan(self, node: Node, start: int, nominals: Sequence[int], done: int | None) -> _UnderWay:
+        """When each step ends, as far as is known at the start. ``done``: how many will be done, if that is known."""
         rank, devices, can_halt = node.rank, self._devices, node.timeline.job != NOTHING
         steps = _UnderWay(node, node.timeline.job, start, ends=[], marks=[devices.mark(rank)] if can_halt else [])
         end = start
@@ -136,8 +168,8 @@ class LocalSteps:
                 steps.marks.append(devices.mark(rank))
         if can_halt:
             self._under_way[rank] = steps
-            if self._order:
-                self._shorten(steps, self._order.next(rank))
+            if done is not None:
+                self._shorten(steps, done)
             else:
                 job, word = self._halted.get(rank, (NOTHING, 0))
                 if job == steps.job:

@@ -19,8 +19,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from manyhands.learner.counting import uncompiled
 from manyhands.learner.evaluation_step import EvaluationStep
-from manyhands.learner.inspection.flops import uncompiled
 from manyhands.learner.inspection.model_factory import build
 from manyhands.learner.inspection.sketches import Sketch
 from manyhands.learner.loss import OwnLoss, loss_of

@@ -5,20 +5,16 @@ imports the compiler, which takes a second, and counts nothing for some kernels 
 attention and LSTMs. Here a model has the same count on every device, also on "meta".
 """
 
-import sys
-import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
-from math import prod
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
-from torch.utils._python_dispatch import TorchDispatchMode, _pop_mode, _push_mode
-from torch.utils.flop_counter import flop_registry
 
+from manyhands.learner.counting import KernelWatcher, kernel_flops, recurrent_flops, uncompiled
 from manyhands.learner.inspection.activations import storage_of
 from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.cost import ForwardWork
@@ -106,29 +102,6 @@ def counting_flops(count: Count) -> Iterator[None]:
         yield
 
 
-_eager, _eager_lock, _eager_users = ExitStack(), threading.Lock(), 0
-
-
-@contextmanager
-def uncompiled() -> Iterator[None]:
-    """The context in which compiled models compute eagerly. Nothing is compiled unless the compiler is imported.
-
-    The compiler's stance belongs to the whole process, so only the last thread to leave restores it.
-    """
-    global _eager_users
-    with _eager_lock:
-        if "torch._dynamo" in sys.modules:
-            _eager.enter_context(torch.compiler.set_stance("force_eager"))
-        _eager_users += 1
-    try:
-        yield
-    finally:
-        with _eager_lock:
-            _eager_users -= 1
-            if not _eager_users:
-                _eager.close()
-
-
 _RECURRENT = (torch.lstm, torch.gru, torch.rnn_tanh, torch.rnn_relu)
 _MORE_PASSES = {"batch_norm": 1, "group_norm": 1, "instance_norm": 1, "layer_norm": 5, "softmax": 2}
 """over their inputs: some read them first for the statistics, and autocast computes the others in float32.
@@ -157,8 +130,7 @@ class _Functions(TorchFunctionMode):
         count.in_trained_layer = any(id(tensor) in count.trained for tensor in tensors)
         if function in _RECURRENT:  # each device has other kernels for them
             steps, weights = arguments[0], arguments[3 if isinstance(arguments[3], list | tuple) else 2]
-            matrices = sum(weight.numel() for weight in weights if weight.dim() == 2)
-            count.add(2 * prod(steps.shape[:-1]) * matrices, tensors)
+            count.add(recurrent_flops(steps, weights), tensors)
             count.paused = True
         try:
             result = function(*arguments, **(options or {}))
@@ -173,41 +145,6 @@ class _Functions(TorchFunctionMode):
             again = tensors[:1] * _MORE_PASSES.get(getattr(function, "__name__", ""), 0)
             count.add_call(count.total - total, [*read, *again, *tensors_in(result)], attention)
         return result
-
-
-class KernelWatcher(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """Sees each kernel that runs. In inference mode, functions such as linear arrive whole, so it takes them apart."""
-
-    supports_higher_order_operators = True
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        return False  # skipping it would import it
-
-    @contextmanager
-    def watching(self) -> Iterator[None]:
-        """Like ``with self``, which would also set flags of the whole process that other threads read."""
-        _push_mode(self)
-        try:
-            yield
-        finally:
-            _pop_mode()
-
-    def __torch_dispatch__(
-        self, function: Any, types: Any, arguments: tuple[Any, ...] = (), options: Mapping[str, Any] | None = None
-    ) -> Any:
-        options, kernel = options or {}, getattr(function, "overloadpacket", function)
-        if torch.is_inference_mode_enabled() and kernel is not function and kernel not in flop_registry:
-            with self.watching():
-                if (result := function.decompose(*arguments, **options)) is not NotImplemented:
-                    return result
-        result = function(*arguments, **options)
-        self.see(function, arguments, options, result)
-        return result
-
-    def see(self, function: Any, arguments: tuple[Any, ...], options: Mapping[str, Any], result: Any) -> None:
-        """Called after each kernel."""
-        raise NotImplementedError
 
 
 class _Kernels(KernelWatcher):
@@ -229,48 +166,3 @@ class _Kernels(KernelWatcher):
                 self.count.work += _kind_of_convolution(flops, arguments, result)
         elif kernel is not function and function.namespace not in ("aten", "prim", "prims", "profiler"):
             self.count.foreign = self.count.foreign or f"the operator {function.name()} has no formula for them"
-
-
-def kernel_flops(function: Any, arguments: tuple[Any, ...], options: Mapping[str, Any], result: Any) -> int | None:
-    """The operations of one call of a kernel; None if it has no formula."""
-    kernel = getattr(function, "overloadpacket", function)
-    if kernel.__name__ in _PRODUCTS:
-        factors = tensors_in([arguments, options])[-2:]
-        if any(factor.layout != torch.strided for factor in factors):
-            return _sparse_product(*factors)
-    if formula := _MORE.get(kernel.__name__):
-        return formula(*arguments)
-    if kernel in flop_registry:
-        return int(flop_registry[kernel](*arguments, **options, out_val=result))
-    return None
-
-
-def _attention(query: Tensor, key: Tensor, value: Tensor, *_: Any) -> int:
-    """Q Kᵀ and its product with V. As in torch, a causal mask saves nothing."""
-    return 2 * prod(query.shape[:-1]) * key.shape[-2] * (query.shape[-1] + value.shape[-1])
-
-
-def _sparse_product(left: Tensor, right: Tensor) -> int:
-    if left.layout != torch.strided:
-        return 2 * left._nnz() * right.shape[-1]
-    return 2 * right._nnz() * left.shape[-2]
-
-
-def _grouped_product(left: Tensor, right: Tensor, *_: Any) -> int:
-    """Each row of the left side meets one of the matrices, as in a mixture of experts."""
-    return 2 * left.numel() * right.shape[-1] // (len(left) if left.dim() > right.dim() else 1)
-
-
-_PRODUCTS = ("mm", "addmm", "_sparse_addmm")
-_MORE: dict[str, Callable[..., int]] = {
-    "_scaled_dot_product_flash_attention_for_cpu": _attention,
-    "_scaled_dot_product_attention_math_for_mps": _attention,
-    "_scaled_dot_product_fused_attention_overrideable": _attention,
-    "_grouped_mm": _grouped_product,
-    "_trilinear": lambda left, weight, right, *_: 2 * len(left) * weight.numel(),  # nn.Bilinear
-    "addbmm": lambda _, left, right: 2 * left.numel() * right.shape[-1],
-    "addmv": lambda _, matrix, vector: 2 * matrix.numel(),
-    "mv": lambda matrix, vector: 2 * matrix.numel(),
-    "dot": lambda left, right: 2 * left.numel(),
-}
-"""formulas that torch lacks, by the name of the kernel"""

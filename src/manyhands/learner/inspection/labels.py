@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands.learner.counting import uncompiled
 from manyhands.learner.evaluation_step import EvaluationStep
-from manyhands.learner.inspection.flops import uncompiled
 from manyhands.learner.inspection.loss_fit import LossCall, LossWatch, is_from_sigmoid
 from manyhands.learner.inspection.models import device_of
 from manyhands.learner.inspection.testing import loss_with_outputs, rewards_classes

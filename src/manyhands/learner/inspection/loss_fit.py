@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.autograd.graph import Node
 from torch.overrides import TorchFunctionMode
 
-from manyhands.learner.inspection.flops import uncompiled
+from manyhands.learner.counting import uncompiled
 from manyhands.learner.loss import are_probabilities, by_class
 from manyhands.learner.step import StepOutput, is_of_torch, logits_of
 from manyhands.learner.torch_losses import CLASS, OF_PAIRS, TORCH_LOSSES, YES_OR_NO, TorchLoss, Values

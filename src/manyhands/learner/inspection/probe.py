@@ -11,9 +11,10 @@ from torch import Tensor, nn
 from torch.autograd.function import BackwardCFunction
 
 from manyhands.learner.adapters import Adapter
+from manyhands.learner.counting import uncompiled
 from manyhands.learner.evaluation_step import EvaluationStep
 from manyhands.learner.inspection.activations import storage_of
-from manyhands.learner.inspection.flops import Count, counting_flops, uncompiled
+from manyhands.learner.inspection.flops import Count, counting_flops
 from manyhands.learner.inspection.models import device_of
 from manyhands.learner.inspection.testing import is_sum
 from manyhands.learner.inspection.watch import StepWatch, global_generators, variables

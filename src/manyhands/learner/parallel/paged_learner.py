@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_map_only
 
-from manyhands.learner.inspection.flops import uncompiled
+from manyhands.learner.counting import uncompiled
 from manyhands.learner.learner import Learner
 from manyhands.utils.system.device import CPU
 from manyhands.utils.system.spill import has_files, release_pages

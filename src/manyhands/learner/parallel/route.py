@@ -13,9 +13,9 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_leaves
 
+from manyhands.learner.counting import uncompiled
 from manyhands.learner.inspection.activations import saved_activations, storage_of
 from manyhands.learner.inspection.blocks import BlockCall, Gates, backward, mark
-from manyhands.learner.inspection.flops import uncompiled
 from manyhands.utils.system.tensors import statistics_buffers
 
 Loss = Callable[[nn.Module], Tensor]

@@ -421,7 +421,7 @@ class ScriptNode(ConnectedNode):
             )
         await super().send(to, *tensors, tag=tag)
 
-    def kept(self, name: str, initial: Tensor | None = None, *, role: StateRole | None = None) -> Tensor:
+    def kept(self, name: str, initial: Any = None, *, role: StateRole | None = None) -> Any:
         is_new = name not in self.state
         tensor = super().kept(name, initial, role=role)
         if role == "anchor" and not self._is_like_weights(tensor):

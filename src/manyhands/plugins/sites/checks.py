@@ -57,6 +57,8 @@ def check_strategy(strategy: Strategy) -> None:
     for hook in ("client_answer", "reply_sizes_of"):
         if isinstance(strategy, Federated) and overrides(type(strategy), hook):
             raise UserError(f"--cluster sites takes one reply of a common size in a round, but {name} defines {hook}")
+    if isinstance(strategy, Federated) and overrides(type(strategy), "tested_weights"):
+        raise UserError(f"--cluster sites tests one model of the server, but {name} defines tested_weights")
     if call := min(strategy.needs, default=None):
         raise UserError(f"--cluster sites cannot {CALLS[call]}, which {name} needs: choose another strategy")
     if traits_of(strategy).pools_data:

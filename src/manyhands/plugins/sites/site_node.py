@@ -60,6 +60,8 @@ class SiteNode(Node):
     async def send(self, to: int, *tensors: Tensor, tag: int = 0) -> None:
         if to not in self.servers:
             raise RunError("the strategy sends to another worker, but a site talks only to the server")
+        if names := ", ".join(Message(self.rank, tensors).info):
+            raise RunError(f"the strategy sends {names} beside its update, but a site has agreed only to send updates")
         self.outbox.append(Message(self.rank, tuple([tensor.to("cpu", copy=True) for tensor in tensors]), tag))
 
     async def _next_message(self, source: int | None, until: float | None = None) -> Message | None:

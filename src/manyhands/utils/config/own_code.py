@@ -117,7 +117,14 @@ def in_one_line(error: BaseException) -> str:
     reason = brief(error) or "no reason given"
     if "tensorflow" in sys.modules and fails_to_convert_tensor(error) and "keras.ops" not in reason:
         reason += " If the function is one of TensorFlow, replace it with one of keras.ops or torch"
+    if lacks_await(error):
+        reason += ": write await before the call that returns it"
     return f"{type(error).__name__}: {reason}{where}"
+
+
+def lacks_await(error: BaseException) -> bool:
+    """Whether code has used a coroutine in the place of its result."""
+    return isinstance(error, TypeError | AttributeError) and bool(re.search(r"\bcoroutine\b", str(error)))
 
 
 def fails_to_convert_tensor(error: BaseException) -> bool:

@@ -1,0 +1,200 @@
+"""What the public calls of `Node` expect. Each function has the name and the parameters of the call that it checks."""
+
+from collections.abc import Callable, Iterable, Mapping, Sized
+from contextlib import suppress
+from inspect import iscoroutine
+from operator import index
+from typing import Any
+
+from torch import Tensor, nn
+
+from manyhands.nodes.message import Message
+from manyhands.nodes.node import Node
+from manyhands.tasks.sampler import Batch
+
+Check = Callable[..., None]
+CHECKS: dict[str, Check] = {}
+"""by the name of the call. Each raises `WrongArgument`"""
+
+
+class WrongArgument(Exception):
+    """Its text goes on from the name of the call."""
+
+    def __init__(self, expected: str, got: str) -> None:
+        super().__init__(f"takes {expected}, but it got {got}")
+
+
+def _describe(value: object) -> str:
+    """Name a wrong argument, with the usual remedy."""
+    if iscoroutine(value):
+        value.close()
+        return f"a coroutine: write await before {value.__name__}(…)"
+    if value is None:
+        return "None: does a function lack its return?"
+    if isinstance(value, Message):
+        return "a whole message: unpack it, as in (vector,) = message"
+    if isinstance(value, Tensor):
+        return f"a tensor of the shape {list(value.shape)}"
+    if isinstance(value, nn.Module):
+        return "a module: node.weights_of(model) gives its vector"
+    return f"the number {value}" if isinstance(value, int | float) else f"a value of the type {type(value).__name__}"
+
+
+def _require(is_right: bool, expected: str, value: object) -> None:
+    if not is_right:
+        raise WrongArgument(expected, _describe(value))
+
+
+def _tensor(value: object, expected: str = "a tensor") -> None:
+    _require(isinstance(value, Tensor), expected, value)
+
+
+def _vector(node: Node, value: Any, length: int, of: str) -> None:
+    is_part = bool(node.setup.groups)  # whose length the layout does not know
+    is_right = isinstance(value, Tensor) and (is_part or value.shape == (length,))
+    _require(is_right, "a vector" if is_part else f"a vector with one number for each of the {length:,} {of}", value)
+
+
+def _rank(node: Node, value: Any) -> None:
+    nodes = node.setup.everybody + len(node.servers)
+    with suppress(TypeError):
+        if 0 <= index(value) < nodes:
+            return
+    raise WrongArgument(f"the rank of a node, from 0 to {nodes - 1}", _describe(value))
+
+
+def _several(values: Any, expected: str) -> Iterable[Any]:
+    """Return the ``values`` that can be checked. A check must not use up a generator."""
+    _require(isinstance(values, Iterable), expected, values)
+    return values if hasattr(values, "__len__") else ()
+
+
+def _checks(*also: str) -> Callable[[Check], Check]:
+    """Register a function for the call of its name, and ``also`` for others with the same first parameter."""
+
+    def register(check: Check) -> Check:
+        CHECKS.update(dict.fromkeys([check.__name__, *also], check))
+        return check
+
+    return register
+
+
+def assigned_weights(node: Node, weights: object) -> None:
+    if not isinstance(weights, int | float):  # a number fills the vector
+        _vector(node, weights, node.layout.parameters + node.layout.buffers, "weights")
+
+
+# ---- Computing
+
+
+@_checks("mean_gradient", "learn", "prepare_step", "load")
+def gradient(node: Node, batch: object, *_: object, **__: object) -> None:
+    _require(isinstance(batch, Batch), "one batch from node.batches() or node.next_batch()", batch)
+
+
+@_checks()
+def step(node: Node, gradient: object, scale: object = 1.0) -> None:
+    _vector(node, gradient, len(range(node.layout.parameters)[node.storage.shard]), "parameters")
+
+
+@_checks()
+def train(node: Node, batches: Any, *, anchor: object = None, offset: object = None, **_: object) -> None:
+    expected = "a list of batches, such as node.local_batches(epochs=1)"
+    _require(isinstance(batches, Sized), expected, batches)
+    for batch in _several(batches, expected):
+        _require(isinstance(batch, Batch), expected, batch)
+    for vector in (anchor, offset):
+        if vector is not None:
+            _vector(node, vector, node.layout.parameters, "parameters")
+
+
+@_checks()
+def average(node: Node, tensors: Any, weights: Any = None) -> None:
+    _require(isinstance(tensors, Sized) and not isinstance(tensors, Mapping), "a list of tensors", tensors)
+    if not len(tensors):
+        raise WrongArgument("at least one tensor", "none")
+    for tensor in tensors:
+        _tensor(tensor, "a list of tensors")
+        _require(tensor.shape == tensors[0].shape, f"tensors of one shape, here {list(tensors[0].shape)}", tensor)
+    if len(tensors) > 1 and isinstance(weights, Sized) and len(weights) != len(tensors):
+        raise WrongArgument(f"one weight for each of its {len(tensors)} tensors", str(len(weights)))
+
+
+@_checks("loss")
+def model(node: Node, weights: object = None) -> None:
+    if weights is not None:
+        _vector(node, weights, node.layout.parameters + node.layout.buffers, "weights")
+
+
+@_checks()
+def outputs(node: Node, inputs: object, weights: object = None) -> None:
+    model(node, weights)
+
+
+@_checks()
+def weights_of(node: Node, model: object) -> None:
+    _require(isinstance(model, nn.Module), "a module from node.model()", model)
+
+
+@_checks()
+def samples_of(node: Node, worker: Any) -> None:
+    workers = node.setup.everybody
+    with suppress(TypeError):
+        if -workers <= index(worker) < workers:
+            return
+    raise WrongArgument(f"the rank of a worker, from 0 to {workers - 1}", _describe(worker))
+
+
+@_checks()
+def choose(node: Node, candidates: Any, size: Any, *_: object, **__: object) -> None:
+    _require(hasattr(candidates, "__getitem__"), "a list of candidates", candidates)
+    fits = hasattr(size, "__index__") and 0 <= size <= len(candidates)
+    _require(fits, f"a whole number of at most {len(candidates)} as its size", size)
+
+
+# ---- Messages
+
+
+@_checks()
+def send(node: Node, to: object, *tensors: object, tag: object = 0) -> None:
+    broadcast(node, [to], *tensors)
+
+
+@_checks()
+def broadcast(node: Node, to: object, *tensors: object, tag: object = 0) -> None:
+    gather(node, to)
+    for tensor in tensors:
+        _tensor(tensor, "tensors, such as vector, *chunks or torch.tensor([number])")
+
+
+@_checks("incoming")
+def receive(node: Node, source: object) -> None:
+    if source is not None:
+        _rank(node, source)
+
+
+@_checks("ask")
+def gather(node: Node, sources: object) -> None:
+    for source in _several(sources, "a list of ranks"):
+        receive(node, source)
+
+
+@_checks()
+def mix(node: Node, mixing: object, *_: object, **__: object) -> None:
+    _require(isinstance(mixing, Mapping), "a dict such as {node.rank: 0.5, partner: 0.5}", mixing)
+    gather(node, mixing)
+
+
+@_checks("all_gather")
+def all_reduce(node: Node, tensor: object, *_: object, **__: object) -> None:
+    _tensor(tensor)
+
+
+@_checks("reduce_scatter", "start_mean", "compress")
+def mean(node: Node, vector: object, *_: object, **__: object) -> None:
+    _tensor(vector)
+
+
+@_checks()
+def decompress(node: Node, payload: object, *_: object, **__: object) -> None:
+    _tensor(payload, "a tensor from node.compress")

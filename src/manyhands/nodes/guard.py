@@ -1,0 +1,120 @@
+"""Stands between a strategy of your own and its node: checks arguments, and names a call that lacks its ``await``.
+
+Each cluster overrides other calls of `Node`, so the guard is a subclass of whatever class the node has. Nodes of
+built-in strategies have no guard, and pay nothing for it.
+"""
+
+import sys
+import weakref
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from functools import cache, partial, wraps
+from inspect import getattr_static, iscoroutinefunction, unwrap
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+from manyhands.nodes.arguments import CHECKS, WrongArgument, assigned_weights
+from manyhands.nodes.node import Node
+from manyhands.utils.errors import RunError
+
+_WAITS = ("_await_message", "_end_round")
+"""where the loops of a node wait. A message that was never sent would be a deadlock there"""
+
+
+def guard(node: Node) -> None:
+    """Let a ``node`` check its strategy's calls from now on."""
+    kind: type = type(node)
+    node.__class__ = _guarded(kind)
+    vars(node)["_unstarted"] = _Unstarted()
+
+
+@cache
+def _guarded(kind: Any) -> type[Node]:
+    public = {name: getattr_static(Node, name) for name in dir(Node) if not name.startswith("_")}
+    awaited = {name for name, member in public.items() if iscoroutinefunction(unwrap(member))}
+    methods = [name for name in {*CHECKS, *awaited, *_WAITS} if callable(getattr(kind, name))]
+    members = {name: _checked(kind, name, is_awaited=name in awaited) for name in methods}
+    weights, plan, optimizer = public["weights"], public["plan"], public["optimizer"]
+
+    def assign_weights(node: Node, value: Any) -> None:
+        if _is_own(caller := sys._getframe(1)):
+            with _naming(_place("weights", caller)):
+                assigned_weights(node, value)
+        weights.fset(node, value)
+
+    attributes = {
+        "weights": property(weights.fget, assign_weights),
+        "plan": property(_noting("lr", plan.fget), plan.fset),
+        "optimizer": property(_noting("optimizer", lambda node: vars(node)["optimizer"]), optimizer.__set__),
+    }
+    members |= {name: one for name, one in attributes.items() if getattr_static(kind, name) is public[name]}
+    return type(kind.__name__, (kind,), {"__module__": __name__, **members})
+
+
+def _checked(kind: type, name: str, *, is_awaited: bool) -> Any:
+    """Return the method ``name`` for a subclass of ``kind``. Calls from within this package pass unchecked."""
+
+    @wraps(getattr(kind, name))
+    def call(node: Any, *arguments: Any, **options: Any) -> Any:
+        node._unstarted.check()
+        start = partial(getattr(kind, name), node, *arguments, **options)
+        if not _is_own(caller := sys._getframe(1)):
+            return start()
+        what = _place(name, caller)
+        if name in CHECKS:
+            with _naming(what):
+                CHECKS[name](node, *arguments, **options)
+        return node._unstarted.add(name, what, start) if is_awaited else start()
+
+    return call
+
+
+def _place(name: str, caller: FrameType) -> str:
+    return f"node.{name} at {Path(caller.f_code.co_filename).name}:{caller.f_lineno}"
+
+
+@contextmanager
+def _naming(what: str) -> Iterator[None]:
+    try:
+        yield
+    except WrongArgument as error:
+        raise RunError(f"{what} {error}") from None
+
+
+def _noting(option: str, read: Callable[[Node], object]) -> Callable[[Node], object]:
+    """Return a getter which assumes that your code applies the ``option`` that it reads."""
+
+    def get(node: Node) -> object:
+        if _is_own(sys._getframe(1)):
+            node.meter.note_use(option)
+        return read(node)
+
+    return get
+
+
+def _is_own(frame: FrameType) -> bool:
+    return not frame.f_globals.get("__name__", "").startswith("manyhands.")
+
+
+class _Unstarted:
+    """The coroutines of a node that nothing has awaited yet. That is a mistake only once the strategy drops one."""
+
+    def __init__(self) -> None:
+        self._calls: dict[weakref.ref[Any], str] = {}
+
+    def add(self, name: str, what: str, start: Callable[[], Any]) -> Coroutine[Any, Any, Any]:
+        async def run() -> Any:
+            del self._calls[reference]
+            return await start()
+
+        run.__name__, run.__qualname__ = f"node.{name}", f"Node.{name}"  # for our errors, and for Python's warning
+        coroutine = run()
+        reference = weakref.ref(coroutine)
+        self._calls[reference] = what
+        return coroutine
+
+    def check(self) -> None:
+        for reference, what in self._calls.items():
+            if reference() is None:
+                raise RunError(f"{what} has never run: write await before it")
