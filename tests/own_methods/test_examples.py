@@ -2,7 +2,9 @@
 
 from copy import deepcopy
 from dataclasses import replace
+from math import log, sqrt
 from pathlib import Path
+from statistics import median_low
 
 import pytest
 import torch
@@ -10,11 +12,14 @@ import torch.nn.functional as F
 from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from manyhands import RunView, Specification, StartingPoint, check_strategy, load_model, train
+from manyhands import RunView, Simulated, Specification, StartingPoint, check_strategy, load_model, train
+from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.utils import seeds
 
 pytestmark = pytest.mark.slow
 EXAMPLES = Path(__file__).parents[2] / "examples"
 ROUNDS, CLIENTS, MODEL_BYTES = 3, range(4), 4 * 199_210
+PROFILE = DeviceProfile.load(Simulated().profile)
 
 
 def vector(model):
@@ -96,12 +101,75 @@ def heterofl(start):
     return [model], 4 * (MODEL_BYTES + vector(narrow).nbytes)
 
 
+def passes_seconds(sizes):
+    """Forward and backward passes of batches through the perceptron, by the formula of the default profile."""
+    return sum(PROFILE.overhead_seconds + 3 * 2 * 198_800 * size / PROFILE.flops_per_second for size in sizes)
+
+
+def steps_seconds(batches):
+    updates = len(batches) * 3 * MODEL_BYTES / PROFILE.memory_bytes_per_second
+    return passes_seconds(len(targets) for _, targets in batches) + updates
+
+
+def oort(start, busy=None):
+    reports, losses = {}, []
+
+    def loss(model, inputs, targets):
+        losses.append(F.cross_entropy(model(inputs), targets, reduction="none"))
+        return losses[-1].mean()
+
+    def score(client):
+        utility, seconds, last = reports[client]
+        preferred = median_low(seconds for _, seconds, _ in reports.values())
+        return (utility + sqrt(0.1 * log(number + 1) / last)) * min(1, preferred / seconds) ** 2
+
+    for number in range(start.specification.rounds):
+        unknown = [client for client in CLIENTS if client not in reports]
+        new = min(len(unknown), 1 if reports else 2)
+        explored = seeds.stream(0, "explored", number).choice(unknown, new, replace=False).tolist()
+        cohort, models = sorted(reports, key=score, reverse=True)[: 2 - new] + explored, []
+        for client in cohort:
+            losses.clear()
+            models.append(trained(start.model, batches := start.one_pass(client), loss=loss))
+            utility = start.samples[client] * torch.cat(losses).square().mean().sqrt().item()
+            reports[client] = utility, steps_seconds(batches), number + 1
+            if busy:
+                busy[client] += steps_seconds(batches)
+        set_to_mean(start.model, models, [start.samples[client] for client in cohort])
+    return [start.model], 2 * (2 * MODEL_BYTES + 16 + len("utility seconds "))
+
+
+def ifca(start, busy=None):
+    models = [start.model, deepcopy(start.model)]
+    with seeds.seeded(1):
+        for layer in models[1].modules():
+            if isinstance(layer, nn.Linear):
+                layer.reset_parameters()
+    for _ in range(start.specification.rounds):
+        chosen, results = [], []
+        for client in CLIENTS:
+            inputs, targets = start.all_samples(client)
+            chosen.append(models[torch.stack([F.cross_entropy(model(inputs), targets) for model in models]).argmin()])
+            results.append(trained(chosen[client], batches := start.one_pass(client)))
+            if busy:
+                busy[client] += steps_seconds(batches) + 2 * passes_seconds(len(one) for _, one in batches) / 3
+        assert len(set(chosen)) == 2, "both clusters have clients"
+        for model in models:
+            set_to_mean(
+                model, results, [size * (one is model) for size, one in zip(start.samples, chosen, strict=True)]
+            )
+    return chosen, 4 * (3 * MODEL_BYTES + 8 + len("cluster "))
+
+
 CLASSES = {power_of_choice: "PowerOfChoice:fraction=0.5", feddf: "FedDF", fedproto: "FedProto", heterofl: "HeteroFL"}
+CLASSES |= {oort: "Oort:fraction=0.5", ifca: "IFCA"}
 
 
 def specify(loop):
     strategy = f"{EXAMPLES / loop.__name__}.py:{CLASSES[loop]}"
     options = {"samples": 400, "workers": 4, "rounds": ROUNDS, "lr": 0.1, "partition": "dirichlet:0.5"}
+    if loop is ifca:  # the rounding of the native kernels switches one ReLU in its third round
+        options["kernels"] = "torch"
     return Specification(task="mnist-mini/mlp", strategy=strategy, **options)
 
 
@@ -117,8 +185,16 @@ def test_an_example_equals_its_plain_loop(loop, tmp_path):
 
 @pytest.mark.parametrize("loop", CLASSES)
 def test_an_example_passes_all_checks(loop):
-    checked = check_strategy(specify(loop).strategy, processes=loop is power_of_choice, rounds=2)
+    checked = check_strategy(specify(loop).strategy, processes=loop in (power_of_choice, oort, ifca), rounds=2)
     assert checked.verdicts["compression=int8"].detail == "has an effect"
+
+
+@pytest.mark.parametrize("loop", [oort, ifca])
+def test_each_client_computes_as_long_as_in_the_plain_loop(loop, tmp_path):
+    specification, busy = replace(specify(loop), rounds=6), [0.0] * 4
+    loop(StartingPoint(specification), busy)
+    nodes = RunView.read(train(specification, out=tmp_path / "run", quiet=True)).ledger["nodes"]
+    assert [node["seconds"]["compute"] for node in nodes[:4]] == pytest.approx(busy, rel=1e-5)
 
 
 def test_the_logged_terms_add_up_to_the_loss(tmp_path):
