@@ -53,7 +53,10 @@ def load_class(name: str, base: type[T], title: str) -> type[T]:
 def _check_options(kind: Any, file: Path) -> None:
     """Raise UserError if the options of a class are not fields with defaults, which the command line can offer."""
     own = vars(kind)
-    if "__dataclass_fields__" not in own and ("__init__" in own or inspect.get_annotations(kind)):
+    parameters = list(inspect.signature(kind.__init__).parameters.values())[1:]
+    is_named = [parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD) for parameter in parameters]
+    takes_arguments = "__init__" in own and any(is_named)
+    if "__dataclass_fields__" not in own and (takes_arguments or inspect.get_annotations(kind)):
         decorator = "@dataclass(frozen=True, kw_only=True)"
         raise UserError(f"{file}: write the options of {kind.__name__} as fields, and {decorator} above the class")
     if without := [one.name for one in fields(kind) if one.default is MISSING and one.default_factory is MISSING]:

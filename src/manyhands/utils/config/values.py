@@ -13,7 +13,7 @@ import reprlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import MISSING, dataclass, fields, is_dataclass
 from difflib import get_close_matches
-from functools import cache
+from functools import cache, wraps
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import (
@@ -76,9 +76,34 @@ class Component(Value):
     Each option can have a flag of its own, such as ``--strategy.period``, and has its own entry in ``run.json``.
     """
 
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        if (own := vars(cls).get("__init__")) and len(inspect.signature(own).parameters) == 1:
+            cls.__init__ = _taking_options(own)  # type: ignore[method-assign]
+
     def __str__(self) -> str:
         """The name and the options that differ from their defaults: ``gossip:topology=complete``."""
         return f"{self.name}:{write_fields(self)}".removesuffix(":")
+
+
+def _taking_options(own_init: Callable[[Any], None]) -> Callable[..., None]:
+    """Let an ``__init__`` without parameters take the inherited options, as commands and stored runs pass them."""
+
+    @wraps(own_init)
+    def init(self: Component, **options: Any) -> None:
+        own_init(self)
+        if options:
+            set_options(self, options)
+
+    return init
+
+
+def set_options(value: Value, options: Mapping[str, Any]) -> None:
+    """Set and check options of a new value whose own ``__init__`` does not take them."""
+    if unknown := options.keys() - {field.name for field in fields(value)}:
+        raise TypeError(f"{type(value).__name__}() got an unexpected keyword argument {min(unknown)!r}")
+    vars(value).update(options)
+    value.__post_init__()
 
 
 class Family(dict[str, type[T]]):
