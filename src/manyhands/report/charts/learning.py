@@ -13,6 +13,7 @@ from statistics import fmean, median, stdev
 from manyhands.report import numbers
 from manyhands.report.cells import Label
 from manyhands.report.charts.axes import Axis
+from manyhands.report.charts.coinciding import coinciding
 from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import Line, Point, layer, lines, without_remarks
 from manyhands.report.colours import INK
@@ -280,7 +281,7 @@ def curves(series: Sequence[Series], y: Axis, x: Axis, target: float | None = No
         absent = [one for one in lines_of if one not in drawn and _has(one, y)]
         said = [y.about or x.about, spread_words(list(drawn), "Bands"), _ragged(list(drawn)), _absent(absent, scale)]
         said += [timing_words(list(drawn))] if y.unit == "s" else []
-        said += _coinciding(whole, x, y)
+        said += coinciding(lines(shown[: len(whole)], x, y) if end else chart)
         figures.append(
             Figure(
                 key=f"{figure_name(y)}_by_{f'{clock}_' if clock else ''}{scale}",
@@ -335,15 +336,6 @@ def _absent(series: Sequence[Series], scale: str) -> str:
         return ""
     what = {"round": "rounds", "step": "recorded steps", "bytes": "bytes sent"}.get(scale, scale.replace("_", " "))
     return f"Not shown, without {what}: {', '.join(in_text(one.label) for one in series)}."
-
-
-def _coinciding(drawn: Sequence[Line], x: Axis, y: Axis) -> list[str]:
-    """A sentence for each group of lines that hide each other."""
-    alike: dict[object, list[str]] = {}
-    for line in drawn:
-        written = tuple((x.write(point.x), y.write(point.y)) for point in line.points)
-        alike.setdefault(written, []).append(in_text(line.name))
-    return [f"The lines of {numbers.listed(names)} coincide." for names in alike.values() if len(names) > 1]
 
 
 def _ragged(series: Sequence[Series]) -> str:

@@ -10,6 +10,7 @@ from functools import cached_property, partial
 from manyhands.report import numbers
 from manyhands.report.cells import Label
 from manyhands.report.charts.axes import Axis
+from manyhands.report.charts.coinciding import coinciding
 from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import Line, lines
 from manyhands.report.charts.learning import (
@@ -169,8 +170,9 @@ class Sweep:
         ]
         x = _axis(key, min(place for line in found for place in line))
         name = prefixes([f"{y.key.removeprefix('test_')} by {_name(key)}", ""])[0].rstrip("_")
-        caption = " ".join(filter(None, [*said, spread_words(series, "Bars")]))
-        return [Figure(key=name, name=name, title=f"{y.title} by {x.title}", caption=caption, chart=lines(drawn, x, y))]
+        chart = lines(drawn, x, y)
+        caption = " ".join(filter(None, [*said, spread_words(series, "Bars"), *coinciding(chart)]))
+        return [Figure(key=name, name=name, title=f"{y.title} by {x.title}", caption=caption, chart=chart)]
 
     @property
     def table(self) -> Table:

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
+from manyhands.report.charts.coinciding import coinciding
 from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import ACTING, ACTIVITIES, Bin, Line, Point, Segment, bars, histogram, lines
 from manyhands.report.charts.learning import TIME, timing_words
@@ -138,7 +139,8 @@ def speedup_figures(rows: Sequence[Row]) -> list[Figure]:
                 else ""
             )
             timing = timing_words([row.series for row, value in known.items() if value])
-            figures.append(Figure(key=key, title=title, caption=f"{caption} {timing}{seeds}", chart=chart))
+            said = " ".join([f"{caption} {timing}{seeds}", *coinciding(chart)])
+            figures.append(Figure(key=key, title=title, caption=said, chart=chart))
     return figures
 
 
