@@ -19,7 +19,7 @@ from manyhands.report.results.quantities import BY_KEY, SCORE_AT_TARGET, Quantit
 from manyhands.report.results.ranking import Ranking, rank
 from manyhands.report.results.rows import Row, labels_of, stop_at_target
 from manyhands.report.results.series import in_text
-from manyhands.report.results.settings import command, settings
+from manyhands.report.results.settings import command, settings, untrusted_files
 from manyhands.report.results.status import about_unfinished, with_empty_rows
 from manyhands.report.results.twins import with_twins
 from manyhands.runs.reading import DAMAGED, NOT_BEGUN
@@ -75,11 +75,15 @@ class Answers(Ranking):
     @property
     def repeating(self) -> Table:
         """The rate and period of each row, and the command that repeats its first seed."""
-        several = any(len(row.series.runs) > 1 for row in self.shown)
+        said = []
+        if any(len(row.series.runs) > 1 for row in self.shown):
+            said.append("Each command repeats the first seed of its row; change --seed for the others.")
+        if files := sorted({file for row in self.shown for file in untrusted_files(row.series.runs[0])}):
+            said.append(f"Read {numbers.listed(files)} first. Then add --trust to the commands that run this code.")
         return Table(
             key="commands",
             title="Commands that repeat the rows",
-            words="Each command repeats the first seed of its row; change --seed for the others." if several else "",
+            words=" ".join(said),
             header=("Strategy", "Settings", "Command"),
             rows=[
                 [series.label, ", ".join(settings(series)), command(series.runs[0])]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from manyhands.report import numbers
 from manyhands.report.results.series import UNDISTURBED, Series, in_text
-from manyhands.report.results.settings import written_out
+from manyhands.report.results.settings import trust_for, written_out
 from manyhands.runs import reading
 from manyhands.runs.files import finite
 from manyhands.runs.reading import BASELINE, RunView
@@ -52,7 +52,7 @@ def _missing(series: Series, single: RunView | None) -> MissingBaseline:
 def _start(run: RunView, options: Iterable[str]) -> list[str]:
     """The words for all that the ``options`` do not change; nothing if there are none that work."""
     if not run.faults:
-        return ["--from", str(run.folder)]
+        return ["--from", str(run.folder), *trust_for(run)]
     return written_out(run, without=["faults", *options])  # no option removes the faults of --from
 
 

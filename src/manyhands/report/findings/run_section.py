@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from manyhands.report import numbers
 from manyhands.report.document import Command, Facts, Figure, Figures, Film, Films, Section, Sentence, Table, each_as
 from manyhands.report.results.quantities import SCORE
-from manyhands.report.results.settings import is_scaled
+from manyhands.report.results.settings import from_folder, is_scaled
 from manyhands.runs import commands, reading
 from manyhands.runs.reading import RunView, StudyView
 from manyhands.utils.config.json_files import Json, flatten
@@ -89,7 +89,7 @@ def run_section(
         status="" if run.finished else run.outcome,
         blocks=[
             *each_as("problem", [f"{run.status}: {error}" if error else "", *run.warnings, *run.problems]),
-            Command(commands.repeating(run.record, run.folder), "Run it again:"),
+            Command(from_folder(run), "Run it again:"),
             _method(run).section(),
             Section(
                 style="columns", blocks=[Section(title=name, blocks=[Facts(pairs)]) for name, pairs in facts.items()]
@@ -164,7 +164,7 @@ def stored_commands(runs: Sequence[RunView], study: StudyView | None) -> list[st
         try:
             found.append(commands.quoted((study or StudyView.read(run.folder.parent)).record))
         except UserError:  # there is no study
-            found.append(commands.repeating(run.record, run.folder))
+            found.append(from_folder(run))
     return list(dict.fromkeys(filter(None, found)))
 
 

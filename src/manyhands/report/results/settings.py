@@ -1,7 +1,9 @@
 """What a reader needs to repeat a row of the table: the device, the rate and period, and the command."""
 
+import os
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import is_dataclass
+from pathlib import Path
 from typing import Any
 
 from manyhands.report import numbers
@@ -14,6 +16,8 @@ from manyhands.tasks.recipes import recipe_of
 from manyhands.trainer.specification import Specification, own_code, with_defaults
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.options import Option, options_of
+from manyhands.utils.config.own_code import file_of
+from manyhands.utils.config.own_files import loaded
 from manyhands.utils.config.values import is_value, write
 from manyhands.utils.system import shell
 
@@ -75,10 +79,31 @@ def _rates(run: RunView) -> str:
 def command(run: RunView) -> str:
     """The ``train`` command that repeats a run, with its options written out.
 
-    If they cannot say everything, or would run code from a file, it is `commands.repeating`.
+    If they cannot say everything, or would run code from a file, it is `from_folder`.
     """
     words = written_out(run)
-    return shell.join(["manyhands", "train", *words]) if words else commands.repeating(run.record, run.folder)
+    return shell.join(["manyhands", "train", *words]) if words else from_folder(run)
+
+
+def from_folder(run: RunView) -> str:
+    """The command that repeats a run from its folder; empty if there is none."""
+    line = commands.repeating(run.record, run.folder)
+    return line and " ".join([line, *trust_for(run)])
+
+
+def trust_for(run: RunView) -> list[str]:
+    """Return ``--trust`` if a run needs files that the user has let this very program run."""
+    return ["--trust"] if own_code(run.record) and not untrusted_files(run) else []
+
+
+def untrusted_files(run: RunView) -> list[str]:
+    """Return the files of a run's code that this program has not run. A stranger may have written them."""
+    files = filter(None, map(file_of, own_code(run.record)))
+    return [str(file) for file in files if not _was_run(file)]
+
+
+def _was_run(file: Path) -> bool:
+    return os.path.isfile(file) and loaded(file) is not None  # the name may be no valid path
 
 
 def written_out(run: RunView, without: Collection[str] = ()) -> list[str]:
