@@ -8,6 +8,7 @@ import pytest
 
 from manyhands import Strategy, UserError, check_strategy
 from manyhands.strategies import FedAvg
+from own_methods import students
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("early")]
 SMALL = {"task": "mnist-mini/logistic", "processes": False}
@@ -68,6 +69,41 @@ def test_a_fault_fails_only_its_own_check(strategy, check, words):
     found = failures(strategy, workers=2, processes=strategy is SharedMemory)
     assert list(found) == [check]
     assert all(word in found[check] for word in words), found
+
+
+def test_other_numbers_of_workers_are_tried():
+    assert list(failures(students.DividesByFour, same_as="all-reduce")) == ["3 workers", "8 workers"]
+
+
+def test_a_strategy_may_refuse_a_number_of_workers():
+    class Even(students.CallsBothHalves):
+        def check(self, workers):
+            if workers % 2:
+                raise UserError("it needs pairs")
+
+    verdicts = check_strategy(Even, **SMALL).verdicts
+    assert (verdicts["3 workers"].status, verdicts["8 workers"].status) == ("skipped", "passed")
+    assert verdicts["collectives"].detail == "it calls node.all_gather and node.reduce_scatter"
+
+
+def test_rounding_at_a_relu_is_no_failure():
+    checked = check_strategy(students.AveragesWeights, same_as="all-reduce", workers=4, processes=False)
+    assert checked.verdicts["same as all-reduce"].status == "passed"
+
+
+def test_an_own_init_keeps_its_arguments_when_options_are_tried():
+    class Scaled(Strategy):
+        def __init__(self, scale):
+            self.scale, self.steps = scale, 0
+
+        async def worker(self, node):
+            async for batch in node.batches():
+                self.steps += 1
+                node.step(await node.mean_gradient(batch), self.scale)
+
+    verdicts = check_strategy(Scaled(0.5), workers=2, **SMALL).verdicts
+    assert verdicts["compression=int8"].detail == "has an effect"
+    assert verdicts["state on self"].detail.startswith("a run changes self.steps. That did no harm")
 
 
 def test_ignored_options_are_named():

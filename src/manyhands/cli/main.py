@@ -43,7 +43,7 @@ GROUPS = {
         "reproduce": "repeat published numbers, and say how close ours are",
     },
     "see what there is": {
-        "strategies": "list the strategies with their papers and options",
+        "strategies": "list the strategies and their options, or check your own",
         "data": "list, download, check and show datasets",
         "doctor": "show what this machine has and what is missing",
     },
@@ -54,7 +54,8 @@ COMMANDS = {name: about for group in GROUPS.values() for name, about in group.it
 def main(argv: Sequence[str] | None = None) -> int:
     """Run a command; returns the exit status.
 
-    0: success; 2: an error of the user, or a failed run; 130: interrupted by Ctrl-C; 143: by SIGTERM or SIGHUP.
+    0: success; 1: a failed check; 2: an error of the user, or a failed run; 130: interrupted by Ctrl-C; 143: by SIGTERM
+    or SIGHUP.
     """
     words, ended = list(sys.argv[1:] if argv is None else argv), False
 

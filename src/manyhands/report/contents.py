@@ -26,6 +26,7 @@ from manyhands.report.findings.answers import Answers, comparison_tables, find_a
 from manyhands.report.findings.crashes import crash_tables
 from manyhands.report.findings.ledger import ledger_tables
 from manyhands.report.findings.overheads import overhead_tables
+from manyhands.report.findings.roles import role_tables
 from manyhands.report.findings.sites import site_tables
 from manyhands.report.findings.uncompared import why_not_compared
 from manyhands.report.findings.worth import worth_tables
@@ -45,6 +46,7 @@ from manyhands.report.results.status import naming_absent, with_empty_rows
 from manyhands.report.results.tidy import summary_table
 from manyhands.report.results.time_to_accuracy import RoundsTable, Times, rounds_tables, times_tables
 from manyhands.runs import commands
+from manyhands.runs.format import SolutionRecord
 from manyhands.runs.reading import RunView, StudyView
 from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import UserError
@@ -238,6 +240,18 @@ class Contents:
         tables = [replace(one, key=f"{name}crashes") for one, name in zip(tables, names, strict=True)]
         return [with_empty_rows(table, labels_of(self.rows)) for table in tables]
 
+    @property
+    def solutions(self) -> list[SolutionRecord]:
+        """The strategies that the study has checked as solutions of an exercise."""
+        return list(self.study.record.get("solutions", ())) if self.study else []
+
+    @cached_property
+    def roles(self) -> list[Table]:
+        """The bytes of each role, if a run has a class of your own: no formula gives its traffic."""
+        has_own_class = any(run.record.get("source", {}).get("own") for run in self.runs)
+        tables = role_tables([row.series for row in self.rows]) if has_own_class else []
+        return [with_empty_rows(table, labels_of(self.rows)) for table in tables]
+
     @cached_property
     def sites(self) -> list[Table]:
         """The tables of each run at sites."""
@@ -388,7 +402,7 @@ class Contents:
     @property
     def tables(self) -> list[Table]:
         """All tables of the runs, including the numbers of the figures."""
-        tables = self.results + self.sites + self.scripts
+        tables = self.results + self.roles + self.sites + self.scripts
         for one in chain(self._compared, *self.of_runs):
             chart = one.chart
             tables.append(Table(key=one.key, title=one.title, words=one.caption, header=chart.header, rows=chart.rows))

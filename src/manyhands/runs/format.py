@@ -405,6 +405,27 @@ class SeriesRecord(TypedDict):
     """by the name of the run's folder"""
 
 
+ExerciseName = Literal["ring", "central", "decentral", "averaging"]
+
+
+class CheckRecord(TypedDict):
+    """The result of one check of a strategy."""
+
+    name: str
+    status: str
+    detail: str
+
+
+class SolutionRecord(TypedDict):
+    """A strategy that a study has checked as the solution of an exercise."""
+
+    exercise: str
+    strategy: str
+    checks: list[CheckRecord]
+    code: dict[str, str]
+    """the text of each of its files, by name"""
+
+
 class StudyRecord(Formatted):
     """``study.json``."""
 
@@ -413,6 +434,7 @@ class StudyRecord(Formatted):
     target: NotRequired[float | None]
     trials: NotRequired[list[TrialRecord]]
     series: NotRequired[list[SeriesRecord]]
+    solutions: NotRequired[list[SolutionRecord]]
     runs: list[str]
 
 

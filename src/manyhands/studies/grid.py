@@ -12,7 +12,7 @@ from manyhands.learner.lora import Lora
 from manyhands.learner.mesh import Mesh
 from manyhands.nodes.faults import Crash, Fault
 from manyhands.optim.optimizers import AdamW
-from manyhands.runs.format import TrialRecord
+from manyhands.runs.format import SolutionRecord, TrialRecord
 from manyhands.strategies import STRATEGIES, Single, Strategy, parse_strategy
 from manyhands.tasks.partition import Iid, Partition
 from manyhands.trainer.cluster import CLUSTERS, Cluster, Processes, Simulated, Sites
@@ -424,6 +424,8 @@ class StudyPlan:
     """what the tuning has tried"""
     scored_on: ScoredOn = "test"
     """for the trials of a tuning: where their validation results are"""
+    solutions: tuple[SolutionRecord, ...] = ()
+    """the code and the checks of the strategies that solve an exercise"""
 
 
 def load_study(path: Path) -> StudyPlan:

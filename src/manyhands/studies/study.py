@@ -254,6 +254,8 @@ def _write_record(folder: RunFolder, study: StudyPlan, command: str, runs: "Sequ
             for series in _in_series(runs)
         ],
     }
+    if study.solutions:
+        record["solutions"] = study.solutions
     new = not folder.path.exists()
     with disk_errors(folder.path):
         folder.path.mkdir(parents=True, exist_ok=True)

@@ -28,6 +28,7 @@ from manyhands.report.document import (
 )
 from manyhands.report.findings.answers import Answers
 from manyhands.report.findings.crashes import has_crash
+from manyhands.report.findings.exercises import answer_section, checks_and_code
 from manyhands.report.findings.films import films
 from manyhands.report.findings.first_table import first_table
 from manyhands.report.findings.leakage import doubts_from_leakage
@@ -87,6 +88,8 @@ class _Comparison:
             (ESSENTIAL, self._answers),
             (OVERVIEW, self._problems),
             (OVERVIEW, self._summary),
+            (PAPER, self._exercise),
+            (PAPER, self._roles),
             (SCREEN, self._crashes),
             (OVERVIEW, self._scripts),
             (PAPER, self._formulas),
@@ -101,6 +104,7 @@ class _Comparison:
     def _details(self) -> Iterator[Block]:
         parts: list[Part] = [
             (DETAIL, self._common),
+            (PAPER, self._solutions),
             (DETAIL, self._times),
             (DETAIL, self._all_figures),
             (PAPER, self._settings),
@@ -243,6 +247,13 @@ class _Comparison:
     def _summary(self) -> Iterator[Block]:
         yield from each_as("point", sentences(self.contents.rows))
 
+    def _exercise(self) -> Iterator[Block]:
+        for solution in self.contents.solutions:
+            yield answer_section(solution, self.contents.rows)
+
+    def _roles(self) -> Iterator[Block]:
+        yield Section(key="roles", blocks=self.contents.roles)
+
     def _crashes(self) -> Iterator[Block]:
         yield Section(key="crashes", blocks=[self._placed(table, "crashes") for table in self.contents.crashes])
 
@@ -289,6 +300,11 @@ class _Comparison:
 
     def _common(self) -> Iterator[Block]:
         yield Facts(common(self.contents.runs), "common")
+
+    def _solutions(self) -> Iterator[Block]:
+        for number, solution in enumerate(self.contents.solutions, 1):
+            title = f"Checks and code of {solution['strategy']}"
+            yield _folded(f"solution-{number}", title, list(checks_and_code(solution)))
 
     def _times(self) -> Iterator[Block]:
         times = [table.as_table("") for table in self.contents.times if table.crossed]

@@ -14,14 +14,31 @@ from manyhands.trainer.starting_point import StartingPoint
 
 ROUNDING = 2e-6
 """the relative distance that another order of the sums can cause between the final weights"""
+KINK = 1e-3
+"""the distance that it can cause in the rare runs in which it switches a ReLU on or off"""
 
 
 def equals(trials: Trials, other: Strategy) -> Verdict:
     ours, theirs = trials.reference, trials.train(strategy=other, **length_for(other, trials.specification.total))
     traffic = f"{trials.specification.strategy.name} sends {_traffic(ours)}; {other.name} sends {_traffic(theirs)}"
-    if differs := difference(ours, theirs, ROUNDING):
+    differs = difference(ours, theirs, ROUNDING)
+    if differs and (difference(ours, theirs, KINK) or not _agrees_with_another_seed(trials, other)):
         return Verdict.unless(differs, f"{_cause(trials, other, theirs)}. Traffic: {traffic}")
     return Verdict("passed", traffic)
+
+
+def _agrees_with_another_seed(trials: Trials, other: Strategy) -> bool:
+    """A mistake shows with every seed, but a ReLU is rarely on its edge twice."""
+    seed, length = trials.specification.seed + 1, length_for(other, trials.specification.total)
+    return not difference(trials.train(seed=seed), trials.train(seed=seed, strategy=other, **length), ROUNDING)
+
+
+def uses_optimizer(trials: Trials, other: Strategy) -> Verdict:
+    """Compare with an optimizer for which the mean of the workers' steps is not the step of their mean gradient."""
+    return Verdict.unless(
+        difference(trials.reference, trials.train(strategy=other), ROUNDING),
+        "the steps are right only for plain SGD. Call node.step once in each step, with the mean gradient",
+    )
 
 
 def length_for(strategy: Strategy, count: int) -> dict[str, Any]:
@@ -55,7 +72,10 @@ def _cause(trials: Trials, other: Strategy, theirs: Run) -> str:
     if trials.task and trials.task.clients:
         return "leave out task=, so that the check can divide the samples evenly and look for it"
     if not difference(*pair(specification.total), ROUNDING):
-        return "with equally large clients, both agree. So one weights its mean by node.samples_of, and the other not"
+        return (
+            "with equally large clients, both agree. So only one of them weights each message by the node.samples_of "
+            "its sender"
+        )
     first_steps = pair(1, samples=specification.size * specification.batch_size)
     if not difference(*first_steps, ROUNDING / 10):
         return "a single step is right. So later ones start from old weights, or keep something that they should reset"
@@ -82,7 +102,10 @@ def _of_first_step(trials: Trials, ours: Run, theirs: Run) -> str:
         return "the first step goes in the opposite direction, so a sign is wrong"
     if isclose(factor, workers, rel_tol=0.01):
         return f"the first result is {workers} times too large with {workers} workers, so it is a sum instead of a mean"
-    return f"the first result is {factor:.3g} times the right one: check what you divide by, with {workers} workers"
+    return (
+        f"the first result is {factor:.3g} times the right one: check the learning rate, and what you divide by with "
+        f"{workers} workers"
+    )
 
 
 def _factor(ours: torch.Tensor, theirs: torch.Tensor) -> float | None:

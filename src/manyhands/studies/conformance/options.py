@@ -1,8 +1,10 @@
 """Whether each option that a strategy has inherited changes its result, or is refused."""
 
 from collections.abc import Iterator
+from copy import copy
 from dataclasses import fields, replace
 from importlib.util import find_spec
+from inspect import signature
 from typing import Any, Literal, NamedTuple, get_args, get_origin
 
 from manyhands.nodes.duties import OptionError
@@ -12,6 +14,7 @@ from manyhands.strategies.subclasses import built_in_base
 from manyhands.studies.conformance.results import Verdict
 from manyhands.studies.conformance.runs import Run, difference
 from manyhands.studies.conformance.trials import Trials
+from manyhands.utils.config.values import set_options
 from manyhands.utils.errors import UserError
 
 _VALUES: dict[str, tuple[object, ...]] = {
@@ -106,15 +109,24 @@ def _parent_ignores(trials: Trials, parent: type, probe: Probe) -> bool:
 
 def _changes_result(trials: Trials, strategy: Strategy, probe: Probe) -> bool:
     if needed := _NEEDS.get(probe.option):
-        strategy = replace(strategy, **needed)
+        strategy = _with_options(strategy, **needed)
     if probe.option == "aggregation" and isinstance(strategy, Federated) and strategy.fraction < 0.75:
-        strategy = replace(strategy, fraction=0.75)  # the median of two replies is their mean
+        strategy = _with_options(strategy, fraction=0.75)  # the median of two replies is their mean
     if probe.option == "faults":
         changed = trials.train(strategy=strategy, faults=probe.value)
     else:
-        changed = trials.train(strategy=replace(strategy, **{probe.option: probe.value}))
+        changed = trials.train(strategy=_with_options(strategy, **{probe.option: probe.value}))
     usual = trials.reference if strategy is trials.specification.strategy else trials.train(strategy=strategy)
     return bool(difference(usual, changed)) or _traffic(usual) != _traffic(changed)
+
+
+def _with_options(strategy: Strategy, **options: Any) -> Strategy:
+    """Like ``dataclasses.replace``, which would lose the arguments of a class's own ``__init__``."""
+    if signature(type(strategy)).parameters.keys() == {option.name for option in fields(strategy) if option.init}:
+        return replace(strategy, **options)
+    changed = copy(strategy)
+    set_options(changed, options)
+    return changed
 
 
 def _traffic(run: Run) -> list[dict[str, int]]:

@@ -4,6 +4,8 @@ import textwrap
 from dataclasses import dataclass
 from typing import Literal
 
+from manyhands.runs.format import CheckRecord
+
 
 @dataclass(frozen=True)
 class Verdict:
@@ -36,6 +38,14 @@ class Checked:
 
     def having(self, status: str) -> dict[str, Verdict]:
         return {check: verdict for check, verdict in self.verdicts.items() if verdict.status == status}
+
+    @property
+    def records(self) -> list[CheckRecord]:
+        """The verdicts for JSON."""
+        return [
+            {"name": check, "status": verdict.status, "detail": verdict.detail.replace("\u00a0", " ")}
+            for check, verdict in self.verdicts.items()
+        ]
 
     def __repr__(self) -> str:
         counts = [f"{len(self.having(status))} {status}" for status in ("passed", "failed", "skipped")]

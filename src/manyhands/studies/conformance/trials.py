@@ -1,6 +1,7 @@
 """Trains one specification in all the ways that should give the same result."""
 
 from collections.abc import Sequence
+from copy import copy, deepcopy
 from dataclasses import replace
 from functools import cached_property
 from itertools import count
@@ -8,11 +9,14 @@ from pathlib import Path
 from typing import Any
 
 from manyhands import lab
+from manyhands.strategies.base import Strategy
 from manyhands.studies.conformance.runs import Run
 from manyhands.tasks.task import Task
+from manyhands.trainer.backend import Backend
 from manyhands.trainer.callback import Callback, Row
 from manyhands.trainer.cluster import Processes
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.trainer import Trainer
 
 
 class _Silent(Callback):
@@ -33,11 +37,22 @@ class Interrupt(_Silent):
 
 
 class Trials:
-    """The runs of a simulated specification and of its variants, each in a new folder within ``folder``."""
+    """The runs of a simulated specification and of its variants, each in a new folder within ``folder``.
 
-    def __init__(self, specification: Specification, task: Task | None, folder: Path) -> None:
-        self.specification, self.task = specification, task
+    A ``backend`` simulates those that have the strategy of the specification.
+    """
+
+    def __init__(
+        self, specification: Specification, task: Task | None, folder: Path, backend: Backend | None = None
+    ) -> None:
+        self.specification, self.task, self._backend = specification, task, backend
         self._folders = (folder / f"trial-{number}" for number in count())
+        self._unused = _copy(specification.strategy)
+        """the strategy as another process has it: without what a run has left on it"""
+
+    def varied(self, **changes: Any) -> "Trials":
+        """Return the trials of the specification with these changes."""
+        return Trials(replace(self.specification, **changes), self.task, next(self._folders), self._backend)
 
     @cached_property
     def reference(self) -> Run:
@@ -49,7 +64,7 @@ class Trials:
         return self._train(replace(self.specification, **changes), next(self._folders), _Silent())
 
     def on_processes(self) -> Run:
-        return self.train(cluster=Processes(threads=1))
+        return self.train(strategy=self._unused, cluster=Processes(threads=1))
 
     def replayed(self, real: Run) -> Run:
         """A simulated run with the order of messages that a real one had."""
@@ -60,11 +75,20 @@ class Trials:
         folder = next(self._folders)
         for interrupt in map(Interrupt, stops):
             try:
-                self._train(self.specification, folder, interrupt)
+                self._train(replace(self.specification, strategy=_copy(self._unused)), folder, interrupt)
             except KeyboardInterrupt:
                 if not interrupt.has_interrupted:  # the user has
                     raise
-        return self._train(self.specification, folder, _Silent())
+        return self._train(replace(self.specification, strategy=_copy(self._unused)), folder, _Silent())
 
     def _train(self, specification: Specification, folder: Path, observer: Callback) -> Run:
-        return Run(lab.train(specification, task=self.task, out=folder, observer=observer))
+        backend = self._backend if specification.strategy is self.specification.strategy else None
+        trainer = Trainer(folder, backend=backend, observer=observer)
+        return Run(trainer.run(trainer.prepare(specification, self.task, None)))
+
+
+def _copy(strategy: Strategy) -> Strategy:
+    try:
+        return deepcopy(strategy)
+    except (TypeError, RuntimeError):  # it holds something like an open file
+        return copy(strategy)
