@@ -108,7 +108,10 @@ def _own_docs(kind: type) -> dict[str, str]:
         return {}
     end = _END_OF_FIELDS.search(source, start.end())
     fields_source = source[start.start() : end.start() if end else None]
-    tree = syntax.parse(f"{fields_source}\n    ...")
+    try:
+        tree = syntax.parse(f"{fields_source}\n    ...")
+    except SyntaxError:  # the class is on one line, or not indented by four spaces
+        return {}
     docs: dict[str, str] = {}
     for pair in (pair for node in tree.body if isinstance(node, ast.ClassDef) for pair in pairwise(node.body)):
         match pair:
