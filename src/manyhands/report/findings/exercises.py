@@ -79,7 +79,7 @@ def _of_decentral(rows: Sequence[Row]) -> Iterator[str]:
     if above:
         yield f"So here, it sends more than the ring with {numbers.listed([*map(str, sorted(above))])} workers."
     if workers:
-        yield "Sending to all others takes N − 1 times the model, and a ring 2 (N − 1) / N. That is more for N > 2."
+        yield "Sending to all others takes N − 1 times the model, and a ring 2 (N − 1) / N. So it is more for N > 2."
 
 
 def _of_averaging(rows: Sequence[Row]) -> Iterator[str]:

@@ -47,7 +47,7 @@ _SENDS_NOTHING = (
     "check more epochs="
 )
 _NOT_WANTED = Verdict("skipped", "as you asked")
-_NOT_AWAITED = r"coroutine '\w*Node\.([a-z]\w*)' was never awaited"
+_NOT_AWAITED = r"coroutine '\w*[Nn]ode\.([a-z]\w*)' was never awaited"
 
 
 def check_strategy(

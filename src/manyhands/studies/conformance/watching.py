@@ -65,10 +65,12 @@ class WatchingBackend(SimulatedBackend):
             self.changed |= {name for name, _ in before.items() ^ _attributes(simulation.strategy).items()}
 
     def _watch(self, node: Node) -> None:
-        for name in (*COLLECTIVES, "send", "broadcast"):
-            setattr(node, name, partial(self._call, node, name, getattr(node, name)))
+        kind = type(node)
+        calls = {name: property(partial(self._look_up, kind, name)) for name in (*COLLECTIVES, "send", "broadcast")}
+        node.__class__ = type(kind.__name__, (kind,), {"__module__": __name__, **calls})
 
-    def _call(self, node: Node, name: str, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+    def _look_up(self, kind: type[Node], name: str, node: Node) -> Any:
+        """Note who asks for a method. It is not wrapped, so that it still sees the strategy as its caller."""
         caller = str(sys._getframe(1).f_globals.get("__name__"))
         if name in COLLECTIVES:
             calls = self._indirect if caller.startswith(_BELOW_STRATEGIES) else self._direct
@@ -80,7 +82,7 @@ class WatchingBackend(SimulatedBackend):
         if node.account.ledger.bytes_sent > self._most_bytes:
             limit = numbers.size(self._most_bytes)
             raise RunError(f"{node.role} {node.rank} has sent more than {limit}: does a loop never end?")
-        return method(*arguments, **options)
+        return getattr(kind, name).__get__(node)
 
 
 class _WatchedSimulation(Simulation):
