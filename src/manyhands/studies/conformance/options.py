@@ -1,10 +1,12 @@
 """Whether each option that a strategy has inherited changes its result, or is refused."""
 
 from collections.abc import Iterator
+from contextlib import redirect_stderr
 from copy import copy
 from dataclasses import fields, replace
 from importlib.util import find_spec
 from inspect import signature
+from io import StringIO
 from typing import Any, Literal, NamedTuple, get_args, get_origin
 
 from manyhands.nodes.duties import OptionError
@@ -83,8 +85,9 @@ def has_effect(trials: Trials, probe: Probe) -> Verdict:
     if probe.option == "privacy" and not find_spec("dp_accounting"):
         return Verdict("skipped", "it needs the package dp-accounting")
     try:
-        if _changes_result(trials, strategy, probe):
-            return Verdict("passed", "has an effect")
+        with redirect_stderr(StringIO()):  # an extreme value causes warnings that say nothing about the strategy
+            if _changes_result(trials, strategy, probe):
+                return Verdict("passed", "has an effect")
     except (UserError, OptionError):
         return Verdict("passed", "is refused")
     if probe.option == "compression" and not trials.reference.history[-1]["bytes"]:
