@@ -93,7 +93,6 @@ def test_local_steps_draw_their_batches_with_the_method_of_the_node() -> None:
     ("base", "name", "member"),
     [
         (Node, "mean_started", property(lambda self: False)),
-        (Node, "reach", lambda self, steps, pull=0.0: 1.0),
         (Node, "weights", property(lambda self: None)),
         (Node, "steps_per_epoch", property(lambda self: 1)),
         (Node, "mean_factor", 2.0),

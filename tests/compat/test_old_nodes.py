@@ -46,6 +46,9 @@ def spying(base, name, calls):
     [
         ("shards", "parameter-server:servers=2", 8),
         ("number", "push-sum", 6),
+        ("reach", "fednova", 2),
+        ("reach", "scaffold", 2),
+        ("post", "streaming-sgd:period=1", 6),
         ("statistics_aside", "gossip", 4),
         ("gradient", "all-reduce", 0),
         ("gradient", "all-reduce:compression=top-k:0.1", 4),

@@ -63,6 +63,7 @@ Role = Literal["worker", "server"]
 Stateful = TypeVar("Stateful", bound=nn.Module | torch.optim.Optimizer)
 
 
+# `_compat` wraps `__init__`, to accept earlier keywords.
 @copied_to_parts("workers", "seed", "optimizer")
 @dataclass(eq=False, kw_only=True, repr=False)
 class Node(ClusterCalls):
@@ -291,6 +292,7 @@ class Node(ClusterCalls):
         await self._begin_gradient(batch)
         return await self._checked(await self._raw_gradient(batch))
 
+    # `_compat` wraps this if a subclass of Node overrides `gradient`.
     async def mean_gradient(self, batch: Batch, collective: Collective = NATIVE) -> Tensor:
         """Compute the gradient on this worker's ``batch``, and return the mean over all workers, float32 [T].
 

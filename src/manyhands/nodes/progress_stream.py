@@ -66,7 +66,7 @@ class ProgressStream:
         message, code = self._begin_message(part, with_statistics=with_statistics)
         unmerged = [self._read(swap.own, part).code for swap in node.storage.posted if swap.part == part]
         self._update(part, arrived, LeavingCode(code, unmerged, rate))
-        node.storage.posted.append(PendingSwap(step, part, message, await node._start_swap(message)))
+        await post(node, step, part, message)
 
     async def flush(self, rate: float) -> None:
         """Exchange all parts once more, and go on from the shared weights. What their signs lack is dropped."""
@@ -145,3 +145,9 @@ class ProgressStream:
                 exchange_progress([own], shared[place], arrived and arrived.at(at), leaving and leaving.at(at))
                 if arrived or (leaving and leaving.rate != 1):
                     self._own[place] = own
+
+
+# `_compat` wraps this if a subclass of Node overrides `post`.
+async def post(node: Node, step: int, part: slice, message: Tensor) -> None:
+    """Start to send a message to each worker, and to get one from each."""
+    node.storage.posted.append(PendingSwap(step, part, message, await node._start_swap(message)))

@@ -36,7 +36,7 @@ class FedNova(Federated):
         node.weights, batches = weights, self.batches(node)
         if not await node.train(batches, pull=self.mu, anchor=weights[:size]):
             return ()
-        change, distance = node.weights - weights, node.optimizer.reach(len(batches), node.lr * self.mu)
+        change, distance = node.weights - weights, reach(node, len(batches), self.mu)
         change[:size] /= distance or 1  # but not batch statistics
         return change, change.new_full((1,), distance)
 
@@ -56,3 +56,9 @@ class FedNova(Federated):
                 f"{self.name} does not work with --strategy.privacy {self.privacy}: clients also send the distance of "
                 "their steps, and it would be clipped together with the update. Use dp-sgd or another strategy."
             )
+
+
+# `_compat` wraps this if a subclass of Node overrides `reach`.
+def reach(node: "Node", steps: int, pull: float = 0.0) -> float:
+    """Return how far local steps go if every gradient is 1, in learning rates."""
+    return node.optimizer.reach(steps, node.lr * pull)

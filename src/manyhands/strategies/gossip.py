@@ -141,6 +141,7 @@ class Gossip(Decentralised):
             )
 
 
+# `_compat` wraps this if a subclass of Node overrides `statistics_aside`.
 @contextmanager
 def statistics_aside(node: "Node") -> Iterator[Callable[[], None]]:
     """Yield a function that undoes the changes of the statistics since the block began; its end adds them again.

@@ -34,6 +34,7 @@ class PushSum(Decentralised):
     sends = "d · (P + 8) per step"
     capabilities = MEAN_OF_NEIGHBOURS
 
+    # `_compat` wraps this if a subclass of Node overrides `number`.
     async def worker(self, node: "Node") -> None:
         workers, place, size = node.workers, node.place, len(node.workers)
         mass = node.kept("mass", number(1.0))  # w in the paper; node.weights are z = x / w

@@ -6,6 +6,7 @@ from manyhands.learner.mesh import Ranks
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.base import Kept, register
 from manyhands.strategies.federated import Federated
+from manyhands.strategies.fednova import reach
 from manyhands.updates.aggregation import Aggregation, UniformMean
 from manyhands.utils.bounds import Positive
 from manyhands.utils.config.keywords import OrText
@@ -51,8 +52,7 @@ class Scaffold(Federated):
             return ()
         change, variate_change = node.weights - weights, own * 0
         if batches and node.lr > 0:  # at the end of some schedules, the weights have not changed
-            reach = node.optimizer.reach(len(batches), 0.0)
-            corrected = change[: len(own)] / (-node.lr * reach)  # the mean of g − c_i + c
+            corrected = change[: len(own)] / (-node.lr * reach(node, len(batches)))  # the mean of g − c_i + c
             variate_change = corrected - theirs
             own.add_(variate_change)
         return change, variate_change

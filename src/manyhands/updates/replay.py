@@ -92,6 +92,7 @@ class Memory:
         self._states[places], self._targets[places] = states, targets
         self._stored += len(states)
 
+    # `_compat` wraps this if a subclass of Node overrides `draw`.
     def draw(self, count: int, number: int, alpha: float, beta: float) -> Replayed:
         """Choose steps, each in proportion to the power ``alpha`` of its error. ``number``: of this choice."""
         errors = self._targets[: int(self._stored), -1]

@@ -125,8 +125,7 @@ async def _average_in_place(self: "Node", vector: Any) -> None:
 
 @node.method("post", use="broadcast and gather")
 async def _post(self: "Node", step: int, part: slice, message: "Tensor") -> None:
-    swap = find("nodes.pending_swap.PendingSwap")(step, part, message, await self._start_swap(message))
-    self.storage.posted.append(swap)
+    await _usual("nodes.progress_stream.post")(self, step, part, message)
 
 
 @node.method("reach", use="optimizer.reach(steps, lr * pull)")
@@ -202,7 +201,7 @@ async def _mix(self: "Node", mixing: Mapping[int, float], to: Iterable[int] | No
 node.called_by("model_part", "clip")
 node.called_by("batch_source", "batch_of")
 node.watched(
-    "add_up add_up_positions all_combine average_in_place gather_positions mean_started post reach "
+    "add_up add_up_positions all_combine average_in_place gather_positions mean_started "
     "start_all_gather start_reduce_scatter stay_away",
     steps_per_epoch="plan.steps_per_epoch",
     account="meter.account",

@@ -112,6 +112,8 @@ _DETOURS: dict[str, tuple[Function, *tuple[str, ...]]] = {
     "draw": (_replay, "updates.replay.Memory.draw"),
     "gradient": (_mean_gradient, "nodes.node.Node.mean_gradient"),
     "number": (_push_sum, "strategies.push_sum.PushSum.worker"),
+    "post": (_ask_node, "nodes.progress_stream.post"),
+    "reach": (_ask_node, "strategies.scaffold.reach", "strategies.fednova.reach"),
     "shards": (_ask_node, "strategies.parameter_server.shards"),
     "statistics_aside": (_ask_node, "strategies.gossip.statistics_aside"),
 }
