@@ -40,7 +40,8 @@ def measure_link(ranks: WorkerRanks, device: torch.device, gradient_bytes: int) 
     bytes_per_number = 4 * grid.ranks_per_worker
     most = min(MOST_NUMBERS, max(FEWEST_NUMBERS, gradient_bytes // bytes_per_number))
     empty = min(_time_sum(ranks, device, 1) for _ in range(REPETITIONS))
-    enough, numbers = max(LONG_ENOUGH, ROUND_TRIPS * empty), FEWEST_NUMBERS
+    enough = max(LONG_ENOUGH, ROUND_TRIPS * empty)
+    numbers = min(most, FEWEST_NUMBERS * grid.workers // 2)  # a ring's messages must be much longer than their headers
     while (seconds := _time_without_pause(ranks, device, numbers, enough)) < enough and numbers < most:
         numbers = min(most, 2 * numbers)
     for _ in range(REPETITIONS if seconds < enough else 0):

@@ -17,7 +17,7 @@ from manyhands.strategies.local_sgd import LocalSGD
 from manyhands.strategies.streaming_sgd import StreamingSGD
 from manyhands.updates.compression import Uncompressed
 from manyhands.updates.eden import BUCKETS, SLICES_CODE_LIKE, USUAL_BUCKET, VARIANCES, Eden
-from manyhands.updates.eden_layout import USUAL_TILE
+from manyhands.updates.eden_layout import tile_size
 from manyhands.utils.config.units import format_seconds, format_size
 from manyhands.utils.errors import UserError
 
@@ -344,12 +344,14 @@ def _eden_choices(workers: int) -> Iterator[Eden]:
 def _compressed(conditions: TrainingConditions, eden: Eden) -> StrategyChoice:
     workers, ddp = conditions.workers, conditions.ddp or conditions.backward
     size, trips, coding = _message_bytes(conditions, eden.bits), 1, EDEN_WORK[eden.bits] * _eden_seconds(conditions)
+    messages = float(len(ddp.buckets))
     if back := eden.bits_back(workers):
-        tile = max(USUAL_TILE, conditions.weights / len(ddp.buckets) / workers)
-        scales = 4 * conditions.weights / sqrt(tile)
+        bucket = conditions.weights / len(ddp.buckets)
+        owners = min(max(bucket / tile_size(conditions.weights, workers), 1), workers)
+        scales = 4 * len(ddp.buckets) * (sqrt(bucket * owners) - sqrt(bucket))  # that the cuts add
+        messages *= 2 * owners / workers
         size, trips = (size + _message_bytes(conditions, back) + 2 * scales) / workers, 2
         coding = (coding + EDEN_WORK[back] * _eden_seconds(conditions)) / 2 * (1 + SLICES_CODE_LIKE) / (1 + workers)
-    messages = trips * len(ddp.buckets)
     sending = _after_backward_pass(ddp, (workers - 1) * (size + messages * MESSAGE_BYTES) / conditions.bandwidth)
     waiting = sending + trips * conditions.latency + _broadcast_seconds(conditions)
     seconds = conditions.step_seconds + coding + waiting

@@ -8,9 +8,9 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 WORDS = 16
-SMALLEST_TILE, USUAL_TILE = 2**10, 2**14
-"""the numbers of a slice that have their own scales. Those of a usual tile add an eighth to its two bits. A small model
-has smaller tiles, so that all workers get some"""
+SMALLEST_TILE, SMALL_TILE, USUAL_TILE = 2**10, 2**12, 2**14
+"""the numbers of a slice that have their own scales. These add a half, a quarter and an eighth to two bits"""
+TILES_PER_WORKER = 4
 
 
 class CodedTensor(NamedTuple):
@@ -69,6 +69,18 @@ class CodeLayout:
     def blocks_in(self, message: "Tensor") -> "Tensor":
         """Return a view, uint8 [blocks, bytes]."""
         return message[self.blocks_start :].view(self.blocks, block_bytes(self.bits))
+
+
+def tile_size(weights: int, workers: int) -> int:
+    """Return the fewest numbers in the tiles into which a model's tensors are cut.
+
+    Each worker should own several, or a whole bucket would pass through one worker's link. A model that is too small
+    for that still gives each worker one.
+    """
+    slice_size = weights // workers
+    if slice_size < SMALL_TILE:
+        return max(slice_size, SMALLEST_TILE)
+    return min(max(slice_size // TILES_PER_WORKER, SMALL_TILE), USUAL_TILE)
 
 
 def block_bytes(bits: int) -> int:

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from manyhands.updates import chunks
 from manyhands.updates.eden_codes import SEED_BYTES
-from manyhands.updates.eden_layout import SMALLEST_TILE, USUAL_TILE, CodedTensor
+from manyhands.updates.eden_layout import CodedTensor, tile_size
 from manyhands.updates.eden_parts import CodedPart, CodedPiece, section_bytes
 
 Shape = tuple[int, ...]
@@ -42,7 +42,7 @@ class Tile(NamedTuple):
 
 def tiles_of(model: Sequence[CodedPiece], workers: int) -> list[list[Tile]]:
     """Return the tiles of each tensor. Each goes to the worker with the least so far, so any bucket is spread out."""
-    least = min(max(sum(piece.size for piece in model) // workers, SMALLEST_TILE), USUAL_TILE)
+    least = tile_size(sum(piece.size for piece in model), workers)
     loads = [(0, worker) for worker in range(workers)]
     tiles: list[list[Tile]] = []
     for piece in model:
