@@ -1,8 +1,11 @@
 """What methods need: values beside an update, several tested models, kept modules, and errors that name a mistake."""
 
+import asyncio
+from contextlib import closing
 from dataclasses import replace
 from itertools import count
 
+import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
@@ -251,6 +254,8 @@ def doing(action, is_awaited):
         (lambda node, _: node.broadcast(1, node.weights), "a list of ranks"),
         (lambda node, _: node.gradient(node.weights), "one batch"),
         (lambda node, batch: node.train(batch), "a list of batches"),
+        (lambda node, _: node.send(None, node.weights), "the rank of a node"),
+        (lambda node, _: node.average({0: node.weights}.values()), "a list of tensors"),
         (lambda node, _: node.average([]), "at least one"),
         (lambda node, _: node.average([node.weights, node.weights[:1]]), "one shape"),
         (lambda node, _: node.average([node.weights] * 2, [1]), "one weight for each"),
@@ -295,3 +300,25 @@ def test_unusual_calls_are_no_mistakes(run):
 
     ours, right = (run(doing(action, is_awaited=True)).history[-1] for action in (exchange, usual))
     assert ours["test_loss"] == pytest.approx(right["test_loss"])
+
+
+@pytest.mark.parametrize("array", [np.array, torch.tensor])
+def test_ranks_may_come_from_an_array(array, run):
+    def exchanging(ranks):
+        async def exchange(node, batch):
+            others = ranks([1 - node.rank])
+            await node.send(others[0], await node.gradient(batch))
+            node.step(*await node.receive(source=others[0]))
+            await node.broadcast(others, node.weights)
+            await node.gather(others)
+            node.weights = await node.mix(dict.fromkeys(ranks([0, 1]), 0.5))
+
+        row = run(doing(exchange, is_awaited=True)).history[-1]
+        return row["test_loss"], row["bytes"], row["seconds"]
+
+    assert exchanging(array) == exchanging(list)
+
+
+def test_asyncio_is_named(run):
+    with closing(asyncio.new_event_loop()) as loop, pytest.raises(RunError, match="cannot use asyncio"):
+        run(doing(lambda *_: loop.create_future(), is_awaited=True))

@@ -15,10 +15,17 @@ from manyhands.tasks.sampler import Batch
 Check = Callable[..., None]
 CHECKS: dict[str, Check] = {}
 """by the name of the call. Each raises `WrongArgument`"""
+RANKS = {
+    **dict.fromkeys(["send", "broadcast"], "to"),
+    **dict.fromkeys(["receive", "incoming"], "source"),
+    **dict.fromkeys(["gather", "ask"], "sources"),
+    "mix": "mixing",
+}
+"""the calls whose first parameter holds ranks, and the name of that parameter"""
 
 
 class WrongArgument(Exception):
-    """Its text goes on from the name of the call."""
+    """Its text completes a sentence that begins with the name of the call."""
 
     def __init__(self, expected: str, got: str) -> None:
         super().__init__(f"takes {expected}, but it got {got}")
@@ -58,7 +65,7 @@ def _vector(node: Node, value: Any, length: int, of: str) -> None:
 def _rank(node: Node, value: Any) -> None:
     nodes = node.setup.everybody + len(node.servers)
     with suppress(TypeError):
-        if 0 <= index(value) < nodes:
+        if 0 <= index(value) < nodes and not getattr(value, "ndim", 0):
             return
     raise WrongArgument(f"the rank of a node, from 0 to {nodes - 1}", _describe(value))
 
@@ -67,6 +74,15 @@ def _several(values: Any, expected: str) -> Iterable[Any]:
     """Return the ``values`` that can be checked. A check must not use up a generator."""
     _require(isinstance(values, Iterable), expected, values)
     return values if hasattr(values, "__len__") else ()
+
+
+def plain_ranks(ranks: Any) -> Any:
+    """Turn the integers of NumPy or PyTorch into those of Python: in a rank, in several, or in the keys of a dict."""
+    if isinstance(ranks, Mapping):
+        return {index(rank): value for rank, value in ranks.items()}
+    if isinstance(ranks, Iterable) and getattr(ranks, "ndim", 1) > 0:
+        return [plain_ranks(rank) for rank in ranks]
+    return None if ranks is None else index(ranks)
 
 
 def _checks(*also: str) -> Callable[[Check], Check]:
@@ -110,7 +126,7 @@ def train(node: Node, batches: Any, *, anchor: object = None, offset: object = N
 
 @_checks()
 def average(node: Node, tensors: Any, weights: Any = None) -> None:
-    _require(isinstance(tensors, Sized) and not isinstance(tensors, Mapping), "a list of tensors", tensors)
+    _require(hasattr(tensors, "__getitem__") and not isinstance(tensors, Mapping), "a list of tensors", tensors)
     if not len(tensors):
         raise WrongArgument("at least one tensor", "none")
     for tensor in tensors:
@@ -157,7 +173,8 @@ def choose(node: Node, candidates: Any, size: Any, *_: object, **__: object) -> 
 
 @_checks()
 def send(node: Node, to: object, *tensors: object, tag: object = 0) -> None:
-    broadcast(node, [to], *tensors)
+    _rank(node, to)
+    broadcast(node, (), *tensors)
 
 
 @_checks()

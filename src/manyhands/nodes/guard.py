@@ -14,7 +14,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from manyhands.nodes.arguments import CHECKS, WrongArgument, assigned_weights
+from manyhands.nodes.arguments import CHECKS, RANKS, WrongArgument, assigned_weights, plain_ranks
 from manyhands.nodes.node import Node
 from manyhands.utils.errors import RunError
 
@@ -58,13 +58,17 @@ def _checked(kind: type, name: str, *, is_awaited: bool) -> Any:
     @wraps(getattr(kind, name))
     def call(node: Any, *arguments: Any, **options: Any) -> Any:
         node._unstarted.check()
-        start = partial(getattr(kind, name), node, *arguments, **options)
         if not _is_own(caller := sys._getframe(1)):
-            return start()
+            return getattr(kind, name)(node, *arguments, **options)
         what = _place(name, caller)
         if name in CHECKS:
             with _naming(what):
                 CHECKS[name](node, *arguments, **options)
+        if name in RANKS and arguments:
+            arguments = plain_ranks(arguments[0]), *arguments[1:]
+        elif name in RANKS:
+            options[RANKS[name]] = plain_ranks(options[RANKS[name]])
+        start = partial(getattr(kind, name), node, *arguments, **options)
         return node._unstarted.add(name, what, start) if is_awaited else start()
 
     return call

@@ -42,9 +42,10 @@ class KeptObjects:
         elif isinstance(made, Optimizer):
             self._add_optimizer(name, made, saved, kept)
         else:
+            got = f"a function that returns {type(made).__name__}" if callable(initial) else type(made).__name__
             raise RunError(
                 f"node.kept({name!r}, …) takes a tensor, such as torch.zeros(()), or a function that makes a module or "
-                f"an optimizer, but it got {'a function that returns ' * callable(initial)}{type(made).__name__}"
+                f"an optimizer, but it got {got}"
             )
         self.by_name[name] = made
 
