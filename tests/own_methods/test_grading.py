@@ -2,6 +2,7 @@
 
 import json
 import re
+import time
 from pathlib import Path
 
 import pytest
@@ -86,12 +87,14 @@ def test_an_odd_solution_passes_every_check(exercise, name):
     assert checked.having("passed") == checked.verdicts
 
 
-def test_an_endless_loop_is_stopped(monkeypatch):
+@pytest.mark.parametrize("pause", [0, 0.1, 3600])
+def test_an_endless_loop_is_stopped(pause, monkeypatch):
     class Endless(Strategy):
         async def worker(self, node):
             turn = 0
             while turn < len(node.workers):
-                pass
+                if pause:
+                    time.sleep(pause)
 
     monkeypatch.setattr(checks, "MOST_SECONDS", 5)
     with pytest.raises(AssertionError, match="a loop that never ends"):
@@ -113,7 +116,9 @@ def test_an_endless_loop_is_stopped(monkeypatch):
 def test_a_script_gets_a_status_and_only_json(exercise, code, failed, tmp_path, capfd):
     (file := tmp_path / "handed_in.py").write_text(code)
     status = main(["strategies", "--check", f"{file}:Mine", "--exercise", exercise, "--json"])
-    result = json.loads(capfd.readouterr().out)
+    printed = capfd.readouterr()
+    result = json.loads(printed.out)
+    assert ("compare will refuse" in printed.err) == ("verbose" in code)
     assert [check["name"] for check in result["checks"] if check["status"] == "failed"] == failed
     assert (status, result["passed"]) == ((1, False) if failed else (0, True))
 
@@ -145,3 +150,11 @@ def test_a_wrong_command_is_no_failure_of_the_student(command, capsys):
 def test_an_exercise_refuses_other_arguments(options):
     with pytest.raises(UserError, match="exercise"):
         check_strategy(students.Ring, **options)
+
+
+def test_numbers_of_workers_that_a_strategy_rules_out_are_skipped():
+    class OnlyFour(students.Ring):
+        def check(self, workers):
+            assert workers == 4
+
+    assert {"3 workers", "8 workers"} <= check_strategy(OnlyFour, processes=False).having("skipped").keys()

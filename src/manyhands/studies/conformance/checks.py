@@ -39,7 +39,7 @@ SMOOTH_TASK = "mnist-mini/logistic"
 """the task of the exercises. It has no ReLU, which a rounding error could switch on or off"""
 UNEQUAL = "quantity:2"
 MOST_SECONDS, MOST_BYTES = 30, 50e6
-"""the processor time of one check of an exercise, and the bytes of a node in one run. Solutions need far less"""
+"""the seconds of one check of an exercise, and the bytes of a node in one run. Solutions need far less"""
 BACKENDS = 1e-5
 """the relative distance that another backend's order of summing can cause between the final weights"""
 _SENDS_NOTHING = (
@@ -161,10 +161,13 @@ def _with_workers(trials: Trials, workers: int, other: Strategy | None, given: S
         lab.prepare(varied.specification, varied.task)
         if other:
             other.check(workers)
-    except UserError as error:
+    except (UserError, ValueError, AssertionError) as error:  # the strategy refuses this number before it trains
         return Verdict("skipped", str(error))
-    verdict = equals(varied, other) if other else trains(varied)
-    return verdict if verdict.status == "failed" else Verdict("passed")
+    verdict = _guarded(partial(equals, varied, other) if other else partial(trains, varied))
+    if verdict.status != "failed":
+        return Verdict("passed")
+    advice = f"If the method is not meant for {workers} workers, raise UserError in its check(workers)"
+    return Verdict("failed", f"{verdict.detail}. {advice}")
 
 
 def _uneven_samples(workers: int) -> int:
@@ -213,7 +216,8 @@ def _of_solution(
     checks["real processes"] = lambda: agrees_with_processes(trials()) if processes else _NOT_WANTED
     has_failed = False
     for name, check in checks.items():
-        verdict = Verdict("skipped") if has_failed else _guarded(check, MOST_SECONDS)
+        seconds = 10 * MOST_SECONDS if name == "real processes" else MOST_SECONDS  # we are idle while they compute
+        verdict = Verdict("skipped") if has_failed else _guarded(check, seconds)
         has_failed |= verdict.status == "failed"
         yield name, verdict
 

@@ -14,7 +14,7 @@ from manyhands.studies.conformance.results import Checked, CheckError, Verdict
 from manyhands.studies.grid import StudyPlan
 from manyhands.utils.config.loaded_source import loaded_text, own_file
 from manyhands.utils.config.own_code import file_of, in_one_line, split_name
-from manyhands.utils.config.own_files import module_of, run_file
+from manyhands.utils.config.own_files import load_class, module_of, run_file
 from manyhands.utils.config.values import accept
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal
@@ -42,6 +42,10 @@ def _load(text: str) -> Strategy:
     if (file := file_of(name)) and not options:
         kind = getattr(run_file(file, "--check takes FILE.py:NAME"), name.rpartition(":")[2], None)
         if isinstance(kind, type) and issubclass(kind, Strategy):
+            try:
+                load_class(name, Strategy, "strategy")
+            except UserError as error:
+                terminal.warn([f"train and compare will refuse {error}"], always=True)
             return kind()
     strategy: Strategy = accept("--check", Strategy, text)
     return strategy

@@ -1,40 +1,62 @@
-"""Stops Python code that computes without end."""
+"""Stops Python code that computes or waits without end."""
 
 import ctypes
+import signal
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+
+_TICK, _IDLE = 0.5, 0.002
+"""the seconds between two looks at the clock, and the processor time below which the process has only waited"""
 
 
 class TimeLimitError(BaseException):
     """Code has used up its time. As with Ctrl-C, ``except Exception`` does not catch this."""
 
     def __str__(self) -> str:
-        return "it computes for too long, perhaps in a loop that never ends"
+        return "it takes too long, perhaps in sleep(), input() or a loop that never ends"
 
 
 @contextmanager
 def limited_to(seconds: float | None) -> Iterator[None]:
-    """Raise TimeLimitError in the block when the process has computed for this long. None sets no limit.
+    """Raise TimeLimitError in the block when the process has computed or been idle for this long. None sets no limit.
 
-    Only processor time counts, so a busy machine does not cause the error.
+    While the process computes, only processor time counts, so a busy machine does not cause the error.
     """
     if seconds is None:
         yield
         return
-    thread, end, has_ended = threading.get_ident(), time.process_time() + seconds, threading.Event()
+    thread, has_ended = threading.get_ident(), threading.Event()
 
-    def watch() -> None:
-        while not has_ended.wait(0.2):
-            if time.process_time() > end:  # Windows has no signal for this
-                ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(TimeLimitError))
+    def watch(left: float, wake: Callable[[], None]) -> None:
+        while left > 0:
+            before = time.process_time()
+            if has_ended.wait(_TICK):
                 return
+            computed = time.process_time() - before
+            left -= computed if computed > _IDLE else _TICK
+        ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(TimeLimitError))
+        wake()
 
-    watcher = threading.Thread(target=watch, daemon=True)
-    watcher.start()
+    with _waking(thread) as wake:
+        watcher = threading.Thread(target=watch, args=(seconds, wake), daemon=True)
+        watcher.start()
+        try:
+            yield
+        finally:
+            has_ended.set()
+            watcher.join()
+
+
+@contextmanager
+def _waking(thread: int) -> Iterator[Callable[[], None]]:
+    """Yield a function that makes a waiting ``thread`` run Python code. That needs the main thread, and not Windows."""
+    if not hasattr(signal, "pthread_kill") or thread != threading.main_thread().ident:
+        yield lambda: None
+        return
+    usual = signal.signal(signal.SIGURG, lambda *_: None)
     try:
-        yield
+        yield lambda: signal.pthread_kill(thread, signal.SIGURG)
     finally:
-        has_ended.set()
-        watcher.join()
+        signal.signal(signal.SIGURG, usual or signal.SIG_DFL)
