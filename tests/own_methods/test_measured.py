@@ -1,5 +1,6 @@
 """A method of your own has true times and samples without declaring them, and uses the options that its run records."""
 
+import pickle
 from copy import deepcopy
 from dataclasses import replace
 from itertools import count
@@ -153,12 +154,39 @@ def test_a_batch_that_is_only_looked_at_does_not_count(run):
     assert run(Looking()).history[-1]["samples"] == 176
 
 
-def test_samples_that_the_run_cannot_see_get_a_warning(run):
+@pytest.mark.parametrize("copied", [deepcopy, lambda model: nn.Sequential(*map(deepcopy, deepcopy(model)))])
+def test_a_deep_copy_counts_like_the_model(copied, run):
     class Copying(PlainLoop):
         def copy(self, node, weights):
-            return deepcopy(super().copy(node, weights))
+            return copied(super().copy(node, weights))
 
-    assert any("no samples and no epochs" in warning for warning in run(Copying()).warnings)
+    assert_same(run(Copying()), run(FedAvg()), "seconds", "samples", "test_loss")
+
+
+@pytest.mark.parametrize("unseen", [{0, 1}, {1}])
+def test_samples_that_the_run_cannot_see_get_a_warning(unseen, run):
+    class Pickling(PlainLoop):
+        def copy(self, node, weights):
+            model = super().copy(node, weights)
+            return pickle.loads(pickle.dumps(model)) if node.rank in unseen else model
+
+    assert sum("no samples and no epochs" in warning for warning in run(Pickling()).warnings) == 1
+
+
+def test_one_pass_for_several_batches_gets_a_warning(run):
+    class Summing(FedAvg):
+        async def client(self, node, received):
+            model, batches = node.model(received[0]), [await node.load(batch) for batch in self.batches(node)]
+            sum(F.cross_entropy(model(inputs), targets) for inputs, targets in batches).backward()
+            torch.optim.SGD(model.parameters(), node.lr).step()
+            return (node.weights_of(model) - received[0],)
+
+    assert "too few samples" in str(run(Summing()).warnings)
+
+
+def test_a_plain_loop_gets_a_warning_only_with_a_deadline(run):
+    assert "do not stop when they are late" in str(run(PlainLoop(deadline="1s")).warnings)
+    assert "the clients of" not in str(run(PlainLoop()).warnings)
 
 
 # ---- training options
@@ -196,6 +224,7 @@ class NeverSteps(FedAvg):
         (ByHand, "optimizer", "sgd:momentum=0.9"),
         (ByHand, "optimizer", "sgd:clip_norm=1"),
         (OwnRate, "lr", 0.3),
+        (NeverSteps, "lr", 0.3),
         (OwnRate, "schedule", "cosine"),
         (OwnRate, "warm_up", 1),
         (OwnRate, "lr_scaling", "linear"),
@@ -242,3 +271,35 @@ def test_options_that_are_used_are_accepted(kind, run):
 def test_an_ignored_optimizer_of_the_task_gets_a_warning(run):
     task = Task(model=dense, optimizer=lambda model: torch.optim.SGD(model.parameters(), 0.1), **DATA)
     assert "records --optimizer torch, but by-hand ignores it" in str(run(ByHand(), task).warnings)
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda optimizer: optimizer.param_groups[0]["lr"],
+        lambda optimizer: optimizer.param_groups[0].get("lr"),
+        lambda optimizer: {**optimizer.param_groups[0]}["lr"],
+        lambda optimizer: optimizer.state_dict()["param_groups"][0]["lr"],
+        lambda optimizer: deepcopy(optimizer.param_groups)[0]["lr"],
+    ],
+)
+def test_a_local_step_may_read_the_rate_and_step_by_hand(read, run):
+    class ReadsRate(FedAvg):
+        def local_step(self, model, optimizer, batch, local):
+            optimizer.zero_grad()
+            (loss := local.task_loss(model, batch)).backward()
+            torch.optim.SGD(model.parameters(), read(optimizer)).step()
+            return loss
+
+    assert_same(run(ReadsRate(), lr=0.1), run(FedAvg(), lr=0.1), "test_loss")
+
+
+def test_a_first_round_that_only_initialises_the_model_needs_no_optimizer(run):
+    class Rescaling(FedAvg):
+        async def client(self, node, received):
+            if node.round_number:
+                return await super().client(node, received)
+            inputs, _ = await node.load(node.whole_batch())
+            return (received[0] / inputs.std() - received[0],)
+
+    assert run(Rescaling(), optimizer="adamw").history[-1]["samples"] == 88

@@ -131,10 +131,10 @@ class UpdatingLearner(Learner):
             raise RunError(
                 "the strategy adds a term to the gradient in optimizer.step(), but the update never calls it"
             )
-        if objective.note_use and (optimizers.stepped or not self.local_step):
-            objective.note_use("optimizer")
-        if objective.note_use and (local._has_used_task_loss or not self.local_step):
-            objective.note_use("loss")
+        uses = {"optimizer": optimizers.stepped, "lr": optimizers.has_used_lr, "loss": local._has_used_task_loss}
+        for option, is_used in uses.items():
+            if objective.note_use and (is_used or not self.local_step):
+                objective.note_use(option)
         return read_losses(losses)
 
     def _update(
@@ -198,6 +198,8 @@ class _Optimizers:
         """what the update gets"""
         self.stepped = False
         """whether the update has called a step, which adds the terms"""
+        self.has_used_lr = self._own is not None
+        """whether the update has read the learning rate. With the task's optimizer, we assume so"""
         self._state = OptimizerState(as_list(self.made), self._parameters)
         self._initial = self._state.read()
         self._clip_norm = self._own.clip_norm if self._own else None
@@ -215,7 +217,12 @@ class _Optimizers:
         self._state.write(state or {name: one.clone() for name, one in self._initial.items()}, settings)
         for place, parameter in enumerate(self._parameters):
             parameter.grad = state.get(f"{_GRADIENT}{place}")
-        yield
+        if self._own:
+            yield
+        else:
+            self.made.group.is_lr_read = False
+            yield
+            self.has_used_lr |= self.stepped or self.made.group.is_lr_read
         after = self._state.read()
         for place, parameter in enumerate(self._parameters):
             if parameter.grad is not None and not parameter.grad.is_sparse:
@@ -255,11 +262,31 @@ class _Optimizers:
         return terms
 
 
+class _Group(dict[str, Any]):
+    """An entry of ``param_groups`` that notices when its learning rate is read or copied."""
+
+    is_lr_read = False
+
+    def __getitem__(self, key: str) -> Any:
+        self.is_lr_read |= key == "lr"
+        return super().__getitem__(key)
+
+    def __iter__(self) -> Iterator[str]:
+        return super().__iter__()  # with this, dict(group) calls __getitem__
+
+    def get(self, key: str, default: Any = None) -> Any:
+        return self[key] if key in self else default  # noqa: SIM401
+
+    def items(self) -> Any:
+        return dict(self).items()
+
+
 class _BuiltIn(torch.optim.Optimizer):
     """An optimizer of this package as one of torch."""
 
     def __init__(self, learner: Learner, optimizer: Optimizer, mask: Tensor | None) -> None:
-        super().__init__(learner.state.parameters, {"lr": optimizer.default_lr})
+        self.group = _Group(params=list(learner.state.parameters))
+        super().__init__([self.group], {"lr": optimizer.default_lr})
         self._init, self._descend = optimizer.init, partial(optimizer.step_used, decay_mask=mask, shapes=learner.shapes)
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:

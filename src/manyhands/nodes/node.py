@@ -633,7 +633,7 @@ class Node(ClusterCalls):
 
     def count_flops(self, flops: float) -> None:
         """Put ``flops`` operations on the simulated clock that it cannot see, such as those of NumPy."""
-        self.meter.matrix_flops += round(flops)
+        self.meter.matrix_flops += round(float(flops))
 
     def applied(self, option: str) -> None:
         """State that your own code has just applied an ``option``, such as ``"privacy"``, so that the run goes on."""
@@ -730,6 +730,14 @@ class Node(ClusterCalls):
         self._last_batch, batch.scaler = batch, self.storage.scaler
         self.meter.expect_losses([batch])
         await self._act_for(batch)
+
+    @property
+    def _local_lr(self) -> float:
+        """`lr` for `_train`. A ``local_step`` may ignore it, so there the learner says whether it was used."""
+        used, lr = self.account.used, self.lr
+        if self.setup.own_update == "strategy":
+            self.account.used = used
+        return lr
 
     def _for_own_update(self, objective: Objective) -> Objective:
         kept, note_use = self.storage.kept_with_objects, self.meter.note_use if self.setup.has_own_code else None

@@ -68,9 +68,19 @@ def warn_of_own_loop(strategy: Strategy, node: "Node", has_kept_optimizer: bool)
     for name, fits in _local_hooks(kind).items():
         if not fits:
             node.warn(f"{_how_to_define(kind, name)}, or the run does not call it; if only your code does, rename it")
+    loaded = node.meter.loaded
+    has_plain_loop, has_uncounted = bool(loaded and loaded.has_counted), bool(loaded and loaded.sizes)
+    if has_uncounted and not node.account.samples:
+        node.warn(uncounted_warning(strategy))
+    elif has_uncounted and has_plain_loop:
+        node.warn(
+            f"the clients of {strategy.name} load more batches than they make backward passes. Each pass counts one "
+            "batch, so if a pass trains on several, the run counts too few samples and epochs"
+        )
     differences = {
         "keep their optimizer's state, such as momentum, between rounds": has_kept_optimizer,
         "count the samples of a batch again for each gradient": node.meter.repeats_batches,
+        "do not stop when they are late, so a round waits for them": has_plain_loop and node.timeline.job != NOTHING,
     }
     for difference, applies in differences.items():
         if applies:
@@ -81,6 +91,14 @@ def warn_of_own_loop(strategy: Strategy, node: "Node", has_kept_optimizer: bool)
 
 
 # ---- What hooks return
+
+
+def uncounted_warning(strategy: Strategy) -> str:
+    """Return the warning for training that the run cannot see."""
+    return (
+        f"{strategy.name} learns from batches of node.load, but the run counts no samples and no epochs for that, and "
+        "may count too little time: call backward() through a module from node.model or node.kept"
+    )
 
 
 def as_tensors(strategy: Strategy, hook: str, returned: Any) -> Tensors:

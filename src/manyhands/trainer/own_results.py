@@ -9,6 +9,7 @@ from manyhands.learner.learner import Learner
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.node import Node
 from manyhands.strategies.federated import Federated
+from manyhands.strategies.federated_hooks import uncounted_warning
 from manyhands.strategies.subclasses import overrides
 from manyhands.trainer.evaluator import Evaluator
 from manyhands.trainer.recorder import RecordedModel, Recorder
@@ -48,25 +49,26 @@ class OwnResults:
         server.meter.vector_bytes, server.meter.matrix_flops = arithmetic
         return tested
 
-    def check(self, model: RecordedModel, accounts: Sequence[NodeAccount]) -> None:
+    def check(self, model: RecordedModel, accounts: Sequence[NodeAccount], completed: int) -> None:
         """Record the nodes' warnings. Raise OptionError if the ``model`` was trained without a training option."""
         experiment = self.evaluator.experiment
         strategy = experiment.specification.strategy
         if is_of_package(type(strategy)) or experiment.placement.divided or not experiment.task.has_data:
             return
-        for warning in dict.fromkeys(warning for account in accounts for warning in account.warnings):
+        warned = dict.fromkeys(warning for account in accounts for warning in account.warnings)
+        for warning in warned:
             self.recorder.keep_warning(warning)
         self._is_unchanged = self._is_initial(model)
         used = {option for account in accounts for option in account.used}
         if self._is_unchanged or "data" not in used:
             return
+        if not any(account.samples for account in accounts):
+            if (warning := uncounted_warning(strategy)) not in warned:
+                self.recorder.warn(warning)
+            if completed == 1 and experiment.specification.total > 1:
+                return  # a first round may only initialise the model, for example with the means of the classes
         for warning in check_training_options(experiment, used):
             self.recorder.warn(warning)
-        if not any(account.samples for account in accounts):
-            self.recorder.warn(
-                f"{strategy.name} has changed its model, but the run counts no samples and no epochs for that, and "
-                "may count too little time: train a module that comes straight from node.model or node.kept"
-            )
 
     def unchanged_warning(self) -> str:
         """Return a warning if the run ends by testing its initial parameters; otherwise nothing."""

@@ -14,7 +14,7 @@ from manyhands.trainer.specification import Specification, Training, usual_optim
 
 _CALLS = {
     "optimizer": "step with node.step, node.train or the optimizer of local_step",
-    "lr": "step with node.lr",
+    "lr": "step with node.lr, or with the rate in the param_groups of local_step's optimizer",
     "loss": "compute with node.gradient, node.train or local.task_loss",
     "precision": "compute with node.gradient or node.train",
     "loss_mean": "average with node.mean_gradient",

@@ -229,7 +229,7 @@ class RunWriter:
         personal = {rank: report.tensors[PERSONAL] for rank, report in enumerate(reports) if PERSONAL in report.tensors}
         personal = self._own.tested_weights(self._lead) or personal
         model = RecordedModel(weights, {} if self.evaluator.personal is None else personal)
-        self._own.check(model, accounts)
+        self._own.check(model, accounts, completed)
         evaluation, clients = self.evaluator.sum_up(
             parts or [self._evaluate(model, compute)],
             {rank: report.client for rank, report in enumerate(reports) if report.client},
