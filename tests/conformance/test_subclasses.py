@@ -6,6 +6,7 @@ import pytest
 from table import VARIANTS, Run, specify, task_of
 from toys import Normed
 
+from manyhands import Node
 from manyhands.studies.conformance import checks
 from manyhands.studies.conformance.trials import Trials
 
@@ -31,3 +32,11 @@ def test_an_empty_subclass_has_the_same_files_however_often_it_evaluates(variant
     assert Run(trials.reference.folder).files() == Run(trials.train(strategy=parent).folder).files()
     verdict = checks.ignores_evaluations(trials)
     assert verdict.status != "failed", verdict.detail
+
+
+def test_that_holds_too_if_the_program_has_a_cluster_with_a_gradient_of_its_own(tmp_path):
+    class OwnNode(Node):
+        async def gradient(self, batch):
+            return await super().gradient(batch)
+
+    test_an_empty_subclass_has_the_same_files_however_often_it_evaluates("all-reduce:compression=eden:2", tmp_path)

@@ -15,6 +15,7 @@ from torch import Tensor
 from manyhands._compat.names.members import Function, overrides, with_members
 from manyhands.nodes.collectives import NATIVE, Collective
 from manyhands.nodes.compressor import CODED_STEPS
+from manyhands.nodes.guard import guard
 from manyhands.optim.loss_scaling import LossScaler
 from manyhands.tasks.sampler import Batch
 from manyhands.updates.compression import next_count
@@ -37,6 +38,8 @@ def serve_overrides(kind: Any) -> None:
 
 @cache
 def _has_own(kind: type, name: str) -> bool:
+    if kind.__module__ == guard.__module__:  # its methods only check their arguments
+        kind = kind.__bases__[0]
     if name in ("average", "count", "gradient", "kept"):  # `Node` still has these
         return getattr(kind, name) is not getattr(resolve_name("manyhands:Node"), name)
     return overrides(kind, name)
