@@ -51,7 +51,7 @@ class KeptObjects:
 
     def _add_module(self, name: str, module: nn.Module, saved: dict[str, Tensor]) -> None:
         def read() -> dict[str, Tensor]:
-            modes = torch.tensor([layer.training for layer in module.modules()], device="cpu")
+            modes = torch.tensor([layer.training for layer in module.modules()], dtype=torch.bool, device="cpu")
             return {**module.state_dict(), _MODES: modes}
 
         if saved:
