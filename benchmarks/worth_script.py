@@ -2,6 +2,7 @@
 
 usage: python benchmarks/worth_script.py times FOLDER     the first steps of each way; needs root and an idle machine
        python benchmarks/worth_script.py losses FOLDER    whole trainings without a link; the machine may be busy
+       python benchmarks/worth_script.py all FOLDER       both of these
        python benchmarks/worth_script.py table FOLDER     what has been measured so far
 
 Each part takes --rows, --ways, --jobs and --seeds. Run `times` first, because `losses` trains what "auto" has chosen
@@ -265,7 +266,7 @@ def print_tables(rows: Sequence[Sequence[JobInRow]]) -> None:
 
 def read_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("part", choices=["times", "losses", "table"])
+    parser.add_argument("part", choices=["times", "losses", "all", "table"])
     parser.add_argument("folder", type=Path)
     for flag, values in {"--rows": list(ROWS), "--ways": list(WAYS), "--jobs": ["gpt", "cnn"]}.items():
         parser.add_argument(flag, nargs="+", choices=values, default=values)
@@ -281,8 +282,11 @@ def main() -> None:
     if options.part != "table":
         for job in (job for jobs in table for job in jobs):
             job.benchmark.job.prepare(Path())
-            measure = job.measure_times if options.part == "times" else job.measure_losses
-            measure(ways_of(job.row, options.ways), options.seeds)
+            ways = ways_of(job.row, options.ways)
+            if options.part != "losses":
+                job.measure_times(ways, options.seeds)
+            if options.part != "times":
+                job.measure_losses(ways, options.seeds)
     print_tables(table)
 
 
