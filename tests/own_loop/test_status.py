@@ -6,7 +6,7 @@ import random
 import time
 from functools import partial
 from types import SimpleNamespace
-from unittest.mock import create_autospec
+from unittest.mock import MagicMock, create_autospec
 
 import pytest
 import torch
@@ -18,8 +18,10 @@ from hosts import on_hosts, own_rank
 from manyhands import DistributedDataParallel, UserError, distribute
 from manyhands.clusters.processes.coded_mean import CodedMean
 from manyhands.own_loop.job import ScriptJob
-from manyhands.own_loop.watchers.slowed_passes import PassSlowdown, is_plain, pace_after_checks
+from manyhands.own_loop.watchers.slowed_passes import PLAIN_INTERVAL, PassSlowdown, is_plain, pace_after_checks
+from manyhands.own_loop.watchers.step_times import StepTimer
 from manyhands.runs.pace import read_pace
+from manyhands.updates.eden import Eden
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("nothing_stays")]
 
@@ -148,6 +150,18 @@ def test_the_pace_has_the_pauses_of_the_link_but_not_the_first_checks_of_eden():
     assert [pace_after_checks(seconds[3:steps], steps) for steps in (12, 24, 44)] == [0.5] * 3
     seconds[40] += 2
     assert pace_after_checks(seconds[4:], 44) == pytest.approx(0.6)
+
+
+def test_there_is_a_pace_if_auto_changes_its_choice_in_a_plain_step():
+    node, status = MagicMock(booked_collectives=0), MagicMock(interval=0)
+    node.compressor.compression, node.timer.later = Eden(), lambda book: book(None)
+    timer = StepTimer(node, None, status, None)
+    for number in range(1, PLAIN_INTERVAL + 1):
+        node.account.ledger.compute = node.watch.now.return_value = number * 10**9
+        if number == PLAIN_INTERVAL:
+            node.strategy = "another"
+        timer.after_step(SimpleNamespace(number=number, has_overflowed=False))
+    assert status.tell.call_args.args == ([1], 1)
 
 
 def test_a_wrong_interval_is_refused(monkeypatch):

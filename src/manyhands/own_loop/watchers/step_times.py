@@ -120,7 +120,7 @@ class StepTimer(StepWatcher):
         self._steps += 1
         if node.strategy is not self._strategy:
             self._strategy, self._steps_before_strategy = node.strategy, self._steps
-            self._slowdown = PassSlowdown()
+            self._slowdown, self._plain_step = PassSlowdown(), 0
             if len(self._costs) > FIRST_REFRESH:  # auto has followed the link
                 node.timer.later(lambda _: self._costs.clear())
         self.is_done = self._steps == MOST_STEPS and not self._status
