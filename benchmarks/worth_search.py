@@ -24,6 +24,7 @@ from worth_tiny_jobs import JOBS, UNUSUAL_JOBS, Setting, train
 
 LENGTHS = (30, 100, 300, 1000, 3000, 10_000)
 WORKERS, PERIODS = (2, 4, 8), (4, 16, 64)
+MANY_WORKERS = (16, 32)
 DEFAULT = (0.7, 0.9)
 WIDE = ((1, 0), (1, 0.3), (1, 0.5), (1, 0.7), (0.7, 0.5), (0.7, 0.7), DEFAULT, (1.4, 0), (1.4, 0.3))
 NARROW = ((1, 0), (0.8, 0.3), (0.8, 0.45), (0.8, 0.6))
@@ -91,7 +92,7 @@ def rates(search: JobSearch, note: Callable[..., None]) -> None:
 def ages(search: JobSearch, note: Callable[..., None]) -> None:
     """Streaming SGD by its period and overlap, against DiLoCo, with a seed that had no part in the choice of rates."""
     columns = [*(f"{period}, {overlap}" for period, overlap in AGES), "DiLoCo 16", "DiLoCo 64"]
-    for workers in WORKERS:
+    for workers in (*WORKERS, *MANY_WORKERS):
         options = [search.streaming(workers, *age) for age in AGES]
         options += [search.diloco(workers, period, SHORT) for period in (16, 64)]
         for column, share in zip(columns, search.efficiencies(options, workers, SHORT, CHECK_SEED), strict=True):

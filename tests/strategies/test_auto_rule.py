@@ -1,10 +1,11 @@
 """The rule of auto, on a model of a million weights whose step takes 0.1 s."""
 
-from itertools import product
+from itertools import pairwise, product
+from statistics import geometric_mean
 
 import pytest
 
-from manyhands.strategies import AllReduce, DiLoCo, LocalSGD, StreamingSGD, parse_strategy
+from manyhands.strategies import AllReduce, DiLoCo, LocalSGD, StreamingSGD, auto, parse_strategy
 from manyhands.strategies.auto import (
     CHOICES,
     DdpConditions,
@@ -15,6 +16,7 @@ from manyhands.strategies.auto import (
     pack_buckets,
     short_run_warning,
 )
+from manyhands.updates.compression import COMPRESSIONS
 
 
 def chosen(link, **options):
@@ -73,17 +75,52 @@ def test_an_unchanged_script_streams_only_if_compressed_gradients_are_clearly_wo
 @pytest.mark.parametrize("workers", [8, 16, 64])
 def test_many_hosts_take_slices_and_spend_a_spare_link_on_the_way_back(workers):
     choices = dict.fromkeys(unchanged(link / 4, workers=workers).partition("=")[2] for link in range(4, 17))
-    assert list(choices)[-2:] == ["eden:2,back=4", "eden:2"]
+    assert ("eden:2,back=4", "eden:2") in pairwise(choices)
+    assert not any("gather" in choice for choice in choices)
 
 
 def test_the_rule_counts_the_second_rounding_and_the_second_trip():
     shares = [
         expected_efficiency(AllReduce(compression=f"eden:2{way}"), 8) for way in ("", ",back=4", ",reduce=gather")
     ]
-    assert shares == pytest.approx([0.92, 0.96, 0.96], abs=0.005)
+    assert shares == pytest.approx([0.94, 0.966, 0.969], abs=0.005)
     assert "gather" not in unchanged(3, workers=4)
     options = {"workers": 4, "latency": 0.03, "eden_seconds": 1e-3, "allowed": frozenset({"eden"})}
     assert "gather" in chosen(1, **options).strategy
+
+
+@pytest.mark.parametrize(
+    ("text", "measured"),
+    [
+        ("streaming-sgd:period=2", {4: 0.87, 8: 0.77, 16: 0.59, 32: 0.44}),
+        ("streaming-sgd:period=5", {4: 0.81, 8: 0.69, 16: 0.47, 32: 0.29}),
+        ("diloco:period=16,outer_momentum=0.5", {4: 0.77, 8: 0.57, 16: 0.34, 32: 0.24}),
+    ],
+)
+def test_many_workers_learn_as_little_as_in_the_search(text, measured):
+    """The figures are from ``benchmarks/worth_search.md``, for four jobs with AdamW and three with SGD."""
+    for workers, share in measured.items():
+        jobs = [expected_efficiency(parse_strategy(text), workers, is_adaptive=job < 4) for job in range(7)]
+        assert geometric_mean(jobs) == pytest.approx(share, abs=0.075)
+
+
+@pytest.mark.parametrize(("text", "measured"), [("eden:2", 0.52), ("eden:1,back=2", 0.505)])
+def test_the_last_tile_limits_the_step_of_a_small_model(text, measured):
+    """The steps are those of the GPT of ``benchmarks/worth_script.py``, on its eight hosts."""
+    sizes = [20608, 16384, 16448, 16448, 16384, 16448, 6272]
+    buckets = pack_buckets(sizes, [0.208, 0.178, 0.119, 0.089, 0.059, 0.001, 0], full=1)[:-1]
+    conditions = TrainingConditions(
+        workers=8,
+        step_seconds=0.41,
+        bandwidth=272e3,
+        weights=sum(sizes),
+        gradient_bytes=4 * sum(sizes),
+        eden_seconds=3e-3,
+        eden_bytes={1: 21_800, 2: 35_400},
+        ddp=DdpConditions(buckets=buckets),
+    )
+    choice = auto._compressed(conditions, COMPRESSIONS.parse(text))
+    assert choice.seconds_per_step == pytest.approx(measured, rel=0.04)
 
 
 def test_two_far_hosts_keep_one_set_of_weights():
@@ -198,7 +235,7 @@ def test_the_state_of_diloco_fits_into_the_memory(options, name, compression, of
 def test_streaming_needs_room_on_the_device():
     assert strategy(10, free_memory=6e6).name == strategy(10, free_memory=3e6, ranks_per_worker=2).name
     assert strategy(10, free_memory=6e6).name == "streaming-sgd"
-    assert strategy(10, free_memory=4e6).name == "local-sgd"
+    assert strategy(10, free_memory=4e6, allowed=CHOICES - {"eden"}).name == "local-sgd"
     assert strategy(10, free_memory=4e6, can_offload=True).name == "diloco"
 
 

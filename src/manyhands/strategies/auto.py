@@ -8,7 +8,8 @@ The constants of the outer steps and of the efficiencies are from ``benchmarks/w
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import product
-from math import cbrt, ceil, gcd, inf, isqrt, log2, sqrt
+from math import cbrt, ceil, gcd, inf, isqrt, log, log2, sqrt
+from typing import NamedTuple
 
 from manyhands.strategies.all_reduce import AllReduce
 from manyhands.strategies.base import STRATEGIES, Strategy
@@ -55,8 +56,10 @@ FEW_WORKERS = 3
 """with up to so many, SGD without momentum learns more with DiLoCo than with streaming SGD"""
 UNEVENNESS = 0.25
 """the share of a step by which a worker may be late, before another one waits for its message"""
-NOISE_COST = 0.3
-"""the share of further steps that make up for noise as large as the gradient"""
+NOISE_POWER = 0.25
+"""The steps to a loss grow with this power of the gradient's squared norm, if noise adds to that."""
+STREAMING_CROWD, DILOCO_CROWD = 4, 8
+"""the workers beyond which each doubling costs more learning than the one before"""
 EDEN_WORK = {1: 0.9, 2: 1.0, 4: 1.4}
 """by bits: the processor's time for coding and sending, against that with two"""
 WORTH_TWO_MODELS = 1.15
@@ -227,8 +230,8 @@ def compressed_efficiency(eden: Eden, workers: int) -> float:
     The noise of the workers' messages averages out as that of their samples does. That of the way back does not, so it
     counts as much again.
     """
-    noise = (1 + VARIANCES[eden.bits]) * (1 + VARIANCES.get(eden.bits_back(workers), 0)) - 1
-    return 1 / (1 + NOISE_COST * noise)
+    growth = (1 + VARIANCES[eden.bits]) * (1 + VARIANCES.get(eden.bits_back(workers), 0))
+    return float(growth**-NOISE_POWER)
 
 
 def bucket_bytes(weights: int, gradient_bytes: int, workers: int, bandwidth: float, latency: float) -> float:
@@ -264,7 +267,7 @@ def streaming_rate(workers: int, period: int, is_adaptive: bool) -> float:
 def streaming_efficiency(workers: int, period: int, overlap: int) -> float:
     """Like `efficiency`, for streaming SGD."""
     age = (period - 1) / 2 + overlap  # of the mean progress, in steps, when it reaches the other workers
-    return float(workers ** -min(0.075 * age**0.6, 1))
+    return _efficiency_with_drift(workers, 0.075 * age**0.6, STREAMING_CROWD)
 
 
 def outer_step(workers: int, period: int, steps: int, is_adaptive: bool) -> tuple[float, float]:
@@ -281,7 +284,12 @@ def outer_step(workers: int, period: int, steps: int, is_adaptive: bool) -> tupl
 def efficiency(workers: int, period: int, *, is_adaptive: bool = True, has_outer_step: bool = True) -> float:
     """The share of its steps in which one worker with the whole batch would reach the same loss."""
     drift = 0.09 if is_adaptive and has_outer_step else 0.12
-    return float(workers ** -min(drift * cbrt(period), 1))
+    return _efficiency_with_drift(workers, drift * cbrt(period), DILOCO_CROWD)
+
+
+def _efficiency_with_drift(workers: int, drift: float, crowd: int) -> float:
+    """At worst, all workers together learn as much as one does with its share of the batch."""
+    return float(workers ** -min(drift * max(log(workers, crowd), 1), 1))
 
 
 def nearest_period(period: int, intervals: Iterable[int]) -> int:
@@ -343,26 +351,55 @@ def _eden_choices(workers: int) -> Iterator[Eden]:
 
 def _compressed(conditions: TrainingConditions, eden: Eden) -> StrategyChoice:
     workers, ddp = conditions.workers, conditions.ddp or conditions.backward
-    size, trips, coding = _message_bytes(conditions, eden.bits), 1, EDEN_WORK[eden.bits] * _eden_seconds(conditions)
-    messages = float(len(ddp.buckets))
-    if back := eden.bits_back(workers):
-        bucket = conditions.weights / len(ddp.buckets)
-        owners = min(max(bucket / tile_size(conditions.weights, workers), 1), workers)
-        scales = 4 * len(ddp.buckets) * (sqrt(bucket * owners) - sqrt(bucket))  # that the cuts add
-        messages *= 2 * owners / workers
-        size, trips = (size + _message_bytes(conditions, back) + 2 * scales) / workers, 2
-        coding = (coding + EDEN_WORK[back] * _eden_seconds(conditions)) / 2 * (1 + SLICES_CODE_LIKE) / (1 + workers)
-    sending = _after_backward_pass(ddp, (workers - 1) * (size + messages * MESSAGE_BYTES) / conditions.bandwidth)
-    waiting = sending + trips * conditions.latency + _broadcast_seconds(conditions)
-    seconds = conditions.step_seconds + coding + waiting
+    traffic = _sliced(conditions, ddp, eden) if eden.bits_back(workers) else _gathered(conditions, ddp, eden)
+    waiting = traffic.waiting + _broadcast_seconds(conditions)
+    seconds = conditions.step_seconds + traffic.coding + waiting
     if ddp.is_processor_busy:
-        seconds += messages * conditions.message_seconds
+        seconds += traffic.messages * conditions.message_seconds
     return StrategyChoice(
         strategy=f"{AllReduce.name}:compression={eden}",
         reason=f"{_times(conditions)}; this choice should wait {100 * waiting / seconds:.0f} % of the time",
         seconds_per_step=seconds,
         worth=compressed_efficiency(eden, workers) * _alone_seconds(conditions) / seconds,
     )
+
+
+class _CodedTraffic(NamedTuple):
+    """What eden adds to a step."""
+
+    waiting: float
+    """seconds after the backward pass"""
+    coding: float
+    """seconds"""
+    messages: float
+    """to each other worker"""
+
+
+def _gathered(conditions: TrainingConditions, ddp: DdpConditions, eden: Eden) -> _CodedTraffic:
+    messages = len(ddp.buckets)
+    sending = _sending_to_all(conditions, _message_bytes(conditions, eden.bits), messages)
+    coding = EDEN_WORK[eden.bits] * _eden_seconds(conditions)
+    return _CodedTraffic(_after_backward_pass(ddp, sending) + conditions.latency, coding, messages)
+
+
+def _sliced(conditions: TrainingConditions, ddp: DdpConditions, eden: Eden) -> _CodedTraffic:
+    """However idle the links are, the last tile must pass through its owner's link once for each other worker."""
+    workers, buckets, back = conditions.workers, len(ddp.buckets), eden.bits_back(conditions.workers)
+    bucket, tile = conditions.weights / buckets, tile_size(conditions.weights, workers)
+    owners = min(max(bucket / tile, 1), workers)
+    scales = 4 * buckets * (sqrt(bucket * owners) - sqrt(bucket))  # that the cuts add
+    both_ways = _message_bytes(conditions, eden.bits) + _message_bytes(conditions, back) + 2 * scales
+    messages = 2 * buckets * owners / workers
+    all_tiles = _after_backward_pass(ddp, _sending_to_all(conditions, both_ways / workers, messages))
+    last_tile_share = min(ddp.buckets[-1][0], tile / conditions.weights)
+    last_tile = _sending_to_all(conditions, both_ways * last_tile_share, messages=2)
+    work = (EDEN_WORK[eden.bits] + EDEN_WORK[back]) / 2 * (1 + SLICES_CODE_LIKE) / (1 + workers)
+    return _CodedTraffic(max(all_tiles, last_tile) + 2 * conditions.latency, work * _eden_seconds(conditions), messages)
+
+
+def _sending_to_all(conditions: TrainingConditions, size: float, messages: float) -> float:
+    """Return the seconds in which each other worker gets so many bytes, in so many messages."""
+    return (conditions.workers - 1) * (size + messages * MESSAGE_BYTES) / conditions.bandwidth
 
 
 def _message_bytes(conditions: TrainingConditions, bits: int) -> float:
