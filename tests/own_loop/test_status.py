@@ -6,7 +6,7 @@ import random
 import time
 from functools import partial
 from types import SimpleNamespace
-from unittest.mock import MagicMock, create_autospec
+from unittest.mock import MagicMock, create_autospec, patch
 
 import pytest
 import torch
@@ -17,8 +17,11 @@ from emulated_gpu import emulated_gpu
 from hosts import on_hosts, own_rank
 from manyhands import DistributedDataParallel, UserError, distribute
 from manyhands.clusters.processes.coded_mean import CodedMean
+from manyhands.own_loop import choosing
 from manyhands.own_loop.job import ScriptJob
+from manyhands.own_loop.link import WorkersLink
 from manyhands.own_loop.watchers.slowed_passes import PLAIN_INTERVAL, PassSlowdown, is_plain, pace_after_checks
+from manyhands.own_loop.watchers.status import StatusLine
 from manyhands.own_loop.watchers.step_times import StepTimer
 from manyhands.runs.pace import read_pace
 from manyhands.updates.eden import Eden
@@ -152,16 +155,42 @@ def test_the_pace_has_the_pauses_of_the_link_but_not_the_first_checks_of_eden():
     assert pace_after_checks(seconds[4:], 44) == pytest.approx(0.6)
 
 
-def test_there_is_a_pace_if_auto_changes_its_choice_in_a_plain_step():
-    node, status = MagicMock(booked_collectives=0), MagicMock(interval=0)
+@pytest.mark.parametrize("change", [4, 5, 11, PLAIN_INTERVAL])
+def test_a_pace_has_only_steps_since_auto_has_changed_its_choice(change):
+    node, status, seconds = MagicMock(booked_collectives=0), MagicMock(interval=0), 0
     node.compressor.compression, node.timer.later = Eden(), lambda book: book(None)
     timer = StepTimer(node, None, status, None)
-    for number in range(1, PLAIN_INTERVAL + 1):
-        node.account.ledger.compute = node.watch.now.return_value = number * 10**9
-        if number == PLAIN_INTERVAL:
+    for number in range(1, change + 30):
+        seconds += 3 if number <= change else 1
+        node.account.ledger.compute = node.watch.now.return_value = seconds * 10**9
+        if number == change:
             node.strategy = "another"
+            status.reset_mock()
         timer.after_step(SimpleNamespace(number=number, has_overflowed=False))
-    assert status.tell.call_args.args == ([1], 1)
+    assert {(*set(call.args[0]), call.args[1]) for call in status.tell.call_args_list} == {(1, 1)}
+
+
+def take_a_long_trial():
+    """Each step of the trial takes 3 s, and each later one 1 s."""
+    clock = SimpleNamespace(seconds=0)
+    os.environ["MANYHANDS_STATUS"] = "1e-9"
+    time.perf_counter_ns = lambda: clock.seconds * 10**9
+    choosing.TRIAL_STEPS = 10
+    choosing.measure_link = lambda *_: WorkersLink(bandwidth=1e10, latency=0, exchange_seconds=1e-6)
+    model = torch.nn.Linear(4, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    with (
+        patch.object(StatusLine, "tell", autospec=True, side_effect=StatusLine.tell) as tell,
+        distribute(model, optimizer, "auto", steps=30) as run,
+    ):
+        for step in range(1, 31):
+            clock.seconds += 3 if step <= choosing.TRIAL_STEPS else 1
+            take_step(run, optimizer, torch.ones(2, 4))
+    return {call.args[2] for call in tell.call_args_list}
+
+
+def test_no_pace_has_the_steps_of_a_trial(tmp_path):
+    assert [host.result for host in on_hosts(tmp_path, take_a_long_trial)] == [{1}, {1}]
 
 
 def test_a_wrong_interval_is_refused(monkeypatch):

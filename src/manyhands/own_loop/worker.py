@@ -108,6 +108,7 @@ class Worker:
             ScriptWatcher(job, node, overflows, warn),
             OptimizerCopyWatcher(node, optimizer, warn),
         ]
+        self._step_timer = timer
         if timer:
             watchers.insert(0, timer)
             self.hooks.callback(timer.close)
@@ -227,6 +228,8 @@ class Worker:
             self.job.grace.after_step()
         self.guard.after_step()
         if self.chooser:
+            if self._step_timer and self.chooser.is_in_trial:
+                self._step_timer.forget_steps()
             self.chooser.after_step()
         if self.node.done == self.node.last_step:
             self.clock.stop()

@@ -86,6 +86,7 @@ class StepTimer(StepWatcher):
         self._strategy = node.strategy
         """that the `_costs` are of"""
         self._steps_before_strategy = self._plain_step = 0
+        self._forgets_steps = False
         self._slowdown = PassSlowdown()
         self._refresh_at = 0.0
         """when the status needs the next record"""
@@ -113,6 +114,10 @@ class StepTimer(StepWatcher):
         if self._status and threading.current_thread() is self._thread:  # a script that hangs may hold tqdm's lock
             self._status.show(self._node.done, is_last=True)
 
+    def forget_steps(self) -> None:
+        """Leave out the steps so far, because they say nothing about the coming ones."""
+        self._forgets_steps = True
+
     def after_step(self, step: StepView) -> None:
         if step.has_overflowed:
             return
@@ -120,9 +125,12 @@ class StepTimer(StepWatcher):
         self._steps += 1
         if node.strategy is not self._strategy:
             self._strategy, self._steps_before_strategy = node.strategy, self._steps
-            self._slowdown, self._plain_step = PassSlowdown(), 0
-            if len(self._costs) > FIRST_REFRESH:  # auto has followed the link
-                node.timer.later(lambda _: self._costs.clear())
+            self._slowdown = PassSlowdown()
+            self.forget_steps()
+        if self._forgets_steps:
+            self._forgets_steps = False
+            node.timer.later(lambda _: self._costs.clear())
+            self._plain_step = 0  # so that this step stays
         self.is_done = self._steps == MOST_STEPS and not self._status
         collectives = count_collectives() - node.booked_collectives if self._counts_collectives else 0
         round_trips = self._count_round_trips() if self._count_round_trips else collectives
@@ -154,7 +162,7 @@ class StepTimer(StepWatcher):
 
     def _refresh(self) -> None:
         self._node.timer.catch_up()
-        if self._status:
+        if self._status and len(self._costs) >= FEWEST_STEPS:
             self._refresh_at = time.monotonic() + min(REFRESH, self._status.interval)
             steps = self._after_warm_up()
             seconds, hides_waits = [step.elapsed for step in steps], all(step.collectives for step in steps)
