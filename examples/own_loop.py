@@ -47,8 +47,9 @@ for epoch in range(state["epochs_done"], options.epochs):
 
     model.eval()
     with run.averaged(), torch.no_grad():
-        accuracy = (model(digits.test.inputs / 255).argmax(1) == digits.test.targets).float().mean()
-        run.log(test_accuracy=accuracy)
+        outputs = model(digits.test.inputs / 255)
+        accuracy = (outputs.argmax(1) == digits.test.targets).float().mean()
+        run.log(test_accuracy=accuracy, test_loss=nn.functional.cross_entropy(outputs, digits.test.targets))
     if run.rank == 0:
         print(f"epoch {epoch + 1}: accuracy {accuracy:.1%}")
     if options.checkpoint:
