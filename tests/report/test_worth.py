@@ -98,3 +98,11 @@ def test_the_terminal_shows_the_losses_and_tells_the_runs_apart(script, tmp_path
     assert "one/manyhands-run needs 45.0 s" in shown
     assert "The whole cost of one/manyhands-run" in shown
     assert "The whole cost of two/manyhands-run" in shown
+
+
+def test_a_report_without_one_worker_says_how_to_get_a_speedup(script, tmp_path):
+    script("two", 2, {30: 1.5})
+    script("four", 4, {20: 1.5})
+    assert "also run your script with one worker" in table_in(tmp_path).words
+    script("one", 1, ONE)
+    assert "also run" not in table_in(tmp_path).words

@@ -77,13 +77,15 @@ def worth_tables(runs: Sequence[RunView]) -> list[Table]:
         if not run.finished:
             results = [numbers.NONE] * len(results)
         rows.append([Label(run.name, status=status_of([run])), f"{run.workers:,}", *results])
+    if all(run.workers > 1 for run in scripts):
+        sentences.append("For a speedup, also run your script with one worker, and add that run to the report.")
     if any(comparison.is_rough for comparison in comparisons):
         sentences.append("For an exact number, evaluate more often in your script.")
     if comparisons:
         sentences.append(SCHEDULE)
     words = " ".join(dict.fromkeys(sentences))
     header = ("Run", "Workers", "Time", "Last test loss", "Speedup at equal loss")
-    return [Table(key=WORTH, title="What the hosts are worth", words=words, header=header, rows=rows)]
+    return [Table(key=WORTH, title="Whether more workers help", words=words, header=header, rows=rows)]
 
 
 def _sentences(run: RunView, baseline: RunView, comparison: EqualLoss | None) -> Iterator[str]:
