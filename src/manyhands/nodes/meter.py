@@ -108,9 +108,10 @@ class WorkMeter:
 
     # ---- Losses
 
-    def expect_losses(self, batches: Sequence[Batch]) -> None:
-        """Let `note_loss` find the weights of these ``batches`` by their numbers."""
+    def expect_losses(self, batches: Sequence[Batch], *options: str) -> None:
+        """Let `note_loss` find the weights of these ``batches``, whose computation uses these ``options``."""
         if self.loaded:
+            self.note_use(*options)
             self.loaded.sizes.clear()  # a call of the node trains, and counts its samples itself
         if self.weigh_batch:
             self._unweighed = {batch.number: batch for batch in batches}

@@ -19,7 +19,6 @@ from manyhands.nodes.layout import Layout
 from manyhands.nodes.message import Tensors
 from manyhands.nodes.meter import WorkMeter
 from manyhands.nodes.storage import Storage
-from manyhands.optim.loss_scaling import if_finite
 from manyhands.optim.optimizers import Optimizer
 from manyhands.tasks.sampler import Batch
 from manyhands.updates.exchange import Started
@@ -235,7 +234,7 @@ class ModelPart:
         """
         if scaler := self.storage.scaler:
             gradient = gradient / scaler.scale
-            gradient = if_finite(scaler, gradient, await self.add_up(gradient.sum()[None], "model"))
+            gradient = scaler.checked(gradient, await self.add_up(gradient.sum()[None], "model"))
         if self.optimizer.clip_norm is None:
             return gradient
         squares = (gradient.square() if self.counted is None else gradient.square().mul_(self.counted)).sum()

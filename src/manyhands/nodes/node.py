@@ -47,7 +47,7 @@ from manyhands.nodes.storage import EVERYTHING, StateRole, Storage
 from manyhands.nodes.timeline import Timeline
 from manyhands.nodes.watched_plan import WatchedProgress
 from manyhands.nodes.weighting import Weighting
-from manyhands.optim.loss_scaling import if_finite, is_skipped
+from manyhands.optim.loss_scaling import is_skipped
 from manyhands.optim.optimizers import Optimizer
 from manyhands.optim.schedule import TrainingPlan
 from manyhands.tasks.sampler import Batch, TurnSampler
@@ -290,7 +290,12 @@ class Node(ClusterCalls):
         If it overflows in fp16, it is zero, and `step` skips it.
         """
         await self._begin_gradient(batch)
-        return await self._checked(await self._raw_gradient(batch))
+        gradient = await self._raw_gradient(batch)
+        if self.setup.groups:
+            return await self.model_part.clip(gradient)
+        if batch.scaler and self.setup.synced:  # the workers add up scaled gradients, so they need the same scale
+            return batch.scaler.checked(gradient, await self.all_reduce(gradient.sum()[None]))
+        return batch.scaler.checked(gradient) if batch.scaler else gradient
 
     # `_compat` wraps this if a subclass of Node overrides `gradient`.
     async def mean_gradient(self, batch: Batch, collective: Collective = NATIVE) -> Tensor:
@@ -299,15 +304,17 @@ class Node(ClusterCalls):
         With the default ``collective``, and with ``eden`` or no compression, communication can overlap with the
         backward pass, as in DDP. Otherwise it starts after that pass.
         """
-        await self._begin_gradient(batch)
-        self.meter.note_use("wire")
-        if self._can_overlap(collective):
-            return if_finite(self.storage.scaler, await self._overlapped_mean_gradient(batch))
-        gradient = await self._raw_gradient(batch)
-        if not (self.compressor.is_exact or self.setup.groups):  # error feedback must never see an overflow
-            return await self.mean(await self.weighted(await self._checked(gradient), batch), collective)
-        mean = await self._mean_on_wire(await self.weighted(gradient, batch), collective)
-        return await self.model_part.clip(mean) if self.setup.groups else if_finite(self.storage.scaler, mean)
+        can_overlap = self._can_overlap(collective)
+        if not (can_overlap or self.compressor.is_exact or self.setup.groups):  # error feedback must see no overflow
+            return await self.mean(await self.weighted(await self.gradient(batch), batch), collective)
+        await self._begin_gradient(batch, "wire")
+        if can_overlap:
+            mean = await self._overlapped_mean_gradient(batch)
+        else:
+            mean = await self._mean_on_wire(await self.weighted(await self._raw_gradient(batch), batch), collective)
+        if self.setup.groups:
+            return await self.model_part.clip(mean)
+        return batch.scaler.checked(mean) if batch.scaler else mean
 
     async def weighted(self, gradient: Tensor, batch: Batch) -> Tensor:
         """Scale the ``gradient`` of a ``batch`` for a mean of all workers, by ``--loss-mean``. All must call this."""
@@ -717,7 +724,7 @@ class Node(ClusterCalls):
 
     # ---- Steps of the calls above
 
-    async def _begin_gradient(self, batch: Batch) -> None:
+    async def _begin_gradient(self, batch: Batch, *used_options: str) -> None:
         if self.setup.own_update == "task":
             raise RunError(
                 "the strategy asks for a gradient, but the task has update=, which takes whole steps: let the strategy "
@@ -725,11 +732,10 @@ class Node(ClusterCalls):
             )
         if self.setup.own_update:
             self.warn("node.gradient computes the task's loss: only node.train uses local_loss and local_step")
-        self.meter.note_use("loss")
+        await self._act_for(batch)
+        self.meter.expect_losses([batch], "loss", *used_options)
         self.meter.repeats_batches |= batch is self._last_batch and self.rank not in self.coordinators
         self._last_batch, batch.scaler = batch, self.storage.scaler
-        self.meter.expect_losses([batch])
-        await self._act_for(batch)
 
     @property
     def _local_lr(self) -> float:
@@ -744,7 +750,7 @@ class Node(ClusterCalls):
         return replace(objective, kept=kept, log=self.log, received=self.storage.received, note_use=note_use)
 
     async def _raw_gradient(self, batch: Batch) -> Tensor:
-        """Compute the gradient of a batch that has begun, before it is `_checked`."""
+        """Compute the gradient of a batch that has begun, without clipping it or looking for an overflow."""
         if self.setup.groups:
             return await self.model_part.gradient(batch)
         self.storage.note_memory()
@@ -762,15 +768,6 @@ class Node(ClusterCalls):
         gradient, loss = await synced.learner.synced_gradient(self.weights, batch, self.rank, add_up)
         self.meter.note_loss(loss, len(batch), batch.number)
         return gradient
-
-    async def _checked(self, gradient: Tensor) -> Tensor:
-        """Clip the gradient of a part of the model. In fp16, replace one that has overflowed by a skipped one."""
-        if self.setup.groups:
-            return await self.model_part.clip(gradient)
-        scaler = self.storage.scaler
-        if scaler and self.setup.synced:  # the workers add up scaled gradients, so they need the same scale
-            return if_finite(scaler, gradient, await self.all_reduce(gradient.sum()[None]))
-        return if_finite(scaler, gradient)
 
     def _can_overlap(self, collective: Collective) -> bool:
         if self.setup.groups or self.setup.synced or self.weighting.global_mean or not isinstance(collective, Native):

@@ -51,6 +51,10 @@ class LossScaler:
         self.state[0], self.state[1] = scale, steps
         return finite
 
+    def checked(self, gradient: Tensor, total: Tensor | None = None) -> Tensor:
+        """Return the ``gradient``, or a `skipped` one if its sum, or a ``total`` of such sums, is not finite."""
+        return gradient if self.accepts(gradient.sum() if total is None else total) else skipped(gradient)
+
 
 def skipped(gradient: Tensor) -> Tensor:
     """What replaces a gradient that has overflowed: zeros that `is_skipped` recognises, also in a mean of them."""
@@ -59,10 +63,3 @@ def skipped(gradient: Tensor) -> Tensor:
 
 def is_skipped(gradient: Tensor) -> bool:
     return not gradient.is_meta and without_gradient(gradient, [gradient.shape])[0]
-
-
-def if_finite(scaler: LossScaler | None, gradient: Tensor, total: Tensor | None = None) -> Tensor:
-    """Return the gradient, or a `skipped` one if a scaler rejects its sum, or a ``total`` of such sums."""
-    if scaler is None or scaler.accepts(gradient.sum() if total is None else total):
-        return gradient
-    return skipped(gradient)
