@@ -92,10 +92,7 @@ def test_local_steps_draw_their_batches_with_the_method_of_the_node() -> None:
 @pytest.mark.parametrize(
     ("base", "name", "member"),
     [
-        (Node, "mean_started", property(lambda self: False)),
-        (Node, "weights", property(lambda self: None)),
-        (Node, "steps_per_epoch", property(lambda self: 1)),
-        (Node, "mean_factor", 2.0),
+        (Node, "forget", cache(lambda self, completed=None: None)),
         (Node, "setup", lambda self: None),
         (FedAvg, "own_step", lambda self, model, optimizer, batch, local: None),
         (LocalSGD, "cycle", cache(lambda self, workers: 2)),

@@ -32,8 +32,8 @@ class BatchSource:
     def _draw(self, sampler: Sampler, step: int | None) -> Batch:
         plan, epoch, number = self.timeline.plan, self.timeline.round_number, sampler.drawn
         step = number if step is None else step
-        place, places = step % plan.steps_per_epoch, plan.steps_per_epoch
-        ends_epoch = place + 1 == places
+        place, places = step % self.timeline.steps_per_epoch, self.timeline.steps_per_epoch
+        ends_epoch = (step + 1) % plan.steps_per_epoch == 0
         indices = sampler.next_batch(plan.last_batch if ends_epoch else None)
         return Batch(indices, number, step, ends_epoch, actor=sampler.actor, epoch=epoch, place=place, places=places)
 
@@ -58,7 +58,7 @@ class BatchSource:
     def batch_of(self, tensors: Sequence[Tensor], number: int) -> Batch:
         """Make a batch of the ``tensors`` that another node has loaded and sent. ``number`` is the sender's count."""
         no_indices, epoch = np.empty(0, dtype=np.int64), self.timeline.round_number
-        places = self.timeline.plan.steps_per_epoch
+        places = self.timeline.steps_per_epoch
         return Batch(no_indices, number, tensors=tuple(tensors), epoch=epoch, place=number % places, places=places)
 
 

@@ -18,15 +18,18 @@ Thakur, Rabenseifner & Gropp 2005, "Optimization of collective communication ope
 https://doi.org/10.1177/1094342005051521.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from functools import singledispatch
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from manyhands.nodes.message import Peer
 from manyhands.utils.config.values import Family, Value
 
 if TYPE_CHECKING:
     from torch import Tensor
+
+    from manyhands.updates.chunks import Piece, Sliced
 
 
 class Traffic(NamedTuple):
@@ -311,6 +314,17 @@ async def all_gather(node: Peer, tensor: "Tensor") -> "list[Tensor]":
         await node.send(after, tensors[(place - step) % workers])
         (tensors[(place - step - 1) % workers],) = await node.receive(before)
     return tensors
+
+
+class ChunkPeer(Protocol):
+    def mean_in_chunks(self, vector: "Tensor | Sliced") -> "AsyncIterator[Piece]": ...
+
+
+@singledispatch  # `_compat` registers each subclass of Node that overrides `average_in_place`
+async def average_in_place(node: ChunkPeer, vector: "Tensor | Sliced") -> None:
+    """Replace a vector by its `Node.mean`, chunk by chunk."""
+    async for place, mean in node.mean_in_chunks(vector):
+        vector[place] = mean
 
 
 def _neighbours(node: Peer) -> tuple[int, int]:

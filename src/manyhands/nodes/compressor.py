@@ -43,6 +43,10 @@ class Compressor:
     """whether eden waits for the end of the next backward pass in a real process, to show how much it slows one"""
 
     @property
+    def place(self) -> int:
+        return self.workers.index(self.rank)
+
+    @property
     def is_exact(self) -> bool:
         """Whether the strategy has no compression."""
         return isinstance(self.compression, Uncompressed)
@@ -91,7 +95,7 @@ class Compressor:
         parameters = self.learner.state.parameters if self.learner else ()
         masked = frozenset(number for number, parameter in enumerate(parameters) if hooks_on(parameter)[0])
         coder = self.compression.coder(self.storage.layout.shapes, len(self.workers))
-        return replace(coder, seed=self.seed, worker=self.workers.index(self.rank), masked=masked)
+        return replace(coder, seed=self.seed, worker=self.place, masked=masked)
 
     async def mean_pieces(
         self,
@@ -111,8 +115,7 @@ class Compressor:
         if not coder.works_in_chunks or (over == "senders" and not self.compression.lossless):
             yield whole, await self._whole_mean(update.at(whole), coder, over, calls)
         else:
-            place = self.workers.index(self.rank)
-            mean = ChunkedMean(update, coder, carrier_for(coder), place, self.meter.compressions)
+            mean = ChunkedMean(update, coder, carrier_for(coder), self.place, self.meter.compressions)
             pieces = mean.pieces()
             while True:
                 with self.meter.booking("compute" if self.compression.lossless else "compression"):
@@ -138,10 +141,10 @@ class Compressor:
             return await calls.all_combine(part, combine)
 
         with self.meter.compressing("mean", vector.numel()):
-            eden, place = self.compression, self.workers.index(self.rank)
+            eden = self.compression
             if isinstance(eden, Eden) and eden.bits_back(len(self.workers)) and over == "workers":
                 self.meter.compressions[Use("add", vector.numel())] += 1
-                return await eden.mean_by_slices(vector, coder, place, calls.all_to_all, calls.all_combine)
+                return await eden.mean_by_slices(vector, coder, self.place, calls.all_to_all, calls.all_combine)
             return await coder.mean(vector, all_reduce, all_combine, over)
 
     def _coder(self, stream: str, size: int, decay: float = 1.0) -> Coder:

@@ -172,7 +172,7 @@ class Node(ClusterCalls):
 
     async def steps(self) -> AsyncIterator[int]:
         """Yield the number of each remaining step."""
-        timeline, per_epoch = self.timeline, self.plan.steps_per_epoch
+        timeline, per_epoch = self.timeline, self.timeline.steps_per_epoch
         async for epoch in self.epochs():
             for place in range(timeline.begun, per_epoch):
                 step = epoch * per_epoch + place
@@ -220,7 +220,7 @@ class Node(ClusterCalls):
 
         Draw its batch with ``next_batch(number // len(node.workers))``.
         """
-        limit = self.plan.steps_per_epoch * len(self.workers)
+        limit = self.timeline.steps_per_epoch * len(self.workers)
         number = await self.next_number(self.completed, limit)
         if number is not None:
             self.timeline.advance(number / limit)
@@ -297,7 +297,6 @@ class Node(ClusterCalls):
             return batch.scaler.checked(gradient, await self.all_reduce(gradient.sum()[None]))
         return batch.scaler.checked(gradient) if batch.scaler else gradient
 
-    # `_compat` wraps this if a subclass of Node overrides `gradient`.
     async def mean_gradient(self, batch: Batch, collective: Collective = NATIVE) -> Tensor:
         """Compute the gradient on this worker's ``batch``, and return the mean over all workers, float32 [T].
 

@@ -1,5 +1,6 @@
 """Shared weights that follow the workers' progress, which travels as signs while they go on computing."""
 
+from functools import singledispatch
 from math import inf
 from typing import NamedTuple
 
@@ -147,7 +148,7 @@ class ProgressStream:
                     self._own[place] = own
 
 
-# `_compat` wraps this if a subclass of Node overrides `post`.
+@singledispatch  # `_compat` registers each subclass of Node that overrides `post`
 async def post(node: Node, step: int, part: slice, message: Tensor) -> None:
     """Start to send a message to each worker, and to get one from each."""
     node.storage.posted.append(PendingSwap(step, part, message, await node._start_swap(message)))

@@ -7,16 +7,17 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 T = TypeVar("T")
 
 
-class Shortcut(property, Generic[T]):
+class Shortcut(Generic[T]):
     """A property that reads and assigns the attribute at a ``path``, such as ``storage.weights``."""
 
-    def __init__(self, path: str) -> None:
+    def __new__(cls, path: str) -> Any:
+        """Return a plain property, so that a subclass can use its ``getter`` and ``setter``."""
         part, name = path.split(".")
-        super().__init__(attrgetter(path), lambda owner, value: setattr(getattr(owner, part), name, value))
+        return property(attrgetter(path), lambda owner, value: setattr(getattr(owner, part), name, value), doc="")
 
     if TYPE_CHECKING:
 
-        def __get__(self, owner: Any, kind: type | None = None) -> T: ...  # type: ignore[override]
+        def __get__(self, owner: Any, kind: type | None = None) -> T: ...
         def __set__(self, owner: Any, value: T) -> None: ...
 
 

@@ -108,7 +108,7 @@ class Storage:
         They stay if an evaluation follows after ``completed`` epochs or rounds, because that looks at clients' weights.
         """
         if not self.keeps_weights and (completed is None or not self.meter.timeline.evaluates_after(completed)):
-            self._has_forgotten |= self._weights is not None
+            self._has_forgotten |= self.holds_weights
             self._weights = None
 
     @property
@@ -216,7 +216,12 @@ class Storage:
         if self.activations:
             ledger.hold("activations", self.activations)
 
-    # ---- Checkpoints
+    # ---- Messages in flight, and checkpoints
+
+    @property
+    def mean_started(self) -> bool:
+        """Whether there is a mean for `Node.finish_mean`."""
+        return self.pending_mean is not None
 
     async def await_messages(self) -> None:
         """Wait for a mean that has left, and for all that is `posted`, so that no message is on its way."""

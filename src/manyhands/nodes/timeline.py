@@ -39,6 +39,11 @@ class Timeline:
     _reached: int = 0
 
     @property
+    def steps_per_epoch(self) -> int:
+        """The number of steps that the node's loops take in an epoch."""
+        return self.plan.steps_per_epoch
+
+    @property
     def steps_done(self) -> int:
         """The number of steps that are done, counted from the start of the run."""
         return self.completed * self.plan.steps_per_epoch + self.begun
@@ -61,7 +66,7 @@ class Timeline:
         """Take the snapshots that are due when this ``share`` of the epoch is done; None: as `progress` says."""
         if not self.marked_steps:
             return
-        per_epoch = self.plan.steps_per_epoch
+        per_epoch = self.steps_per_epoch
         epochs = self.progress * self.plan.total if share is None else self.completed + share
         steps = min(int(epochs * per_epoch + 1e-6), (self.completed + 1) * per_epoch - 1)
         marked, before = self.marked_steps, max(self._reached, self.steps_done)

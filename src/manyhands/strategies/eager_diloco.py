@@ -40,7 +40,7 @@ class EagerDiLoCo(OuterNesterov):
             anchor, over = self.anchor(node)[: len(velocity)], node.plan.ends_after(batch.step + 1)
             progress = anchor - node.parameters
             share = progress if over else progress / (len(node.workers) / node.weighting.factor)
-            others = (await node.finish_mean())[1] - sent if node.storage.pending_mean else nothing
+            others = (await node.finish_mean())[1] - sent if node.storage.mean_started else nothing
             self.outer_step(anchor, share + others, velocity)
             node.parameters.copy_(anchor)
             await self.average_statistics(node)

@@ -1,5 +1,6 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import singledispatch
 from typing import TYPE_CHECKING
 
 from manyhands.nodes.message import Tensors
@@ -58,7 +59,7 @@ class FedNova(Federated):
             )
 
 
-# `_compat` wraps this if a subclass of Node overrides `reach`.
+@singledispatch  # `_compat` registers each subclass of Node that overrides `reach`
 def reach(node: "Node", steps: int, pull: float = 0.0) -> float:
     """Return how far local steps go if every gradient is 1, in learning rates."""
     return node.optimizer.reach(steps, node.lr * pull)

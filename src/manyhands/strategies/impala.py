@@ -33,7 +33,7 @@ class Impala(Strategy):
             await node.send(node.server, *await node.load(node.next_batch()), tag=message.tag)
 
     async def server(self, node: "Node") -> None:
-        updates = node.plan.steps_per_epoch * len(node.workers)
+        updates = node.timeline.steps_per_epoch * len(node.workers)
         version, to_start = node.completed * updates, (node.plan.total - node.completed) * updates
         async for epoch in node.epochs():
             if to_start == (node.plan.total - epoch) * updates:  # nobody has started yet

@@ -1,6 +1,7 @@
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Literal
 
+from manyhands.nodes.collectives import average_in_place
 from manyhands.strategies.base import Strategy, from_options, register
 from manyhands.strategies.capabilities import MEAN_OF_WEIGHTS, Capabilities
 from manyhands.updates.chunks import on_device
@@ -39,7 +40,7 @@ class Periodic(Strategy):
 
     def length(self, node: "Node") -> int:
         """Steps of a period."""
-        return node.plan.steps_per_epoch if self.period == "epoch" else self.period
+        return node.timeline.steps_per_epoch if self.period == "epoch" else self.period
 
     async def average(self, node: "Node", stream: str = "update") -> "Tensor":
         """The mean of all workers' weights. With compression, workers send how their parameters have changed."""
@@ -100,8 +101,7 @@ class LocalSGD(Periodic):
 
     async def _adopt_average_in_chunks(self, node: "Node") -> None:
         if isinstance(self.compression, Uncompressed):
-            async for place, mean in node.mean_in_chunks(weights := node.storage.sliced_weights):
-                weights[place] = mean
+            await average_in_place(node, node.storage.sliced_weights)
             return
         anchor, parameters = self.anchor(node), node.storage.sliced_parameters
         async for place, change in node.mean_in_chunks(parameters, minus=anchor[: len(parameters)]):

@@ -1,5 +1,6 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import singledispatch
 from typing import TYPE_CHECKING
 
 from manyhands.learner.mesh import Ranks
@@ -34,15 +35,14 @@ class PushSum(Decentralised):
     sends = "d · (P + 8) per step"
     capabilities = MEAN_OF_NEIGHBOURS
 
-    # `_compat` wraps this if a subclass of Node overrides `number`.
     async def worker(self, node: "Node") -> None:
         workers, place, size = node.workers, node.place, len(node.workers)
-        mass = node.kept("mass", number(1.0))  # w in the paper; node.weights are z = x / w
+        mass = node.kept("mass", number(node, 1.0))  # w in the paper; node.weights are z = x / w
         async for batch in node.batches():
             await node.learn(batch, 1 / float(mass))
             neighbours = [workers[j] for j in self.topology.neighbours(place, size, batch.step)]
             share = float(mass) / (1 + len(neighbours))
-            await node.broadcast(neighbours, node.compressor.encode(node.weights * share), number(share))
+            await node.broadcast(neighbours, node.compressor.encode(node.weights * share), number(node, share))
             parts, masses = [node.weights], [share]
             for source in self.topology.sources(place, size, batch.step):
                 payload, theirs = await node.receive(workers[source])
@@ -60,8 +60,9 @@ class PushSum(Decentralised):
         self._require_accurate_compression("the shares of all workers must add up to the whole weights")
 
 
-def number(value: float) -> "Tensor":
-    """Return a single number as a tensor, float64 [1], to be sent or kept."""
+@singledispatch  # `_compat` registers each subclass of Node that overrides `number`
+def number(node: "Node", value: float) -> "Tensor":
+    """Return a single number as a tensor, float64 [1], that a ``node`` can send or keep."""
     import torch
 
     return torch.tensor([value], dtype=torch.float64, device="cpu")

@@ -42,7 +42,7 @@ class StreamingDiLoCo(OuterNesterov):
             await node.learn(batch)
             step = batch.step + 1
             leaving = self.due(node, step)
-            if node.storage.pending_mean and (leaving or self.due(node, step - overlap)):
+            if node.storage.mean_started and (leaving or self.due(node, step - overlap)):
                 await self.merge(node)
             if leaving and not node.plan.ends_before(step + overlap):
                 progress = self.anchor(node)[leaving] - node.storage.sliced_parameters[leaving]

@@ -77,7 +77,7 @@ class StartingPoint:
 
     def draw(self, size: int, shares: Tensor, *purpose: str | int) -> Tensor:
         """Draw ``size`` places in proportion to their ``shares``, as the replay buffer of a run does."""
-        return draw_places(self._node(0).seed, size, shares, *purpose)
+        return draw_places(self._node(0), size, shares, *purpose)
 
     def _load(self, batch: Batch, worker: int) -> Any:
         if batch.actor:

@@ -3,6 +3,7 @@
 This is the prioritised replay of Schaul et al. 2016, https://arxiv.org/abs/1511.05952.
 """
 
+from functools import singledispatch
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from manyhands.utils import seeds
@@ -36,12 +37,13 @@ class Keeper(Protocol):
     def seed(self) -> int: ...
 
 
-def draw_places(seed: int, size: int, shares: "Tensor", *purpose: int | str) -> "Tensor":
+@singledispatch  # `_compat` registers each subclass of Node that overrides `draw`
+def draw_places(node: Keeper, size: int, shares: "Tensor", *purpose: int | str) -> "Tensor":
     """Draw ``size`` places with replacement, each in proportion to its share [n]."""
     import torch
 
     limits = shares.cpu().double().cumsum(0)
-    drawn = torch.from_numpy(seeds.stream(seed, *purpose).random(size)) * limits[-1]
+    drawn = torch.from_numpy(seeds.stream(node.seed, *purpose).random(size)) * limits[-1]
     return torch.searchsorted(limits, drawn, right=True).clamp(max=len(shares) - 1)
 
 
@@ -92,12 +94,11 @@ class Memory:
         self._states[places], self._targets[places] = states, targets
         self._stored += len(states)
 
-    # `_compat` wraps this if a subclass of Node overrides `draw`.
     def draw(self, count: int, number: int, alpha: float, beta: float) -> Replayed:
         """Choose steps, each in proportion to the power ``alpha`` of its error. ``number``: of this choice."""
         errors = self._targets[: int(self._stored), -1]
         shares = (errors + SMALLEST).cpu().double() ** alpha
-        chosen = draw_places(self._node.seed, count, shares, "replay", number)
+        chosen = draw_places(self._node, count, shares, "replay", number)
         weights = (shares[chosen] / shares.sum()) ** -beta
         places = chosen.to(errors.device)
         targets = self._targets[places]

@@ -40,9 +40,11 @@ class OldMembers:
         self._is_listed = listed
         module, _, self._class_name = path.rpartition(".")
         self._members: list[_Member] = []
+        self.in_parts: list[_Moved] = []
+        """the `moved` members"""
         self._signatures: list[tuple[str, str, Function]] = []
         self._keywords: dict[str, dict[str, str]] = {}
-        self._bridges: list[_Bridge | _Around | _PartBridge | _Notice] = []
+        self._bridges: list[_Bridge | _Around | _Notice] = []
         self._watched: list[_Member] = []
         self._added: list[str] = []
         self._adapters: list[str] = []
@@ -70,7 +72,7 @@ class OldMembers:
         members = [_Moved(old, part, new, kind, defaults.get(old, _ABSENT)) for old, new in pairs]
         self._members += members
         self._watched += members
-        self._bridges.append(_PartBridge(part, members))
+        self.in_parts += members
 
     def answered(self, function: str, kind: str, names: str, **new_names: str) -> None:
         """Members that ``function(instance)`` has now, which is of the class ``kind``. See `overriding`."""
@@ -80,19 +82,9 @@ class OldMembers:
         self._watched += members
         self._bridges.append(_Notice(members))
 
-    def called_by(self, part: str, names: str) -> None:
-        """Let a ``part`` use a subclass's overrides of these old methods or attributes. It has the same ``names``."""
-        members = [member for member in self._members if member.name in names.split()]
-        self._watched += members
-        self._bridges.append(_PartBridge(part, [_Moved(member.name, part, member.name, "") for member in members]))
-
-    def watched(self, names: str, **uses: str) -> None:
-        """Warn a subclass that defines one of these old members in vain. `moved` and `answered` ones need no entry.
-
-        ``uses``: members that still exist, each with what the run uses in its place.
-        """
+    def watched(self, names: str) -> None:
+        """Warn a subclass that defines one of these old members in vain. `moved` and `answered` ones need no entry."""
         self._watched += [member for member in self._members if member.name in names.split()]
-        self._watched += [_Member(name, use) for name, use in uses.items()]
 
     def overriding(self, kind: type) -> dict[str, str]:
         """Return the `answered` members that a user's class overrides, by their new names."""
@@ -104,7 +96,10 @@ class OldMembers:
         self._added += names.split()
 
     def adapted_by(self, path: str) -> None:
-        """Import the function at this ``path`` when a user defines a subclass, and call it with that class."""
+        """Import the function at this ``path`` when a user defines a subclass, and call it with that class.
+
+        It may return the names of the overrides that it has given their effect.
+        """
         self._adapters.append(path)
 
     def listed_in(self, path: str, names: str) -> None:
@@ -204,10 +199,10 @@ class OldMembers:
                 raise UserError(f"{kind.__name__}.{member.name} is no longer called: {member.use}")
         for bridge in self._bridges:
             bridge.add_to(kind)
-        for path in self._adapters:
-            find(path)(kind)
+        served = {name for path in self._adapters for name in find(path)(kind) or ()}
         for member in self._watched:
-            if _defines(kind, member) and not any(bridge.serves(kind, member.name) for bridge in self._bridges):
+            is_in_vain = member.name not in served and _defines(kind, member)
+            if is_in_vain and not any(bridge.serves(kind, member.name) for bridge in self._bridges):
                 warnings.warn(
                     f"{kind.__name__}.{member.name} no longer replaces {self._class_name}.{member.name}, because the "
                     f"run uses {member.use}. Change that instead, or rename yours if it means something else",
@@ -347,6 +342,12 @@ class _Renamed(_Member):
         *path, last = self.path
         setattr(reduce(getattr, path, instance), last, value)
 
+    def __getattr__(self, name: str) -> Any:
+        """It may have been a property, on which an override builds with ``fget`` or ``setter``."""
+        if name not in ("fget", "fset", "getter", "setter"):
+            raise AttributeError(name)
+        return getattr(property(self.__get__, self.__set__), name)
+
     def model(self) -> Function | None:
         return _function(built_in(self.owner, self.path[0]))
 
@@ -477,31 +478,6 @@ class _Around(NamedTuple):
         return False
 
 
-class _PartBridge(NamedTuple):
-    """Lets a part of an object use the members that a subclass overrides in their old place."""
-
-    part: str
-    members: list[_Moved]
-
-    def add_to(self, kind: Any) -> None:
-        if not (members := [member for member in self.members if self.serves(kind, member.name)]):
-            return
-        for member in members:
-            warn(f"overriding {member.name} in {kind.__name__}", member.use)
-        assign = kind.__setattr__
-
-        def assign_part(instance: Any, name: str, value: Any) -> None:
-            if name == self.part:
-                leading_back = {one.new: property(partial(_read, instance, one.name)) for one in members}
-                with_members(value, kind.__module__, **leading_back)
-            assign(instance, name, value)
-
-        kind.__setattr__ = assign_part
-
-    def serves(self, kind: type, old: str) -> bool:
-        return any(one.name == old for one in self.members) and _is_code(_own(kind, old)) and overrides(kind, old)
-
-
 class _Notice(NamedTuple):
     """Warns a subclass that overrides `OldMembers.answered` members."""
 
@@ -533,12 +509,9 @@ def _own(kind: type, name: str) -> Any:
     return _ABSENT if definer is None or _is_ours(definer) else vars(definer)[name]
 
 
-def _is_code(member: Any) -> bool:
-    return isinstance(member, property) or _function(member) is not None
-
-
-def _read(instance: Any, name: str, part: Any) -> Any:
-    return getattr(instance, name)
+def is_own(kind: type, name: str) -> bool:
+    """Whether one of the user's classes defines the member of this name."""
+    return _own(kind, name) is not _ABSENT
 
 
 class _Forward:

@@ -31,7 +31,6 @@ node.renamed(
     loss_sum="account.loss_sum",
     numbers="saved_numbers",
     samples="account.samples",
-    steps_per_epoch="plan.steps_per_epoch",
     tensors="saved_tensors",
     trace="account.trace",
 )
@@ -51,15 +50,15 @@ node.moved(
 node.moved(
     "timeline",
     "nodes.timeline.Timeline",
-    "advance begun changes_at evaluates_after job marked_steps over restored steps_done take_snapshot",
+    "advance begun changes_at evaluates_after job marked_steps over restored steps_done steps_per_epoch take_snapshot",
 )
 node.moved("batch_source", "nodes.batch_source.BatchSource", "reads_ahead sampler")
 node.moved(
     "storage",
     "nodes.storage.Storage",
-    "activations exact_parameters forget holds_weights keeps_weights model_bytes note_memory offloads optimizer_state "
-    "posted scaler scales_loss shard shared_weights sliced_parameters sliced_weights spill state_device "
-    "takes_outer_steps works_in_chunks",
+    "activations exact_parameters forget holds_weights keeps_weights mean_started model_bytes note_memory offloads "
+    "optimizer_state posted scaler scales_loss shard shared_weights sliced_parameters sliced_weights spill "
+    "state_device takes_outer_steps works_in_chunks",
     travelling="pending_mean",
 )
 node.moved("compressor", "nodes.compressor.Compressor", "compression encode rounded wire")
@@ -83,6 +82,28 @@ node.moved(
     held="stage",
     part_gradient="gradient",
 )
+
+FUNCTIONS = {
+    "average_in_place": "nodes.collectives.average_in_place",
+    "draw": "updates.replay.draw_places",
+    "number": "strategies.push_sum.number",
+    "post": "nodes.progress_stream.post",
+    "reach": "strategies.fednova.reach",
+    "shards": "strategies.parameter_server.shards",
+    "statistics_aside": "strategies.gossip.statistics_aside",
+    "stay_away": "trainer.membership.stay_away",
+}
+"""the old methods that are functions now, each of which dispatches on the class of its node"""
+IN_PARTS = {
+    **{name: f"storage.{name}" for name in ("buffers", "initial_weights", "layout", "parameters", "weights", "zeros")},
+    **{name: f"timeline.{name}" for name in ("completed", "plan", "progress", "round_number")},
+    **{name: f"meter.{name}" for name in ("account", "count", "vector_bytes")},
+    **{name: f"compressor.{name} model_part.{name}" for name in ("place", "seed", "workers")},
+    "average": "weighting.average",
+    "optimizer": "model_part.optimizer",
+    "state": "storage.kept",
+}
+"""the members that `Node` still has, and what its parts use in their place"""
 node.adapted_by("_compat.names.node_fields.accept_old_fields")
 node.adapted_by("_compat.names.node_overrides.serve_overrides")
 
@@ -101,10 +122,9 @@ def _take_old_fields(module: ModuleType) -> None:
     module.Node.__init__ = init
 
 
-def _usual(path: str) -> Any:
-    """Find a function without the detour that `node_overrides` may have given it."""
-    function = find(path)
-    return getattr(function, "usual", function)
+def _usual(name: str) -> Any:
+    """Return one of the `FUNCTIONS` as it is for a node without overrides."""
+    return find(FUNCTIONS[name]).dispatch(object)
 
 
 @node.method("clip", use="model_part.clip")
@@ -112,50 +132,44 @@ async def _clip(self: "Node", gradient: "Tensor") -> "Tensor":
     return await inherited(self.model_part, "clip").clip(gradient) if self.setup.groups else gradient
 
 
-@node.attribute("mean_started", use="storage.pending_mean")
-def _mean_started(self: "Node") -> bool:
-    return self.storage.pending_mean is not None
-
-
 @node.method("average_in_place", use="mean_in_chunks")
 async def _average_in_place(self: "Node", vector: Any) -> None:
-    async for place, mean in self.mean_in_chunks(vector):
-        vector[place] = mean
+    await _usual("average_in_place")(self, vector)
 
 
 @node.method("post", use="broadcast and gather")
 async def _post(self: "Node", step: int, part: slice, message: "Tensor") -> None:
-    await _usual("nodes.progress_stream.post")(self, step, part, message)
+    await _usual("post")(self, step, part, message)
 
 
 @node.method("reach", use="optimizer.reach(steps, lr * pull)")
 def _reach(self: "Node", steps: int, pull: float = 0.0) -> float:
-    return self.optimizer.reach(steps, self.lr * pull)
+    return float(_usual("reach")(self, steps, pull))
 
 
 @node.method("draw", use="choose")
 def _draw(self: "Node", size: int, shares: "Tensor", *purpose: int | str) -> Any:
-    return find("updates.replay.draw_places")(self.seed, size, shares, *purpose)
+    return _usual("draw")(self, size, shares, *purpose)
 
 
 @node.method("number", use="torch.tensor([value], dtype=torch.float64)")
 def _number(self: "Node", value: float) -> Any:
-    return find("strategies.push_sum.number")(value)
+    return _usual("number")(self, value)
 
 
 @node.method("shards", use="layout.shard")
 def _shards(self: "Node", vector: "Tensor") -> Any:
-    return _usual("strategies.parameter_server.shards")(self, vector)
+    return _usual("shards")(self, vector)
 
 
 @node.method("statistics_aside", use="manyhands.strategies.gossip.statistics_aside(node)")
 def _statistics_aside(self: "Node") -> Any:
-    return _usual("strategies.gossip.statistics_aside")(self)
+    return _usual("statistics_aside")(self)
 
 
 @node.method("stay_away", use="manyhands.trainer.membership.stay_away(node)")
 async def _stay_away(self: "Node") -> None:
-    await find("trainer.membership.stay_away")(self)
+    await _usual("stay_away")(self)
 
 
 @node.method("book", use="account.book")
@@ -198,15 +212,5 @@ async def _mix(self: "Node", mixing: Mapping[int, float], to: Iterable[int] | No
     return self.average([received[rank] for rank in mixing], list(mixing.values()))
 
 
-node.called_by("model_part", "clip")
-node.called_by("batch_source", "batch_of")
-node.watched(
-    "add_up add_up_positions all_combine average_in_place gather_positions mean_started "
-    "start_all_gather start_reduce_scatter stay_away",
-    steps_per_epoch="plan.steps_per_epoch",
-    account="meter.account",
-    state="storage.kept",
-    **{name: f"storage.{name}" for name in ("buffers", "initial_weights", "layout", "parameters", "weights")},
-    **{name: f"timeline.{name}" for name in ("completed", "plan", "progress", "round_number")},
-)
+node.watched("add_up add_up_positions all_combine batch_of clip gather_positions start_all_gather start_reduce_scatter")
 node.added("batch_source compressor meter model_part setup storage timeline weighting")

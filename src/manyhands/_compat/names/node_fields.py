@@ -1,6 +1,8 @@
 """``Node(...)`` with the keywords that are fields of its parts now."""
 
+from collections.abc import Iterator
 from copy import copy
+from dataclasses import MISSING
 from functools import cache, wraps
 from inspect import getattr_static, signature
 from typing import Any
@@ -20,6 +22,12 @@ PARTS = ("setup", "timeline", "batch_source", "storage", "compressor", "weightin
 REQUIRED = ("rank", "workers", "seed", "layout", "initial_weights", "plan", "sampler", "samples_per_worker")
 OF_MODEL_PART = ("ties", "weighing", "counted", "recomputed_bytes")
 """They have no effect on a node with the whole model, and the trainer sets them for any other."""
+GIVEN = (
+    "account accumulated activations compression decay_mask evaluates_after faults global_mean has_own_code "
+    "initial_weights keeps_weights layout own_update plan reads_ahead sampler samples_per_worker scales_loss shard "
+    "sums tester uses_all weigh_batch wire"
+)
+"""the old fields that the trainer has passed to each node, so that their defaults did not count"""
 
 
 def accept_old_fields(kind: Any) -> None:
@@ -40,9 +48,21 @@ def _wrap_init(kind: Any) -> None:
 
         @wraps(usual)
         def init(self: Node, /, *args: Any, **fields: Any) -> None:
-            usual(self, *args, **current_fields(kind, fields))
+            fields = current_fields(kind, fields)
+            usual(self, *args, **dict(_declared_again(kind, fields)) | fields)
 
         kind.__init__ = init
+
+
+def _declared_again(kind: Any, fields: dict[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the old fields that a subclass declares itself and that need a value, each with that of its part."""
+    for link in getattr(kind, "_links_of_parts", ()):
+        field, part = kind.__dataclass_fields__.get(link.name), fields.get(link.part)
+        if field and field.init and part and link.name not in Node.__dataclass_fields__:
+            has_default = field.default is not MISSING or field.default_factory is not MISSING
+            is_inherited = field.default is getattr_static(Node, link.name)
+            if link.name in GIVEN.split() or is_inherited or not has_default:
+                yield link.name, getattr(part, link.new)
 
 
 def current_fields(kind: Any, fields: dict[str, Any]) -> dict[str, Any]:

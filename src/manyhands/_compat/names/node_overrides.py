@@ -1,144 +1,202 @@
-"""Calls that earlier releases made through a node, so that a cluster's subclass could override them.
+"""Lets the members that a cluster's subclass of `Node` overrides take effect where earlier releases used them.
 
-This module is imported only for a user's subclass of `Node`, and changes nothing unless that has such an override.
+This module is imported only for a user's subclass. It changes that class and the parts of its nodes, and registers the
+class with the functions that dispatch on a node. So no other node can notice it.
 """
 
-from collections.abc import Sequence
-from functools import cache, partial, wraps
-from inspect import iscoroutinefunction
-from pkgutil import resolve_name
-from types import FunctionType
-from typing import Any
+import warnings
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import cached_property, partial, wraps
+from inspect import get_annotations, getattr_static, isfunction
+from typing import Any, NamedTuple
 
-from torch import Tensor
-
-from manyhands._compat.names.members import Function, overrides, with_members
+from manyhands._compat.names.members import Function, find, is_own, overrides, with_members
+from manyhands._compat.names.node import FUNCTIONS, IN_PARTS
+from manyhands._compat.names.node import node as old_members
+from manyhands._compat.names.warning import warn
 from manyhands.nodes.collectives import NATIVE, Collective
 from manyhands.nodes.compressor import CODED_STEPS
-from manyhands.nodes.guard import guard
+from manyhands.nodes.node import Node
 from manyhands.optim.loss_scaling import LossScaler
 from manyhands.tasks.sampler import Batch
 from manyhands.updates.compression import next_count
 
 
-def serve_overrides(kind: Any) -> None:
-    """Let today's code use the overrides of this class wherever earlier releases did."""
-    for name in _DETOURS:
-        if _has_own(kind, name):
-            _install_detour(name)
-    if any(_has_own(kind, name) for name in ("average", "count", "kept")):
-        assign = kind.__setattr__
-
-        def assign_part(node: Any, name: str, part: Any) -> None:
-            _lead_back(node, name, part)
-            assign(node, name, part)
-
-        kind.__setattr__ = assign_part
-
-
-@cache
-def _has_own(kind: type, name: str) -> bool:
-    if kind.__module__ == guard.__module__:  # its methods only check their arguments
-        kind = kind.__bases__[0]
-    if name in ("average", "count", "gradient", "kept"):  # `Node` still has these
-        return getattr(kind, name) is not getattr(resolve_name("manyhands:Node"), name)
-    return overrides(kind, name)
+def serve_overrides(kind: Any) -> set[str]:
+    """Adapt a user's class, and return the names of its members that the parts of its nodes will use."""
+    for name, path in FUNCTIONS.items():
+        if overrides(kind, name):
+            find(path).register(kind, partial(_call, name))
+    if is_own(kind, "gradient") and not issubclass(kind, _CodingOwnGradient):
+        _add_base(kind, _CodingOwnGradient)
+    links = [link for link in _all_links() if link.is_needed_by(kind)]
+    for link in links:
+        link.prepare(kind)
+    if links or is_own(kind, "kept"):
+        _link_parts(kind, links)
+    return {link.name for link in links}
 
 
-# ---- Calls within the node's parts
+# ---- Calls in functions
 
 
-def _lead_back(node: Any, name: str, part: Any) -> None:
-    def by_weight(self: Any, gradients: Sequence[Tensor], weights: Sequence[Tensor]) -> list[Tensor]:
-        mean = node.average(weights)
-        return [gradient * self.relative(weight, mean) for gradient, weight in zip(gradients, weights, strict=True)]
-
-    def scaler(self: Any) -> LossScaler | None:
-        if not self.scales_loss:
-            return None
-        return LossScaler(node.kept("loss scale", LossScaler.initial_state()), partial(node.count, overflows=1))
-
-    if name == "weighting":
-        with_members(part, __name__, by_weight=by_weight)
-    elif name == "storage":
-        with_members(part, __name__, scaler=property(scaler))
-    elif name == "compressor":
-        part.meter = _CountingAtNode(node)
+def _call(name: str, node: Node, *arguments: Any) -> Any:
+    return getattr(node, name)(*arguments)
 
 
-class _CountingAtNode:
-    """A node's meter with the node's ``count``."""
+class _CodingOwnGradient:
+    """Lets eden send what a class's own `gradient` returns. So it cannot overlap with the backward pass."""
 
-    def __init__(self, node: Any) -> None:
-        self._node, self.count = node, node.count
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(object.__getattribute__(self, "_node").meter, name)
-
-
-# ---- Calls in other functions. A detour gets the function that it replaces, and then its arguments
-
-
-async def _mean_gradient(usual: Function, self: Any, batch: Batch, collective: Collective = NATIVE) -> Any:
-    if self.compressor.is_exact or self.setup.groups or not _has_own(self.__class__, "gradient"):
-        return await usual(self, batch, collective)
-    gradient = await self.weighted(await self.gradient(batch), batch)
-    if not self._can_overlap(collective):
-        return await self.mean(gradient, collective)
-    coder, step = self.compressor.gradient_coder(), next_count(self.state, CODED_STEPS)
-    with self.meter.compressing("mean", len(gradient)):
-        return await coder.mean(gradient * self.weighting.factor, step, self._all_to_all, self._all_combine)
+    async def mean_gradient(self: Any, batch: Batch, collective: Collective = NATIVE) -> Any:
+        if self.compressor.is_exact or not self._can_overlap(collective):
+            return await super().mean_gradient(batch, collective)  # type: ignore[misc]
+        gradient = await self.gradient(batch)
+        coder, step = self.compressor.gradient_coder(), next_count(self.state, CODED_STEPS)
+        with self.meter.compressing("mean", len(gradient)):
+            return await coder.mean(gradient * self.weighting.factor, step, self._all_to_all, self._all_combine)
 
 
-def _ask_node(usual: Function, node: Any, *args: Any) -> Any:
-    name = usual.__name__
-    return getattr(node, name)(*args) if _has_own(node.__class__, name) else usual(node, *args)
+def _add_base(kind: type, mixin: type) -> None:
+    """Let a ``mixin`` come after the user's subclasses of `Node`, and before the built-in one."""
+    ours = next(base for base in kind.__mro__ if base.__module__.startswith("manyhands.") and issubclass(base, Node))
+    added = type(ours.__name__, (mixin, ours), {"__module__": __name__})
+    if ours in kind.__bases__:
+        kind.__bases__ = tuple(added if base is ours else base for base in kind.__bases__)
+    else:
+        kind.__bases__ += (added,)
 
 
-async def _push_sum(usual: Function, self: Any, node: Any) -> None:
-    if _has_own(node.__class__, "number"):
-        usual = _with_globals(usual, number=node.number)
-    await usual(self, node)
+# ---- Members that the node's parts use
 
 
-def _replay(usual: Function, self: Any, *args: Any, **kwargs: Any) -> Any:
-    if _has_own(self._node.__class__, "draw"):
-        usual = _with_globals(usual, draw_places=lambda seed, *others: self._node.draw(*others))
-    return usual(self, *args, **kwargs)
+class _Link(NamedTuple):
+    """The member ``name`` of a node, for which one of its parts has the member ``new``."""
+
+    name: str
+    part: str
+    new: str
+    is_old_method: bool = False
+    """whether ``super()`` finds the part's own method by itself; see `members.inherited`"""
+
+    def is_needed_by(self, kind: type) -> bool:
+        if self.name in IN_PARTS:
+            return is_own(kind, self.name) or self.name in get_annotations(kind)
+        return overrides(kind, self.name) or (not self.is_old_method and self.name in get_annotations(kind))
+
+    def prepare(self, kind: type) -> None:
+        """Warn of an override, and let its ``super()`` reach the part's own member."""
+        own = getattr_static(kind, self.name, None)
+        is_code = isfunction(own) or isinstance(own, property | cached_property | staticmethod | classmethod)
+        if self.name not in IN_PARTS and is_code:
+            warn(f"overriding {self.name} in {kind.__name__}", f"{self.part}.{self.new}")
+        elif self.name not in IN_PARTS:
+            warnings.warn(
+                f"{kind.__name__}.{self.name} hides Node.{self.name}, and the run uses it in that place: rename it, "
+                "unless you mean that",
+                stacklevel=1,
+            )
+        inherited = [getattr_static(base, self.name, None) for base in kind.__bases__ if issubclass(base, Node)]
+        if is_code and not self.is_old_method and own not in inherited:
+            setattr(kind, self.name, _marked(kind, self.name, own))
+
+    def connect(self, node: Node, part: Any) -> None:
+        """Let a ``part`` read and assign the member of its ``node``."""
+        if self.is_old_method:
+            with_members(part, type(node).__module__, **{self.new: property(lambda _: getattr(node, self.name))})
+            return
+        name, new, usual = self.name, self.new, type(part)
+
+        def read(part: Any) -> Any:
+            if _is_inside(node, name):
+                return vars(part)[new] if new in vars(part) else getattr_static(usual, new).__get__(part)
+            with _inside(node, name):
+                return getattr(node, name)
+
+        def assign(part: Any, value: Any) -> None:
+            if not _is_inside(node, name):
+                with _inside(node, name):
+                    setattr(node, name, value)
+            elif isinstance(member := getattr_static(usual, new, None), property):
+                member.__set__(part, value)
+            else:
+                vars(part)[new] = value
+
+        with_members(part, __name__, **{new: property(read, assign)})
+        if new in vars(part) and name not in Node.__dataclass_fields__:  # a field, which `__init__` has assigned
+            assign(part, vars(part)[new])
 
 
-def _with_globals(function: Any, **names: Function) -> Function:
-    return FunctionType(function.__code__, function.__globals__ | names, closure=function.__closure__)
+def _all_links() -> Iterator[_Link]:
+    for member in old_members.in_parts:
+        yield _Link(member.name, member.part, member.new, is_old_method=member.model() is not None)
+    yield _Link("batch_of", "batch_source", "batch_of", is_old_method=True)
+    yield _Link("clip", "model_part", "clip", is_old_method=True)
+    for name, paths in IN_PARTS.items():
+        for path in paths.split():
+            part, new = path.split(".")
+            yield _Link(name, part, new)
 
 
-_DETOURS: dict[str, tuple[Function, *tuple[str, ...]]] = {
-    "draw": (_replay, "updates.replay.Memory.draw"),
-    "gradient": (_mean_gradient, "nodes.node.Node.mean_gradient"),
-    "number": (_push_sum, "strategies.push_sum.PushSum.worker"),
-    "post": (_ask_node, "nodes.progress_stream.post"),
-    "reach": (_ask_node, "strategies.scaffold.reach", "strategies.fednova.reach"),
-    "shards": (_ask_node, "strategies.parameter_server.shards"),
-    "statistics_aside": (_ask_node, "strategies.gossip.statistics_aside"),
-}
-"""for each method of a node: its detour, and the functions that take it"""
+def _link_parts(kind: Any, links: Sequence[_Link]) -> None:
+    """Connect each part when a node of this class gets it. A subclass has all links of its parent, and more."""
+    inherited = [link for link in getattr(kind, "_links_of_parts", ()) if not link.is_old_method]
+    kind._links_of_parts = own = list(dict.fromkeys([*inherited, *links]))
+    assign, has_own_kept = kind.__setattr__, is_own(kind, "kept")
+
+    def assign_part(node: Any, name: str, value: Any) -> None:
+        assign(node, name, value)
+        if node._links_of_parts is not own:
+            return
+        if name == "storage" and has_own_kept:
+            with_members(value, __name__, scaler=property(lambda _: _scaler(node)))
+        for link in own:
+            if link.part == name:
+                link.connect(node, value)
+
+    kind.__setattr__ = assign_part
 
 
-@cache
-def _install_detour(name: str) -> None:
-    detour, *paths = _DETOURS[name]
-    for path in paths:
-        home, _, function = path.rpartition(".")
-        owner = resolve_name(f"manyhands.{home}")
-        setattr(owner, function, _taking(detour, getattr(owner, function)))
+def _scaler(node: Node) -> LossScaler | None:
+    if not node.storage.scales_loss:
+        return None
+    return LossScaler(node.kept("loss scale", LossScaler.initial_state()), partial(node.count, overflows=1))
 
 
-def _taking(detour: Function, usual: Function) -> Function:
-    def function(*args: Any, **kwargs: Any) -> Any:
-        return detour(usual, *args, **kwargs)
+# ---- An override calls `Node`, which asks the part. So the part must know that it may not ask the override again
 
-    async def coroutine(*args: Any, **kwargs: Any) -> Any:
-        return await detour(usual, *args, **kwargs)
+_RUNNING: ContextVar[frozenset[tuple[int, str]]] = ContextVar("overrides", default=frozenset())
 
-    replacement = wraps(usual)(coroutine if iscoroutinefunction(usual) else function)
-    vars(replacement)["usual"] = usual
-    return replacement
+
+def _is_inside(node: Node, name: str) -> bool:
+    return (id(node), name) in _RUNNING.get()
+
+
+@contextmanager
+def _inside(node: Node, name: str) -> Iterator[None]:
+    token = _RUNNING.set(_RUNNING.get() | {(id(node), name)})
+    try:
+        yield
+    finally:
+        _RUNNING.reset(token)
+
+
+def _marked(kind: type, name: str, member: Any) -> Any:
+    """Return a property or a plain method that runs `_inside`."""
+
+    def mark(function: Function) -> Function:
+        @wraps(function)
+        def call(node: Node, /, *arguments: Any, **options: Any) -> Any:
+            with _inside(node, name):
+                return function(node, *arguments, **options)
+
+        return call
+
+    if isinstance(member, property):
+        return property(member.fget and mark(member.fget), member.fset and mark(member.fset), member.fdel)
+    if isinstance(member, cached_property):
+        cached = cached_property(mark(member.func))
+        cached.__set_name__(kind, name)
+        return cached
+    return mark(member) if isfunction(member) else member

@@ -15,7 +15,7 @@ from torch import Tensor
 from manyhands.clusters.processes.connected_node import ConnectedNode
 from manyhands.learner.loss import Contrast, Objective
 from manyhands.learner.parallel.empty_weights import absent
-from manyhands.nodes.collectives import NATIVE, Collective
+from manyhands.nodes.collectives import NATIVE, Collective, average_in_place
 from manyhands.nodes.compressor import CODED_STEPS
 from manyhands.nodes.message import Tensors
 from manyhands.nodes.shortcut import Shortcut
@@ -319,12 +319,7 @@ class ScriptNode(ConnectedNode):
 
     def average_now(self, vector: Sliced) -> None:
         """Replace a vector by its mean over all workers, without a turn of the strategy."""
-
-        async def average() -> None:
-            async for place, mean in self.mean_in_chunks(vector):
-                vector[place] = mean
-
-        self._complete(average())
+        self._complete(average_in_place(self, vector))
 
     def _complete(self, coroutine: Coroutine[Any, Any, T]) -> T:
         try:
