@@ -3,6 +3,7 @@
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from math import inf
 from typing import Generic, Protocol, TypeVar
 
 from torch import Tensor
@@ -66,7 +67,7 @@ class _UnderWay:
     def end(self) -> int:
         return self.ends[-1] if self.ends else self.start
 
-    def done_by(self, word: int) -> int:
+    def done_by(self, word: float) -> int:
         """How many steps are done if the order to stop arrives at a time (ns): none if that is before the first."""
         return 0 if word <= self.start else min(len(self.ends), bisect_left(self.ends, word) + 1)
 
@@ -99,7 +100,7 @@ class LocalSteps:
 
         ``nominals``: how long each step takes by the profile (ns).
         """
-        steps = self._plan(node, start, nominals, self._replayed(node))
+        steps = self._plan(node, start, nominals, self._most(node, start))
         pending = None
         if steps.ends:
             pending = self._computing.train(node, batches[: len(steps.ends)], objective, contrast)
@@ -115,10 +116,7 @@ class LocalSteps:
         step_ns: Callable[[int, StepProducts], int],
     ) -> bool:
         """Like `run`, but compute first. ``step_ns(samples, products)`` then says how long each step has taken."""
-        most = self._replayed(node)
-        job, word = self._halted.get(node.rank, (None, 0))
-        if job == node.timeline.job and word <= start:
-            most = 0
+        most = self._most(node, start)
         measured: list[StepProducts] = []
         pending = None
         if begun := batches[:most]:
@@ -142,7 +140,7 @@ class LocalSteps:
 
     async def act(self, node: Node, start: int, nominals: Sequence[int]) -> int:
         """Act for samples that take this long by the profile (ns), until the node is halted; returns for how many."""
-        steps = self._plan(node, start, nominals, self._replayed(node))
+        steps = self._plan(node, start, nominals, self._most(node, start))
         await self._until_end(steps)
         node.account.book("acting", start, steps.end)
         return len(steps.ends)
@@ -152,9 +150,16 @@ class LocalSteps:
         await resumed()
         self._under_way.pop(steps.node.rank, None)
 
-    def _replayed(self, node: Node) -> int | None:
-        """How many of the next steps a repeated run has done, if they could be halted."""
-        return self._order.next(node.rank) if self._order and node.timeline.job != NOTHING else None
+    def _most(self, node: Node, start: int) -> int | None:
+        """How many steps from a ``start`` (ns) will be done, if that does not depend on how long they take."""
+        if self._order and node.timeline.job != NOTHING:
+            return self._order.next(node.rank)
+        return 0 if self._halted_at(node) <= start else None
+
+    def _halted_at(self, node: Node) -> float:
+        """When the order to stop the node's job arrives (ns); infinite if there is none."""
+        job, word = self._halted.get(node.rank, (None, 0))
+        return word if job == node.timeline.job else inf
 
     def _plan(self, node: Node, start: int, nominals: Sequence[int], done: int | None) -> _UnderWay:
         """When each step ends, as far as is known at the start. ``done``: how many will be done, if that is known."""
@@ -168,12 +173,7 @@ class LocalSteps:
                 steps.marks.append(devices.mark(rank))
         if can_halt:
             self._under_way[rank] = steps
-            if done is not None:
-                self._shorten(steps, done)
-            else:
-                job, word = self._halted.get(rank, (NOTHING, 0))
-                if job == steps.job:
-                    self._shorten(steps, steps.done_by(word))
+            self._shorten(steps, steps.done_by(self._halted_at(node)) if done is None else done)
         return steps
 
     def halt(self, ranks: Sequence[int], job: int, word: int) -> None:

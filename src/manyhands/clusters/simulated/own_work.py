@@ -5,8 +5,8 @@ they compute does not count again.
 """
 
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import torch
@@ -21,6 +21,7 @@ from manyhands.nodes.where import is_own_computation
 from manyhands.tasks.batches import map_tensors
 from manyhands.tasks.shapes import copy_of
 from manyhands.utils import seeds
+from manyhands.utils.config.own_code import in_one_line
 
 
 @contextmanager
@@ -81,16 +82,22 @@ class OwnStepTimes:
         return round((passes * self.profile.overhead_seconds + seconds) * 1e9)
 
 
-def plain_products(learner: Learner) -> StepProducts:
-    """Count the products of the task's step on a copy of its initial model. There are none if that step fails.
+def plain_products(learner: Learner, warn: Callable[[str], None]) -> StepProducts:
+    """Count the products of the task's step on a copy of its initial model. If that fails, ``warn`` and return none.
 
     The copy and the samples are always the same, so a resumed run gets the same times.
     """
-    with suppress(Exception), seeds.seeded(0, learner.device), torch.inference_mode(False), torch.enable_grad():
-        model = copy_of(learner.module)
-        ModelState(model, learner.traits).bind(learner.initial_weights.clone())
-        batch = map_tensors(lambda tensor: tensor.to(learner.device), learner.task.example(2))
-        with counting_step() as products:
-            learner.step(model, batch, look=False).loss.backward()  # type: ignore[no-untyped-call]
-        return products
-    return StepProducts()
+    try:
+        with seeds.seeded(0, learner.device), torch.inference_mode(False), torch.enable_grad():
+            model = copy_of(learner.module)
+            ModelState(model, learner.traits).bind(learner.initial_weights.clone())
+            batch = map_tensors(lambda tensor: tensor.to(learner.device), learner.task.example(2))
+            with counting_step() as products:
+                learner.step(model, batch, look=False).loss.backward()  # type: ignore[no-untyped-call]
+    except Exception as error:  # the task's code, which a strategy with a loss of its own does not need
+        warn(
+            "the simulated times of your own steps are not comparable with those of built-in methods, because the "
+            f"task's step fails on two samples: {in_one_line(error)}"
+        )
+        return StepProducts()
+    return products
