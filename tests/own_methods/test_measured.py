@@ -1,6 +1,7 @@
 """A method of your own has true times and samples without declaring them, and uses the options that its run records."""
 
 import pickle
+import re
 from copy import deepcopy
 from dataclasses import replace
 from itertools import count
@@ -10,7 +11,8 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from manyhands import RunError, RunView, Specification, Strategy, Task, train
+from manyhands import RunView, Specification, Strategy, Task, train
+from manyhands.clusters.simulated import own_work
 from manyhands.strategies import AllReduce, FedAvg
 
 pytestmark = pytest.mark.slow
@@ -117,6 +119,15 @@ def test_the_usual_step_in_own_code_takes_the_time_of_fedavg(model, run):
     right = run(FedAvg(), task)
     assert_same(run(Usual(), task), right, "seconds", "samples", "test_loss")
     assert_same(run(PlainLoop(), task), right, "seconds", "samples", "epoch")
+
+
+def test_a_run_says_that_its_times_are_not_calibrated_if_the_plain_step_fails(run, monkeypatch):
+    def refuse(model):
+        raise TypeError("cannot be copied")
+
+    assert "not comparable" not in str(run(Usual()).warnings)
+    monkeypatch.setattr(own_work, "copy_of", refuse)
+    assert re.search("not comparable .* cannot be copied", str(run(Usual()).warnings))
 
 
 @pytest.mark.parametrize("options", [{"optimizer": "muon"}, {"profile": "a100"}])
@@ -233,22 +244,27 @@ class NeverSteps(FedAvg):
         (Unrounded, "wire", "bf16"),
     ],
 )
-def test_an_ignored_training_option_is_refused(kind, option, value, run, tmp_path):
-    with pytest.raises(RunError, match=f"ignores --{option.replace('_', '-')} "):
-        run(kind(), **{option: value})
-    assert [row["completed"] for row in RunView.read(tmp_path / "0").history] == [0]
+def test_an_ignored_training_option_is_named_in_the_record(kind, option, value, run):
+    assert ignored(run(kind(), **{option: value})) == [f"--{option.replace('_', '-')}"]
 
 
-def test_a_mean_that_ignores_the_weights_of_losses_is_refused(run):
+def ignored(view):
+    assert view.finished
+    return re.findall(r"the run records (\S+) [^\n]*? ignores it", "\n".join(view.warnings))
+
+
+def test_a_method_with_its_own_rate_has_the_same_result_with_the_option(run):
+    assert_same(run(OwnRate(), lr=0.3), run(OwnRate()), "test_loss")
+
+
+def test_a_mean_that_ignores_the_weights_of_losses_is_named(run):
     task = Task(model=dense, loss=nn.CrossEntropyLoss(torch.tensor([1.0, 5.0])), **DATA)
-    assert run(type("Same", (AllReduce,), {})(), task, loss_mean="global", wire="bf16").finished
-    with pytest.raises(RunError, match="ignores --loss-mean global"):
-        run(Unrounded(), task, loss_mean="global")
+    assert ignored(run(type("Same", (AllReduce,), {})(), task, loss_mean="global", wire="bf16")) == []
+    assert ignored(run(Unrounded(), task, loss_mean="global")) == ["--loss-mean"]
 
 
-def test_real_processes_refuse_it_too(run):
-    with pytest.raises(RunError, match="ignores --optimizer adamw"):
-        run(ByHand(), optimizer="adamw", cluster="processes")
+def test_real_processes_name_it_too(run):
+    assert ignored(run(ByHand(), optimizer="adamw", cluster="processes")) == ["--optimizer"]
 
 
 class Stating(ByHand):
@@ -302,4 +318,5 @@ def test_a_first_round_that_only_initialises_the_model_needs_no_optimizer(run):
             inputs, _ = await node.load(node.whole_batch())
             return (received[0] / inputs.std() - received[0],)
 
-    assert run(Rescaling(), optimizer="adamw").history[-1]["samples"] == 88
+    view = run(Rescaling(), optimizer="adamw")
+    assert (view.history[-1]["samples"], ignored(view)) == (88, [])

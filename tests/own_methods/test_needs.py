@@ -246,7 +246,7 @@ def doing(action, is_awaited):
         (lambda node, _: node.step(node.weights[1:]), r"step at test_needs.py:\d+ .* 7,850 parameters.* \[7849\]"),
         (lambda node, _: node.step(None), "lack its return"),
         (lambda node, batch: node.step(node.gradient(batch)), r"write await before node\.gradient"),
-        (lambda node, _: setattr(node, "weights", node.weights.mean()), "each of the 7,850 weights"),
+        (lambda node, _: setattr(node, "weights", node.weights[1:]), "each of the 7,850 weights"),
         (lambda node, _: node.send(0, 64), r"torch.tensor\(\[number\]\), but it got the number 64"),
         (lambda node, _: node.send(0, node.weights.chunk(2)), r"\*chunks"),
         (lambda node, _: node.send(node.weights, 1), "the rank of a node"),
@@ -257,7 +257,8 @@ def doing(action, is_awaited):
         (lambda node, _: node.send(None, node.weights), "the rank of a node"),
         (lambda node, _: node.average({0: node.weights}.values()), "a list of tensors"),
         (lambda node, _: node.average([]), "at least one"),
-        (lambda node, _: node.average([node.weights, node.weights[:1]]), "one shape"),
+        (lambda node, _: node.average([node.weights, node.weights[:2]]), "one shape"),
+        (lambda node, _: node.average([node.weights[:1], node.weights]), "one shape"),
         (lambda node, _: node.average([node.weights] * 2, [1]), "one weight for each"),
         (lambda node, _: node.all_reduce(1.5), "takes a tensor"),
         (lambda node, _: node.mix([0, 1]), "a dict"),
@@ -285,6 +286,36 @@ def test_a_wrong_argument_is_named(action, words, run):
 def test_a_forgotten_await_is_named(action, run):
     with pytest.raises(RunError, match="await"):
         run(doing(action, is_awaited=False))
+
+
+@pytest.mark.parametrize(
+    ("odd", "plain", "words"),
+    [
+        (lambda node: torch.tensor(0.5), lambda node: 0.5, "fills all of them"),
+        (lambda node: torch.tensor([0.5]), lambda node: 0.5, "fills all of them"),
+        (lambda node: node.average([node.weights, torch.zeros(1)]), lambda node: node.weights / 2, "repeats to fit"),
+        (lambda node: node.average([node.weights[None], 0.0])[0], lambda node: node.weights / 2, "repeats to fit"),
+    ],
+)
+def test_an_argument_that_broadcasts_gets_a_warning(odd, plain, words, run):
+    def assigning(weights):
+        async def action(node, batch):
+            node.weights = weights(node)
+            await node.learn(batch)
+
+        return run(doing(action, is_awaited=True))
+
+    warned, usual = assigning(odd), assigning(plain)
+    assert warned.history[-1]["test_loss"] == usual.history[-1]["test_loss"]
+    assert (words in str(warned.warnings), words in str(usual.warnings)) == (True, False)
+
+
+def test_a_number_may_be_the_anchor_of_all_parameters(run):
+    def loss(anchor):
+        pulling = doing(lambda node, batch: node.train([batch], pull=0.5, anchor=anchor(node)), is_awaited=True)
+        return run(pulling).history[-1]["test_loss"]
+
+    assert loss(lambda node: torch.tensor(0.0)) == loss(lambda node: torch.zeros_like(node.parameters))
 
 
 def test_unusual_calls_are_no_mistakes(run):

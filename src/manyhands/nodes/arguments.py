@@ -1,8 +1,9 @@
 """What the public calls of `Node` expect. Each function has the name and the parameters of the call that it checks."""
 
-from collections.abc import Callable, Iterable, Mapping, Sized
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from contextlib import suppress
 from inspect import iscoroutine
+from numbers import Real
 from operator import index
 from typing import Any
 
@@ -29,6 +30,10 @@ class WrongArgument(Exception):
 
     def __init__(self, expected: str, got: str) -> None:
         super().__init__(f"takes {expected}, but it got {got}")
+
+
+class OddArgument(WrongArgument):
+    """The call can go on, because PyTorch broadcasts the argument. That is often a mistake, so it gets a warning."""
 
 
 def _describe(value: object) -> str:
@@ -60,6 +65,15 @@ def _vector(node: Node, value: Any, length: int, of: str) -> None:
     is_part = bool(node.setup.groups)  # whose length the layout does not know
     is_right = isinstance(value, Tensor) and (is_part or value.shape == (length,))
     _require(is_right, "a vector" if is_part else f"a vector with one number for each of the {length:,} {of}", value)
+
+
+def _is_number(value: object) -> bool:
+    return isinstance(value, Real) or (isinstance(value, Tensor) and value.shape in ((), (1,)))
+
+
+def _broadcasts(shape: Sequence[int], to: Sequence[int]) -> bool:
+    pairs = zip(reversed(shape), reversed(to), strict=False)
+    return len(shape) <= len(to) and all(length in (1, wanted) for length, wanted in pairs)
 
 
 def _rank(node: Node, value: Any) -> None:
@@ -96,8 +110,11 @@ def _checks(*also: str) -> Callable[[Check], Check]:
 
 
 def assigned_weights(node: Node, weights: object) -> None:
-    if not isinstance(weights, int | float):  # a number fills the vector
-        _vector(node, weights, node.layout.parameters + node.layout.buffers, "weights")
+    size = node.layout.parameters + node.layout.buffers
+    if not _is_number(weights):
+        _vector(node, weights, size, "weights")
+    elif isinstance(weights, Tensor) and size > 1:
+        raise OddArgument(f"a vector of {size:,} weights", f"{_describe(weights)}, whose number fills all of them")
 
 
 # ---- Computing
@@ -114,13 +131,13 @@ def step(node: Node, gradient: object, scale: object = 1.0) -> None:
 
 
 @_checks()
-def train(node: Node, batches: Any, *, anchor: object = None, offset: object = None, **_: object) -> None:
+def train(node: Node, batches: Any, *, pull: Any = 0.0, anchor: Any = None, offset: Any = None, **_: object) -> None:
     expected = "a list of batches, such as node.local_batches(epochs=1)"
     _require(isinstance(batches, Sized), expected, batches)
     for batch in _several(batches, expected):
         _require(isinstance(batch, Batch), expected, batch)
-    for vector in (anchor, offset):
-        if vector is not None:
+    for vector in (anchor if pull else None, offset):
+        if vector is not None and not _is_number(vector):
             _vector(node, vector, node.layout.parameters, "parameters")
 
 
@@ -129,11 +146,16 @@ def average(node: Node, tensors: Any, weights: Any = None) -> None:
     _require(hasattr(tensors, "__getitem__") and not isinstance(tensors, Mapping), "a list of tensors", tensors)
     if not len(tensors):
         raise WrongArgument("at least one tensor", "none")
+    shape = getattr(tensors[0], "shape", ())
+    expected = f"tensors of one shape, here {list(shape)}"
     for tensor in tensors:
-        _tensor(tensor, "a list of tensors")
-        _require(tensor.shape == tensors[0].shape, f"tensors of one shape, here {list(tensors[0].shape)}", tensor)
+        _require(isinstance(tensor, Tensor | Real), "a list of tensors", tensor)
+        _require(_broadcasts(getattr(tensor, "shape", ()), shape), expected, tensor)
     if len(tensors) > 1 and isinstance(weights, Sized) and len(weights) != len(tensors):
         raise WrongArgument(f"one weight for each of its {len(tensors)} tensors", str(len(weights)))
+    for tensor in tensors:
+        if getattr(tensor, "shape", ()) != shape:
+            raise OddArgument(expected, f"{_describe(tensor)}, which it repeats to fit")
 
 
 @_checks("loss")

@@ -14,7 +14,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from manyhands.nodes.arguments import CHECKS, RANKS, WrongArgument, assigned_weights, plain_ranks
+from manyhands.nodes.arguments import CHECKS, RANKS, OddArgument, WrongArgument, assigned_weights, plain_ranks
 from manyhands.nodes.node import Node
 from manyhands.utils.errors import RunError
 
@@ -39,7 +39,7 @@ def _guarded(kind: Any) -> type[Node]:
 
     def assign_weights(node: Node, value: Any) -> None:
         if _is_own(caller := sys._getframe(1)):
-            with _naming(_place("weights", caller)):
+            with _naming(node, _place("weights", caller)):
                 assigned_weights(node, value)
         weights.fset(node, value)
 
@@ -62,7 +62,7 @@ def _checked(kind: type, name: str, *, is_awaited: bool) -> Any:
             return getattr(kind, name)(node, *arguments, **options)
         what = _place(name, caller)
         if name in CHECKS:
-            with _naming(what):
+            with _naming(node, what):
                 CHECKS[name](node, *arguments, **options)
         if name in RANKS and arguments:
             arguments = plain_ranks(arguments[0]), *arguments[1:]
@@ -79,9 +79,11 @@ def _place(name: str, caller: FrameType) -> str:
 
 
 @contextmanager
-def _naming(what: str) -> Iterator[None]:
+def _naming(node: Node, what: str) -> Iterator[None]:
     try:
         yield
+    except OddArgument as doubt:
+        node.warn(f"{what} {doubt}")
     except WrongArgument as error:
         raise RunError(f"{what} {error}") from None
 
