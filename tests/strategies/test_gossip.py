@@ -2,11 +2,10 @@
 
 from pathlib import Path
 from textwrap import dedent
-from typing import Any
 
 import pytest
 
-from manyhands import Simulated, Specification, Strategy, train
+from manyhands import Simulated, Specification, train
 from manyhands.nodes import node
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
@@ -28,11 +27,10 @@ def test_strong_compression_does_not_diverge(compression: str, order: str, tmp_p
 
 
 def test_the_example_at_the_top_of_the_nodes_module_is_gossip(tmp_path: Path) -> None:
-    example: dict[str, Any] = {}
-    exec(dedent(str(node.__doc__).split("::\n\n")[1].partition("\n\n")[0]), example)
-    ring = type("Ring", (Strategy,), {"worker": example["worker"], "__module__": __name__})
+    lines = [line for line in str(node.__doc__).splitlines() if line.startswith("    ")]
+    (tmp_path / "ring.py").write_text(dedent("\n".join(lines)))
     losses = []
-    for strategy in (ring(), "gossip:order=adapt-then-combine"):
+    for strategy in (f"{tmp_path / 'ring.py'}:Ring", "gossip:order=adapt-then-combine"):
         specification = Specification(
             task="mnist-mini/logistic", strategy=strategy, workers=4, epochs=1, samples=256, lr=0.1
         )

@@ -111,3 +111,11 @@ class ClusterCalls:
     async def _stop_for_change(self) -> None:
         """Wait until all coordinators are here. Then workers crash or return, and the strategy starts again."""
         raise missing("crash")
+
+    # ---- A cluster with a simulated clock
+
+    async def _take_time_for(self, batch: Batch) -> None:
+        """Wait for as long as the gradient of a ``batch`` takes. The node calls this if it computes that itself."""
+
+    async def _take_time_for_forward(self, samples: int) -> None:
+        """Wait for as long as the forward pass of so many ``samples`` takes."""

@@ -1,14 +1,17 @@
 """`Node`: all that a strategy may ask for. It is the same on every cluster.
 
-A strategy is one coroutine for each node. This one is gossip on a ring::
+Each worker runs its strategy's coroutine. This is gossip on a ring, for ``manyhands train --strategy FILE.py:Ring``::
 
-    async def worker(self, node):
-        left, right = node.workers[node.place - 1], node.workers[(node.place + 1) % len(node.workers)]
-        async for batch in node.batches():
-            node.step(await node.gradient(batch))
-            await node.broadcast([left, right], node.weights)
-            (from_left,), (from_right,) = await node.gather([left, right])
-            node.weights = node.average([from_left, node.weights, from_right])
+    from manyhands import Strategy
+
+    class Ring(Strategy):
+        async def worker(self, node):
+            left, right = node.workers[node.place - 1], node.workers[(node.place + 1) % len(node.workers)]
+            async for batch in node.batches():
+                node.step(await node.gradient(batch))
+                await node.broadcast([left, right], node.weights)
+                (from_left,), (from_right,) = await node.gather([left, right])  # a message unpacks into its tensors
+                node.weights = node.average([from_left, node.weights, from_right])
 
 `send`, `poll`, `now` and `sleep` come from `ClusterCalls`, which has all that a cluster must write.
 
@@ -894,9 +897,3 @@ class Node(ClusterCalls):
 
     def _read_ahead(self, parts: Sequence[Batch], count: int) -> None:
         """Start to read these micro-batches, and ``count`` for each upcoming batch."""
-
-    async def _take_time_for(self, batch: Batch) -> None:
-        """Wait on a simulated clock for as long as the gradient of a batch takes."""
-
-    async def _take_time_for_forward(self, samples: int) -> None:
-        """Wait on a simulated clock for as long as the forward pass of so many samples takes."""
