@@ -72,11 +72,10 @@ class DecoupledDiLoCo(OuterNesterov):
         The last epoch waits for all workers.
         """
         progress: dict[int, list[Message]] = {}  # by worker, which can report twice at the end of the training
-        started, last, end = False, await node.now(), 0.0
+        first_epoch, last, end = node.completed, await node.now(), 0.0
         async for epoch in node.epochs():
-            if not started:
+            if epoch == first_epoch:
                 await node.broadcast(node.workers, tag=epoch)
-                started = True
             busy = len(node.workers) if epoch + 1 == node.plan.total else 1
             while busy:
                 enough = len(progress) >= ceil(self.quorum * len(node.workers))

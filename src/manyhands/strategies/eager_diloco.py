@@ -31,8 +31,7 @@ class EagerDiLoCo(OuterNesterov):
     capabilities = MEAN_OF_WEIGHTS
 
     async def worker(self, node: "Node") -> None:
-        nothing = node.zeros
-        velocity, sent = node.kept("velocity", nothing), node.kept("sent", nothing)
+        velocity, sent = node.kept("velocity", node.zeros), node.kept("sent", node.zeros)
         async for batch in node.batches():
             await node.learn(batch)
             if not self.ends_period(node, batch):
@@ -40,7 +39,7 @@ class EagerDiLoCo(OuterNesterov):
             anchor, over = self.anchor(node)[: len(velocity)], node.plan.ends_after(batch.step + 1)
             progress = anchor - node.parameters
             share = progress if over else progress / (len(node.workers) / node.weighting.factor)
-            others = (await node.finish_mean())[1] - sent if node.storage.mean_started else nothing
+            others = (await node.finish_mean())[1] - sent if node.storage.mean_started else node.zeros
             self.outer_step(anchor, share + others, velocity)
             node.parameters.copy_(anchor)
             await self.average_statistics(node)

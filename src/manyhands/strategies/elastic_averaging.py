@@ -57,11 +57,10 @@ class ElasticAveraging(Strategy):
 
         The last epoch waits for all workers.
         """
-        alpha, started = self.pull / len(node.workers), False
+        alpha, first_epoch = self.pull / len(node.workers), node.completed
         async for epoch in node.epochs():
-            if not started:
+            if epoch == first_epoch:
                 await node.broadcast(node.workers, tag=epoch)
-                started = True
             busy = len(node.workers) if epoch + 1 == node.plan.total else 1
             while busy:
                 message = await node.receive_any()

@@ -107,6 +107,5 @@ async def _add_up(model: "ModelPart", layer: "Layer", values: "Tensor") -> "Tens
     sent = model.compressor.rounded(values)
     if layer.by_position and (length := sent.shape[1]) % len(model.groups["tensor"]):
         raise RunError(f"--sequence-parallel cannot divide a batch of {length} positions equally: pad the texts")
-    return (await (model.add_up_positions(sent) if layer.by_position else model.add_up(sent, "tensor"))).to(
-        values.dtype
-    )
+    total = await (model.add_up_positions(sent) if layer.by_position else model.add_up(sent, "tensor"))
+    return total.to(values.dtype)
