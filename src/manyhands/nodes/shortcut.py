@@ -10,15 +10,18 @@ T = TypeVar("T")
 class Shortcut(Generic[T]):
     """A property that reads and assigns the attribute at a ``path``, such as ``storage.weights``."""
 
-    def __new__(cls, path: str) -> Any:
-        """Return a plain property, so that a subclass can use its ``getter`` and ``setter``."""
-        part, name = path.split(".")
-        return property(attrgetter(path), lambda owner, value: setattr(getattr(owner, part), name, value), doc="")
-
     if TYPE_CHECKING:
 
+        def __init__(self, path: str) -> None: ...
         def __get__(self, owner: Any, kind: type | None = None) -> T: ...
         def __set__(self, owner: Any, value: T) -> None: ...
+
+    else:
+
+        def __new__(cls, path: str) -> property:
+            """Return a plain property, so that a subclass of the owner can use its ``getter`` and ``setter``."""
+            part, name = path.split(".")
+            return property(attrgetter(path), lambda owner, value: setattr(getattr(owner, part), name, value), doc="")
 
 
 class _CopiedField:
