@@ -539,7 +539,7 @@ class Node(ClusterCalls):
         decay: float = 1.0,
         over: MeanOver = "workers",
     ) -> Tensor:
-        """Average the update ``vector`` over all workers, like `all_reduce`, but with the strategy's compression.
+        """Average the update ``vector`` like `all_reduce` with this ``collective``, but with the run's compression.
 
         ``decay`` is the share of the last compression error of this ``stream`` that is added to the update. With
         ``block-top-k`` and ``over="senders"``, each number is averaged over only the workers that have sent it.
@@ -569,6 +569,7 @@ class Node(ClusterCalls):
 
         Later chunks travel while you use one, and a process needs no further vector of this length. You may change
         both vectors at the places that you have got, but not the chunks. Take all of them before any other exchange.
+        ``stream``, ``decay`` and ``over`` are those of `mean`.
         """
         if whole:
             difference = vector[:] if minus is None else vector[:] - minus[:]

@@ -101,10 +101,10 @@ class _Link(NamedTuple):
         if is_code and not self.is_old_method and own not in inherited:
             setattr(kind, self.name, _marked(kind, self.name, own))
 
-    def connect(self, node: Node, part: Any) -> None:
-        """Let a ``part`` read and assign the member of its ``node``."""
+    def connect(self, kind: type, node: Node, part: Any) -> None:
+        """Let a ``part`` read and assign the member of its ``node``, which is of the user's class ``kind``."""
         if self.is_old_method:
-            with_members(part, type(node).__module__, **{self.new: property(lambda _: getattr(node, self.name))})
+            with_members(part, kind.__module__, **{self.new: property(lambda _: getattr(node, self.name))})
             return
         name, new, usual = self.name, self.new, type(part)
 
@@ -153,7 +153,7 @@ def _link_parts(kind: Any, links: Sequence[_Link]) -> None:
             with_members(value, __name__, scaler=property(lambda _: _scaler(node)))
         for link in own:
             if link.part == name:
-                link.connect(node, value)
+                link.connect(kind, node, value)
 
     kind.__setattr__ = assign_part
 
