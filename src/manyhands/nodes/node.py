@@ -1,14 +1,17 @@
 """`Node`: all that a strategy may ask for. It is the same on every cluster.
 
-A strategy is one coroutine for each node. This one is gossip on a ring::
+Each worker runs its strategy's coroutine. This is gossip on a ring, for ``manyhands train --strategy FILE.py:Ring``::
 
-    async def worker(self, node):
-        left, right = node.workers[node.place - 1], node.workers[(node.place + 1) % len(node.workers)]
-        async for batch in node.batches():
-            node.step(await node.gradient(batch))
-            await node.broadcast([left, right], node.weights)
-            (from_left,), (from_right,) = await node.gather([left, right])
-            node.weights = node.average([from_left, node.weights, from_right])
+    from manyhands import Strategy
+
+    class Ring(Strategy):
+        async def worker(self, node):
+            left, right = node.workers[node.place - 1], node.workers[(node.place + 1) % len(node.workers)]
+            async for batch in node.batches():
+                node.step(await node.gradient(batch))
+                await node.broadcast([left, right], node.weights)
+                (from_left,), (from_right,) = await node.gather([left, right])  # a message unpacks into its tensors
+                node.weights = node.average([from_left, node.weights, from_right])
 
 `send`, `poll`, `now` and `sleep` come from `ClusterCalls`, which has all that a cluster must write.
 
@@ -47,7 +50,7 @@ from manyhands.nodes.storage import EVERYTHING, StateRole, Storage
 from manyhands.nodes.timeline import Timeline
 from manyhands.nodes.watched_plan import WatchedProgress
 from manyhands.nodes.weighting import Weighting
-from manyhands.optim.loss_scaling import if_finite, is_skipped
+from manyhands.optim.loss_scaling import is_skipped
 from manyhands.optim.optimizers import Optimizer
 from manyhands.optim.schedule import TrainingPlan
 from manyhands.tasks.sampler import Batch, TurnSampler
@@ -172,7 +175,7 @@ class Node(ClusterCalls):
 
     async def steps(self) -> AsyncIterator[int]:
         """Yield the number of each remaining step."""
-        timeline, per_epoch = self.timeline, self.plan.steps_per_epoch
+        timeline, per_epoch = self.timeline, self.timeline.steps_per_epoch
         async for epoch in self.epochs():
             for place in range(timeline.begun, per_epoch):
                 step = epoch * per_epoch + place
@@ -220,7 +223,7 @@ class Node(ClusterCalls):
 
         Draw its batch with ``next_batch(number // len(node.workers))``.
         """
-        limit = self.plan.steps_per_epoch * len(self.workers)
+        limit = self.timeline.steps_per_epoch * len(self.workers)
         number = await self.next_number(self.completed, limit)
         if number is not None:
             self.timeline.advance(number / limit)
@@ -290,24 +293,30 @@ class Node(ClusterCalls):
         If it overflows in fp16, it is zero, and `step` skips it.
         """
         await self._begin_gradient(batch)
-        return await self._checked(await self._raw_gradient(batch))
+        gradient = await self._raw_gradient(batch)
+        if self.setup.groups:
+            return await self.model_part.clip(gradient)
+        if batch.scaler and self.setup.synced:  # the workers add up scaled gradients, so they need the same scale
+            return batch.scaler.checked(gradient, await self.all_reduce(gradient.sum()[None]))
+        return batch.scaler.checked(gradient) if batch.scaler else gradient
 
-    # `_compat` wraps this if a subclass of Node overrides `gradient`.
     async def mean_gradient(self, batch: Batch, collective: Collective = NATIVE) -> Tensor:
         """Compute the gradient on this worker's ``batch``, and return the mean over all workers, float32 [T].
 
         With the default ``collective``, and with ``eden`` or no compression, communication can overlap with the
         backward pass, as in DDP. Otherwise it starts after that pass.
         """
-        await self._begin_gradient(batch)
-        self.meter.note_use("wire")
-        if self._can_overlap(collective):
-            return if_finite(self.storage.scaler, await self._overlapped_mean_gradient(batch))
-        gradient = await self._raw_gradient(batch)
-        if not (self.compressor.is_exact or self.setup.groups):  # error feedback must never see an overflow
-            return await self.mean(await self.weighted(await self._checked(gradient), batch), collective)
-        mean = await self._mean_on_wire(await self.weighted(gradient, batch), collective)
-        return await self.model_part.clip(mean) if self.setup.groups else if_finite(self.storage.scaler, mean)
+        can_overlap = self._can_overlap(collective)
+        if not (can_overlap or self.compressor.is_exact or self.setup.groups):  # error feedback must see no overflow
+            return await self.mean(await self.weighted(await self.gradient(batch), batch), collective)
+        await self._begin_gradient(batch, "wire")
+        if can_overlap:
+            mean = await self._overlapped_mean_gradient(batch)
+        else:
+            mean = await self._mean_on_wire(await self.weighted(await self._raw_gradient(batch), batch), collective)
+        if self.setup.groups:
+            return await self.model_part.clip(mean)
+        return batch.scaler.checked(mean) if batch.scaler else mean
 
     async def weighted(self, gradient: Tensor, batch: Batch) -> Tensor:
         """Scale the ``gradient`` of a ``batch`` for a mean of all workers, by ``--loss-mean``. All must call this."""
@@ -530,7 +539,7 @@ class Node(ClusterCalls):
         decay: float = 1.0,
         over: MeanOver = "workers",
     ) -> Tensor:
-        """Average the update ``vector`` over all workers, like `all_reduce`, but with the strategy's compression.
+        """Average the update ``vector`` like `all_reduce` with this ``collective``, but with the run's compression.
 
         ``decay`` is the share of the last compression error of this ``stream`` that is added to the update. With
         ``block-top-k`` and ``over="senders"``, each number is averaged over only the workers that have sent it.
@@ -560,6 +569,7 @@ class Node(ClusterCalls):
 
         Later chunks travel while you use one, and a process needs no further vector of this length. You may change
         both vectors at the places that you have got, but not the chunks. Take all of them before any other exchange.
+        ``stream``, ``decay`` and ``over`` are those of `mean`.
         """
         if whole:
             difference = vector[:] if minus is None else vector[:] - minus[:]
@@ -717,7 +727,7 @@ class Node(ClusterCalls):
 
     # ---- Steps of the calls above
 
-    async def _begin_gradient(self, batch: Batch) -> None:
+    async def _begin_gradient(self, batch: Batch, *used_options: str) -> None:
         if self.setup.own_update == "task":
             raise RunError(
                 "the strategy asks for a gradient, but the task has update=, which takes whole steps: let the strategy "
@@ -725,11 +735,10 @@ class Node(ClusterCalls):
             )
         if self.setup.own_update:
             self.warn("node.gradient computes the task's loss: only node.train uses local_loss and local_step")
-        self.meter.note_use("loss")
+        await self._act_for(batch)
+        self.meter.expect_losses([batch], "loss", *used_options)
         self.meter.repeats_batches |= batch is self._last_batch and self.rank not in self.coordinators
         self._last_batch, batch.scaler = batch, self.storage.scaler
-        self.meter.expect_losses([batch])
-        await self._act_for(batch)
 
     @property
     def _local_lr(self) -> float:
@@ -744,7 +753,7 @@ class Node(ClusterCalls):
         return replace(objective, kept=kept, log=self.log, received=self.storage.received, note_use=note_use)
 
     async def _raw_gradient(self, batch: Batch) -> Tensor:
-        """Compute the gradient of a batch that has begun, before it is `_checked`."""
+        """Compute the gradient of a batch that has begun, without clipping it or looking for an overflow."""
         if self.setup.groups:
             return await self.model_part.gradient(batch)
         self.storage.note_memory()
@@ -762,15 +771,6 @@ class Node(ClusterCalls):
         gradient, loss = await synced.learner.synced_gradient(self.weights, batch, self.rank, add_up)
         self.meter.note_loss(loss, len(batch), batch.number)
         return gradient
-
-    async def _checked(self, gradient: Tensor) -> Tensor:
-        """Clip the gradient of a part of the model. In fp16, replace one that has overflowed by a skipped one."""
-        if self.setup.groups:
-            return await self.model_part.clip(gradient)
-        scaler = self.storage.scaler
-        if scaler and self.setup.synced:  # the workers add up scaled gradients, so they need the same scale
-            return if_finite(scaler, gradient, await self.all_reduce(gradient.sum()[None]))
-        return if_finite(scaler, gradient)
 
     def _can_overlap(self, collective: Collective) -> bool:
         if self.setup.groups or self.setup.synced or self.weighting.global_mean or not isinstance(collective, Native):
@@ -898,9 +898,3 @@ class Node(ClusterCalls):
 
     def _read_ahead(self, parts: Sequence[Batch], count: int) -> None:
         """Start to read these micro-batches, and ``count`` for each upcoming batch."""
-
-    async def _take_time_for(self, batch: Batch) -> None:
-        """Wait on a simulated clock for as long as the gradient of a batch takes."""
-
-    async def _take_time_for_forward(self, samples: int) -> None:
-        """Wait on a simulated clock for as long as the forward pass of so many samples takes."""
