@@ -11,7 +11,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from manyhands import RunView, Specification, Strategy, Task, train
+from manyhands import RunError, RunView, Specification, Strategy, Task, train
 from manyhands.clusters.simulated import own_work
 from manyhands.strategies import AllReduce, FedAvg
 
@@ -244,27 +244,22 @@ class NeverSteps(FedAvg):
         (Unrounded, "wire", "bf16"),
     ],
 )
-def test_an_ignored_training_option_is_named_in_the_record(kind, option, value, run):
-    assert ignored(run(kind(), **{option: value})) == [f"--{option.replace('_', '-')}"]
+def test_an_ignored_training_option_is_refused(kind, option, value, run, tmp_path):
+    with pytest.raises(RunError, match=f"ignores --{option.replace('_', '-')} "):
+        run(kind(), **{option: value})
+    assert [row["completed"] for row in RunView.read(tmp_path / "0").history] == [0]
 
 
-def ignored(view):
-    assert view.finished
-    return re.findall(r"the run records (\S+) [^\n]*? ignores it", "\n".join(view.warnings))
-
-
-def test_a_method_with_its_own_rate_has_the_same_result_with_the_option(run):
-    assert_same(run(OwnRate(), lr=0.3), run(OwnRate()), "test_loss")
-
-
-def test_a_mean_that_ignores_the_weights_of_losses_is_named(run):
+def test_a_mean_that_ignores_the_weights_of_losses_is_refused(run):
     task = Task(model=dense, loss=nn.CrossEntropyLoss(torch.tensor([1.0, 5.0])), **DATA)
-    assert ignored(run(type("Same", (AllReduce,), {})(), task, loss_mean="global", wire="bf16")) == []
-    assert ignored(run(Unrounded(), task, loss_mean="global")) == ["--loss-mean"]
+    assert run(type("Same", (AllReduce,), {})(), task, loss_mean="global", wire="bf16").finished
+    with pytest.raises(RunError, match="ignores --loss-mean global"):
+        run(Unrounded(), task, loss_mean="global")
 
 
-def test_real_processes_name_it_too(run):
-    assert ignored(run(ByHand(), optimizer="adamw", cluster="processes")) == ["--optimizer"]
+def test_real_processes_refuse_it_too(run):
+    with pytest.raises(RunError, match="ignores --optimizer adamw"):
+        run(ByHand(), optimizer="adamw", cluster="processes")
 
 
 class Stating(ByHand):
@@ -318,5 +313,4 @@ def test_a_first_round_that_only_initialises_the_model_needs_no_optimizer(run):
             inputs, _ = await node.load(node.whole_batch())
             return (received[0] / inputs.std() - received[0],)
 
-    view = run(Rescaling(), optimizer="adamw")
-    assert (view.history[-1]["samples"], ignored(view)) == (88, [])
+    assert run(Rescaling(), optimizer="adamw").history[-1]["samples"] == 88

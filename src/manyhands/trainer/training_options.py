@@ -5,10 +5,12 @@ what it uses (`WorkMeter.note_use`), and the run looks at all notes once its mod
 """
 
 from collections.abc import Container, Iterator
+from typing import NamedTuple
 
-from manyhands.optim.optimizers import SGD
+from manyhands.nodes.duties import OptionError
+from manyhands.optim.optimizers import SGD, FromTask
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.specification import Training
+from manyhands.trainer.specification import Specification, Training, usual_optimizer
 
 _CALLS = {
     "optimizer": "step with node.step, node.train or the optimizer of local_step",
@@ -22,29 +24,38 @@ _CALLS = {
 _OF_THE_RATE = ("lr", "schedule", "warm_up", "lr_scaling")
 
 
-def ignored_options(experiment: Experiment, used: Container[str]) -> Iterator[str]:
-    """Yield a warning for each option that was not ``used``.
+class _Option(NamedTuple):
+    name: str
+    value: object
+    is_chosen: bool
+    """false if the task or the strategy has brought it, so that you cannot remove it"""
 
-    That is no error, because a strategy may do the same in its own way, such as Adam's steps by hand.
-    """
+
+def check_training_options(experiment: Experiment, used: Container[str]) -> Iterator[str]:
+    """Raise OptionError if an option that you have chosen was not ``used``. Yield a warning for any other."""
     strategy = experiment.specification.strategy.name
-    for name, value in _options(experiment):
+    for name, value, is_chosen in _options(experiment):
         use = "lr" if name in _OF_THE_RATE else name
-        if name not in used and use not in used:
-            yield (
-                f"the run records --{name.replace('_', '-')} {value}, but {strategy} ignores it: {_CALLS[use]}. If "
-                f"your own code applies it, say so with node.applied({name!r})"
-            )
+        if name in used or use in used:
+            continue
+        flag = f"--{name.replace('_', '-')}"
+        remedy = f"{_CALLS[use]}. If your own code applies it, say so with node.applied({name!r})"
+        if is_chosen:
+            raise OptionError(f"{strategy} ignores {flag} {value}: remove the option, or {remedy}", option=flag)
+        yield f"the run records {flag} {value}, but {strategy} ignores it: {remedy}"
 
 
-def _options(experiment: Experiment) -> Iterator[tuple[str, object]]:
-    """Yield the options by which a run differs from plain SGD in float32 with the usual rate, and their values."""
+def _options(experiment: Experiment) -> Iterator[_Option]:
+    """Yield the options by which a run differs from plain SGD in float32 with the usual rate."""
     spec = experiment.specification
     plain, optimizer = Training(), spec.chosen_optimizer
+    usual = Specification(task=spec.task)  # a model can have its own defaults
+    is_of_task = isinstance(optimizer, FromTask)
     if optimizer != SGD():
-        yield "optimizer", optimizer
+        defaults = usual_optimizer(spec.task, spec.strategy, spec.mesh), FromTask()
+        yield _Option("optimizer", optimizer, optimizer not in defaults)
     if spec.chosen_lr != optimizer.default_lr:
-        yield "lr", spec.chosen_lr
+        yield _Option("lr", spec.chosen_lr, not is_of_task and spec.chosen_lr != usual.chosen_lr)
     names = ["schedule", "warm_up", "lr_scaling", "loss"]
     if spec.precision in ("bf16", "fp16"):
         names.append("precision")
@@ -54,4 +65,4 @@ def _options(experiment: Experiment) -> Iterator[tuple[str, object]]:
             names.append("loss_mean")
     for name in names:
         if (value := getattr(spec, name)) != getattr(plain, name):
-            yield name, value
+            yield _Option(name, value, value != getattr(usual, name))
