@@ -106,8 +106,12 @@ def lower(assign: Callable[[Any, str, Any], None] = setattr) -> None:
             assert value < getattr(modules[path], name), f"{path}.{name} is as low already"
             assign(modules[path], name, value)
     assign(loop, "buckets", partial(loop.buckets, first=BUCKET_BYTES, size=BUCKET_BYTES))
-    with_small_buckets = partial(ddp._pytorchs_class(), bucket_cap_mb=BUCKET_BYTES / 2**20)
-    assign(ddp, "_pytorchs_class", lambda: with_small_buckets)
+
+    class WithSmallBuckets(ddp._pytorchs_class()):
+        def __init__(self, module, **options):
+            super().__init__(module, **options | {"bucket_cap_mb": BUCKET_BYTES / 2**20})
+
+    assign(ddp, "_pytorchs_class", lambda: WithSmallBuckets)
     assign(pool, "serve", _serve)
 
 
