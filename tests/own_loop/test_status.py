@@ -170,7 +170,7 @@ def test_a_pace_has_only_steps_since_auto_has_changed_its_choice(change):
     assert {(*set(call.args[0]), call.args[1]) for call in status.tell.call_args_list} == {(1, 1)}
 
 
-def take_a_long_trial():
+def take_a_long_trial(steps):
     """Each step of the trial takes 3 s, and each later one 1 s."""
     clock = SimpleNamespace(seconds=0)
     os.environ["MANYHANDS_STATUS"] = "1e-9"
@@ -181,16 +181,20 @@ def take_a_long_trial():
     optimizer = torch.optim.SGD(model.parameters())
     with (
         patch.object(StatusLine, "tell", autospec=True, side_effect=StatusLine.tell) as tell,
-        distribute(model, optimizer, "auto", steps=30) as run,
+        distribute(model, optimizer, "auto", steps=steps, out="run") as run,
     ):
-        for step in range(1, 31):
+        for step in range(1, steps + 1):
             clock.seconds += 3 if step <= choosing.TRIAL_STEPS else 1
             take_step(run, optimizer, torch.ones(2, 4))
     return {call.args[2] for call in tell.call_args_list}
 
 
-def test_no_pace_has_the_steps_of_a_trial(tmp_path):
-    assert [host.result for host in on_hosts(tmp_path, take_a_long_trial)] == [{1}, {1}]
+@pytest.mark.parametrize("steps", [13, 30])
+def test_no_pace_has_the_steps_of_a_trial(steps, tmp_path):
+    assert [host.result for host in on_hosts(tmp_path, take_a_long_trial, steps)] == [{1}, {1}]
+    record = json.loads((tmp_path / "a/run/step.json").read_text())
+    assert record["pace"]["seconds"] == 1
+    assert record["steps"] >= steps - 4
 
 
 def test_a_wrong_interval_is_refused(monkeypatch):

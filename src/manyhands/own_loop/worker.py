@@ -229,7 +229,7 @@ class Worker:
         self.guard.after_step()
         if self.chooser:
             if self._step_timer and self.chooser.is_in_trial:
-                self._step_timer.forget_steps()
+                self._step_timer.restart_pace()
             self.chooser.after_step()
         if self.node.done == self.node.last_step:
             self.clock.stop()

@@ -86,7 +86,10 @@ class StepTimer(StepWatcher):
         self._strategy = node.strategy
         """that the `_costs` are of"""
         self._steps_before_strategy = self._plain_step = 0
-        self._forgets_steps = False
+        self._unsettled_steps = 0
+        """the steps up to the latest one of a trial, or of another strategy"""
+        self._settled_costs = 0
+        """how many of the latest `_costs` have come after those steps and a warm-up"""
         self._slowdown = PassSlowdown()
         self._refresh_at = 0.0
         """when the status needs the next record"""
@@ -114,29 +117,31 @@ class StepTimer(StepWatcher):
         if self._status and threading.current_thread() is self._thread:  # a script that hangs may hold tqdm's lock
             self._status.show(self._node.done, is_last=True)
 
-    def forget_steps(self) -> None:
-        """Leave out the steps so far, because they say nothing about the coming ones."""
-        self._forgets_steps = True
+    def restart_pace(self) -> None:
+        """Leave the steps so far out of the status line, because they say nothing about the coming ones."""
+        self._unsettled_steps = self._steps
+
+    @property
+    def _settled_steps(self) -> int:
+        return self._steps - self._unsettled_steps
 
     def after_step(self, step: StepView) -> None:
         if step.has_overflowed:
             return
-        node, is_last = self._node, step.number == self._node.last_step
+        node = self._node
         self._steps += 1
         if node.strategy is not self._strategy:
             self._strategy, self._steps_before_strategy = node.strategy, self._steps
-            self._slowdown = PassSlowdown()
-            self.forget_steps()
-        if self._forgets_steps:
-            self._forgets_steps = False
-            node.timer.later(lambda _: self._costs.clear())
-            self._plain_step = 0  # so that this step stays
+            self._slowdown, self._plain_step = PassSlowdown(), 0
+            self.restart_pace()
+            if len(self._costs) > FIRST_REFRESH:  # auto has followed the link
+                node.timer.later(lambda _: self._costs.clear())
         self.is_done = self._steps == MOST_STEPS and not self._status
         collectives = count_collectives() - node.booked_collectives if self._counts_collectives else 0
         round_trips = self._count_round_trips() if self._count_round_trips else collectives
         sums = _StepCosts(0, node.watch.now() / 1e9, collectives, round_trips, count_compilations())
-        was_plain = step.number == self._plain_step
-        node.timer.later(lambda _: self._book(step.number, sums, was_plain=was_plain))
+        was_plain, is_settled = step.number == self._plain_step, self._settled_steps > WARM_UP
+        node.timer.later(lambda _: self._book(step.number, sums, was_plain=was_plain, is_settled=is_settled))
         is_coded = self._status and bits_in_buckets(node.compressor.compression)
         if is_coded and is_plain(self._steps + 1 - self._steps_before_strategy):
             self._plain_step, node.compressor.codes_after_pass = step.number + 1, True
@@ -148,7 +153,7 @@ class StepTimer(StepWatcher):
                 node.timer.later(partial(self._book_gradients, gradients, end))
             self._gradients = {}
             self._refresh()
-        elif self._status and self._steps >= FIRST_REFRESH and (is_last or time.monotonic() >= self._refresh_at):
+        elif self._status and self._is_pace_due():
             self._refresh()
         if self._write and self._steps + 1 == self._watched_step:
             for parameter in self._parameters:
@@ -160,23 +165,34 @@ class StepTimer(StepWatcher):
     def _note_gradient(self, parameter: Tensor) -> None:
         self._gradients[id(parameter)] = self._node.timer.timestamp()
 
+    def _is_pace_due(self) -> bool:
+        if self._steps < FEWEST_STEPS:
+            return False
+        if self._settled_steps == FEWEST_STEPS or self._node.done == self._node.last_step:
+            return True
+        return self._steps >= FIRST_REFRESH and time.monotonic() >= self._refresh_at
+
     def _refresh(self) -> None:
         self._node.timer.catch_up()
-        if self._status and len(self._costs) >= FEWEST_STEPS:
+        if self._status:
             self._refresh_at = time.monotonic() + min(REFRESH, self._status.interval)
-            steps = self._after_warm_up()
-            seconds, hides_waits = [step.elapsed for step in steps], all(step.collectives for step in steps)
-            elapsed = fmean(seconds)
-            if bits_in_buckets(self._node.compressor.compression):
-                elapsed = pace_after_checks(seconds, self._steps - self._steps_before_strategy)
-            self._status.tell(self._usual_seconds(), elapsed, hides_waits=hides_waits)
-            self._status.show(self._node.done)
+            if self._settled_steps >= FEWEST_STEPS or self._node.done == self._node.last_step:
+                self._tell_pace(self._status)
         if self._write and self._parameters[0].is_cuda:
             kept = sum(tensor.nbytes for tensor in self._node.state.values() if tensor.is_cuda)
             self._memory = *memory_at_peak(self._parameters[0].device), kept
         self._write_record()
 
-    def _book(self, done: int, sums: _StepCosts, *, was_plain: bool) -> None:
+    def _tell_pace(self, status: StatusLine) -> None:
+        steps = self._after_warm_up()[-max(1, self._settled_costs) :]
+        seconds, hides_waits = [step.elapsed for step in steps], all(step.collectives for step in steps)
+        elapsed = fmean(seconds)
+        if bits_in_buckets(self._node.compressor.compression):
+            elapsed = pace_after_checks(seconds, self._steps - self._steps_before_strategy)
+        status.tell(self._usual_seconds(steps), elapsed, hides_waits=hides_waits)
+        status.show(self._node.done)
+
+    def _book(self, done: int, sums: _StepCosts, *, was_plain: bool, is_settled: bool) -> None:
         """Note the costs of a step. A scaler may have skipped some since the last call, or a checkpoint undone some."""
         sums = sums._replace(computing=self._node.account.ledger.compute / 1e9)
         (done_before, sums_before), self._booked = self._booked, (done, sums)
@@ -185,6 +201,7 @@ class StepTimer(StepWatcher):
         self._slowdown.note(costs.computing, was_plain=was_plain)
         if not was_plain:
             self._costs.append(costs)
+            self._settled_costs = self._settled_costs + 1 if is_settled else 0
 
     def _book_gradients(self, gradients: dict[int, Timestamp], end: Timestamp | None, now: Timestamp) -> None:
         moments = {key: timestamp.before(now) for key, timestamp in gradients.items()}
@@ -198,12 +215,11 @@ class StepTimer(StepWatcher):
         steps = list(self._costs)[max(WARM_UP, len(self._costs) // 10) :] or list(self._costs)
         return [step for step in steps if not step.compilations] or steps
 
-    def _usual_seconds(self) -> list[float]:
-        """Return for how long the steps would have computed without eden.
+    def _usual_seconds(self, steps: Sequence[_StepCosts]) -> list[float]:
+        """Return for how long these steps would have computed without eden.
 
         This leaves out the slowest steps, and those in which the script has waited.
         """
-        steps = self._after_warm_up()
         seconds = [step.computing for step in steps if not step.collectives] or [step.computing for step in steps]
         kept = max(1, len(seconds) - max(1, round(SLOWEST * len(seconds))))
         longest, slowdown = sorted(seconds)[kept - 1], self._slowdown.factor
@@ -212,7 +228,7 @@ class StepTimer(StepWatcher):
     def _write_record(self) -> None:
         if not (self._write and self._leads):
             return
-        seconds = self._usual_seconds()
+        seconds = self._usual_seconds(self._after_warm_up())
         means = [float(stretch.mean()) for stretch in np.array_split(seconds, min(STRETCHES, len(seconds)))]
         record: StepRecord = {
             "steps": len(seconds),
