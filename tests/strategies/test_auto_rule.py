@@ -1,6 +1,6 @@
 """The rule of auto, on a model of a million weights whose step takes 0.1 s."""
 
-from itertools import pairwise, product
+from itertools import product
 from statistics import geometric_mean
 
 import pytest
@@ -72,11 +72,13 @@ def test_an_unchanged_script_streams_only_if_compressed_gradients_are_clearly_wo
     assert unchanged(10, last_share=0.8).startswith("streaming-sgd")  # nothing hides a large embedding
 
 
-@pytest.mark.parametrize("workers", [8, 16, 64])
-def test_many_hosts_take_slices_and_spend_a_spare_link_on_the_way_back(workers):
+@pytest.mark.parametrize(
+    ("workers", "expected"),
+    [(8, ["eden:4", "eden:2,back=4", "eden:2"]), (16, ["eden:4", "eden:2"]), (64, ["eden:4", "eden:2"])],
+)
+def test_many_hosts_take_slices_and_spend_a_spare_link_on_more_bits(workers, expected):
     choices = dict.fromkeys(unchanged(link / 4, workers=workers).partition("=")[2] for link in range(4, 17))
-    assert ("eden:2,back=4", "eden:2") in pairwise(choices)
-    assert not any("gather" in choice for choice in choices)
+    assert list(choices) == expected
 
 
 def test_the_rule_counts_the_second_rounding_and_the_second_trip():
@@ -108,7 +110,7 @@ def test_many_workers_learn_as_little_as_in_the_search(text, measured):
 def test_the_last_tile_limits_the_step_of_a_small_model(text, measured):
     """The steps are those of the GPT of ``benchmarks/worth_script.py``, on its eight hosts."""
     sizes = [20608, 16384, 16448, 16448, 16384, 16448, 6272]
-    buckets = pack_buckets(sizes, [0.208, 0.178, 0.119, 0.089, 0.059, 0.001, 0], full=1)[:-1]
+    buckets = pack_buckets(sizes, [0.208, 0.178, 0.119, 0.089, 0.059, 0.001, 0], full=1)
     conditions = TrainingConditions(
         workers=8,
         step_seconds=0.41,

@@ -391,7 +391,8 @@ def _sliced(conditions: TrainingConditions, ddp: DdpConditions, eden: Eden) -> _
     both_ways = _message_bytes(conditions, eden.bits) + _message_bytes(conditions, back) + 2 * scales
     messages = 2 * buckets * owners / workers
     all_tiles = _after_backward_pass(ddp, _sending_to_all(conditions, both_ways / workers, messages))
-    last_tile_share = min(ddp.buckets[-1][0], tile / conditions.weights)
+    last_bucket_share = next((share for share, _ in reversed(ddp.buckets) if share), 0.0)
+    last_tile_share = min(last_bucket_share, tile / conditions.weights)
     last_tile = _sending_to_all(conditions, both_ways * last_tile_share, messages=2)
     work = (EDEN_WORK[eden.bits] + EDEN_WORK[back]) / 2 * (1 + SLICES_CODE_LIKE) / (1 + workers)
     return _CodedTraffic(max(all_tiles, last_tile) + 2 * conditions.latency, work * _eden_seconds(conditions), messages)
