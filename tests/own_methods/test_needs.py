@@ -315,7 +315,8 @@ def test_a_number_may_be_the_anchor_of_all_parameters(run):
         pulling = doing(lambda node, batch: node.train([batch], pull=0.5, anchor=anchor(node)), is_awaited=True)
         return run(pulling).history[-1]["test_loss"]
 
-    assert loss(lambda node: torch.tensor(0.0)) == loss(lambda node: torch.zeros_like(node.parameters))
+    plain = loss(lambda node: torch.full_like(node.parameters, 0.25))
+    assert loss(lambda node: torch.tensor(0.25)) == loss(lambda node: 0.25) == plain
 
 
 def test_unusual_calls_are_no_mistakes(run):

@@ -141,6 +141,12 @@ def train(node: Node, batches: Any, *, pull: Any = 0.0, anchor: Any = None, offs
             _vector(node, vector, node.layout.parameters, "parameters")
 
 
+def with_vectors(node: Node, options: dict[str, Any]) -> dict[str, Any]:
+    """Return the options of `train`, in which an anchor or an offset that is one number fills a vector."""
+    numbers = {name: options[name] for name in ("anchor", "offset") if _is_number(options.get(name))}
+    return options | {name: node.parameters.new_zeros(node.layout.parameters) + one for name, one in numbers.items()}
+
+
 @_checks()
 def average(node: Node, tensors: Any, weights: Any = None) -> None:
     _require(hasattr(tensors, "__getitem__") and not isinstance(tensors, Mapping), "a list of tensors", tensors)

@@ -32,7 +32,8 @@ class BatchSource:
     def _draw(self, sampler: Sampler, step: int | None) -> Batch:
         plan, epoch, number = self.timeline.plan, self.timeline.round_number, sampler.drawn
         step = number if step is None else step
-        place, places = step % self.timeline.steps_per_epoch, self.timeline.steps_per_epoch
+        places = self.timeline.steps_per_epoch
+        place = step % places
         ends_epoch = (step + 1) % plan.steps_per_epoch == 0
         indices = sampler.next_batch(plan.last_batch if ends_epoch else None)
         return Batch(indices, number, step, ends_epoch, actor=sampler.actor, epoch=epoch, place=place, places=places)

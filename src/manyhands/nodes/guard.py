@@ -14,7 +14,15 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from manyhands.nodes.arguments import CHECKS, RANKS, OddArgument, WrongArgument, assigned_weights, plain_ranks
+from manyhands.nodes.arguments import (
+    CHECKS,
+    RANKS,
+    OddArgument,
+    WrongArgument,
+    assigned_weights,
+    plain_ranks,
+    with_vectors,
+)
 from manyhands.nodes.node import Node
 from manyhands.utils.errors import RunError
 
@@ -66,6 +74,8 @@ def _checked(kind: type, name: str, *, is_awaited: bool) -> Any:
                 CHECKS[name](node, *arguments, **options)
         if name in RANKS and arguments:
             arguments = plain_ranks(arguments[0]), *arguments[1:]
+        if name == "train":
+            options = with_vectors(node, options)
         elif name in RANKS:
             options[RANKS[name]] = plain_ranks(options[RANKS[name]])
         start = partial(getattr(kind, name), node, *arguments, **options)
