@@ -1,5 +1,6 @@
 """The rule of auto, on a model of a million weights whose step takes 0.1 s."""
 
+from dataclasses import replace
 from itertools import product
 from statistics import geometric_mean
 
@@ -79,6 +80,23 @@ def test_an_unchanged_script_streams_only_if_compressed_gradients_are_clearly_wo
 def test_many_hosts_take_slices_and_spend_a_spare_link_on_more_bits(workers, expected):
     choices = dict.fromkeys(unchanged(link / 4, workers=workers).partition("=")[2] for link in range(4, 17))
     assert list(choices) == expected
+
+
+@pytest.mark.parametrize(("workers", "step", "bandwidth"), [(4, 0.336, 3.9e6), (8, 0.625, 2.57e6)])
+def test_four_bits_are_not_taken_on_a_link_that_they_would_nearly_fill(workers, step, bandwidth):
+    """Emulated hosts measured these. With four bits, they then had a sixth less throughput than with two."""
+    buckets = pack_buckets([1] * 8, [layer * step / 12 for layer in range(8)], full=1)
+    conditions = TrainingConditions(
+        workers=workers,
+        step_seconds=step,
+        bandwidth=bandwidth,
+        weights=10**6,
+        gradient_bytes=4 * 10**6,
+        eden_seconds=5e-3,
+        ddp=DdpConditions(buckets=buckets),
+    )
+    assert choose(conditions).strategy.endswith("eden:2")
+    assert choose(replace(conditions, bandwidth=2 * bandwidth)).strategy.endswith("eden:4")
 
 
 def test_the_rule_counts_the_second_rounding_and_the_second_trip():

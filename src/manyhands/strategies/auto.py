@@ -6,7 +6,7 @@ The constants of the outer steps and of the efficiencies are from ``benchmarks/w
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import product
 from math import cbrt, ceil, gcd, inf, isqrt, log, log2, sqrt
 from typing import NamedTuple
@@ -62,6 +62,9 @@ STREAMING_CROWD, DILOCO_CROWD = 4, 8
 """the workers beyond which each doubling costs more learning than the one before"""
 EDEN_WORK = {1: 0.9, 2: 1.0, 4: 1.4}
 """by bits: the processor's time for coding and sending, against that with two"""
+SLOWER_LINK = 2 / 3
+"""the share of the measured bandwidth with which four bits must still beat two. They learn only a little more, but
+lose much on a full link, and a short measurement overrates a link that allows bursts"""
 WORTH_TWO_MODELS = 1.15
 """the factor by which streaming SGD must raise the worth, before an unchanged script gets a second set of weights"""
 TOLERATED_LATENCY = 0.2
@@ -193,7 +196,8 @@ def choose(conditions: TrainingConditions) -> StrategyChoice:
     longest = (conditions.steps or ASSUMED_STEPS) // FEWEST_EXCHANGES
     choices = [every_step] if AllReduce.name in allowed else []
     if COMPRESSED in allowed:
-        choices += [_compressed(conditions, eden) for eden in _eden_choices(conditions.workers)]
+        codes = [eden for eden in _eden_choices(conditions.workers) if _has_spare_link(conditions, eden)]
+        choices += [_compressed(conditions, eden) for eden in codes]
     margin = WORTH_TWO_MODELS * (1 + min(conditions.latency / max(conditions.step_seconds, 1e-9), TOLERATED_LATENCY))
     least_worth = margin * max(choice.worth for choice in choices) if choices and conditions.ddp else 0
     prefers_diloco = conditions.optimizer_is_plain and conditions.workers <= FEW_WORKERS and DiLoCo.name in allowed
@@ -347,6 +351,14 @@ def _eden_choices(workers: int) -> Iterator[Eden]:
             yield Eden(bits, reduce="gather")
         if 2 * bits in VARIANCES and (finer := Eden(bits, back=2 * bits)).bits_back(workers):
             yield finer
+
+
+def _has_spare_link(conditions: TrainingConditions, eden: Eden) -> bool:
+    """Whether it has at most the usual bits, or would beat these on a slower link too."""
+    usual, slower = Eden(), replace(conditions, bandwidth=SLOWER_LINK * conditions.bandwidth)
+    if max(eden.bits, eden.bits_back(conditions.workers)) <= usual.bits:
+        return True
+    return _compressed(slower, eden).worth > _compressed(slower, usual).worth
 
 
 def _compressed(conditions: TrainingConditions, eden: Eden) -> StrategyChoice:
