@@ -74,10 +74,10 @@ def _checked(kind: type, name: str, *, is_awaited: bool) -> Any:
                 CHECKS[name](node, *arguments, **options)
         if name in RANKS and arguments:
             arguments = plain_ranks(arguments[0]), *arguments[1:]
-        if name == "train":
-            options = with_vectors(node, options)
         elif name in RANKS:
             options[RANKS[name]] = plain_ranks(options[RANKS[name]])
+        elif name == "train":
+            options = with_vectors(node, options)
         start = partial(getattr(kind, name), node, *arguments, **options)
         return node._unstarted.add(name, what, start) if is_awaited else start()
 
