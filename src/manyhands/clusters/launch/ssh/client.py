@@ -72,7 +72,9 @@ class SshClient:
             return _explain_ssh(host, complaints, last_line)
         other_python = "or name another Python with --python"
         if status in CANNOT_RUN:
-            return Obstacle(f"there is no Python at {self.python}", f"install manyhands at that path, {other_python}")
+            return Obstacle(
+                f"there is no Python at {self.python}", f"create the environment at that path, {other_python}"
+            )
         if missing := re.search(r"No module named '?([\w.]+)|Unknown option: -P", complaints):
             package = missing[1] or "manyhands"
             if package.startswith("manyhands."):
