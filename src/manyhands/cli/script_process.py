@@ -4,6 +4,7 @@ import json
 import os
 import sys
 from collections.abc import MutableMapping
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -44,6 +45,17 @@ def prepare() -> None:
     if place := Place.claim():
         last_words.record(place.folder, place.rank)
     after_import("torch", _patch_torch)
+    after_import("torch", partial(_watch_script, Place.read()))
+
+
+def _watch_script(place: Place | None) -> None:
+    """Protect the script's checkpoints. A process without a ``place`` is a helper that a rank has started."""
+    from manyhands.clusters.launch.script_files import FileRecorder, protect_saves
+    from manyhands.clusters.launch.script_steps import StepCounter
+
+    protect_saves(place and place.folder)
+    if place:
+        FileRecorder(place, StepCounter()).install()
 
 
 def _patch_torch() -> None:

@@ -32,6 +32,8 @@ class Place(NamedTuple):
     rank: int
     world: int
     hosts: int
+    start_folder: str = ""
+    """in which the script was started"""
 
     @classmethod
     def claim(cls) -> "Place | None":
@@ -48,6 +50,7 @@ class Place(NamedTuple):
             rank=int(variables["RANK"]),
             world=int(variables["WORLD_SIZE"]),
             hosts=int(variables["GROUP_WORLD_SIZE"]),
+            start_folder=os.getcwd(),
         )
         variables[PLACE] = json.dumps(place)
         return place

@@ -1,0 +1,29 @@
+"""Counts the steps of a launched script, whichever optimizers it has."""
+
+from collections.abc import Callable
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+
+class StepCounter:
+    """If several optimizers take turns, as in a GAN, one step of each counts as one step."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.on_first: Callable[[], None] = lambda: None
+        """a function to call at the end of the first step"""
+        self._optimizers: set[int] = set()
+        """the identities of those that have taken part in the last step"""
+        register_optimizer_step_post_hook(self._after_step)
+
+    def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if torch.compiler.is_compiling():  # a count would break the graph, or compile it again in each step
+            return
+        if not self.count:
+            self.count = 1
+            self.on_first()
+        elif id(optimizer) in self._optimizers:
+            self.count += 1
+            self._optimizers.clear()
+        self._optimizers.add(id(optimizer))
