@@ -18,35 +18,32 @@ OLD_PARAMETER = re.compile(r"\s``(\w+)`` is a deprecated name for ``\w+``\.")
 """how a docstring mentions a parameter that the page leaves out"""
 
 
-def with_entries(page: str, *, is_complete: bool = False) -> str:
+def with_entries(page: str) -> str:
     """The text of a page, with a new `entry` between each ``<!-- api PATH MEMBERS -->`` and ``<!-- end -->``."""
 
     def block(found: re.Match[str]) -> str:
         path, _, members = found[1].partition(" ")
-        return f"<!-- api {found[1]} -->\n{entry(path, members, is_complete=is_complete)}\n<!-- end -->"
+        return f"<!-- api {found[1]} -->\n{entry(path, members)}\n<!-- end -->"
 
     return re.sub(r"<!-- api (.*?) -->\n.*?<!-- end -->", block, page, flags=re.DOTALL)
 
 
-def entry(path: str, members: str = "", *, is_complete: bool = False) -> str:
+def entry(path: str, members: str = "") -> str:
     """The section of a function or class.
 
     ``members`` has the names of a class's members to describe, or ``*`` for all its own public ones that have a text.
-    The section and each member get the first paragraph of their docstring, or all paragraphs if the name ends in ``+``.
-    With ``is_complete``, all of them get all paragraphs.
     """
-    qualified = path.removesuffix("+")
-    thing, (module, _, name) = pkgutil.resolve_name(qualified), qualified.rpartition(".")
+    thing, (module, _, name) = pkgutil.resolve_name(path), path.rpartition(".")
     parts = [f"### `{name}`"]
     if inspect.isfunction(thing):
         call = fill(_call(name, thing), 100, subsequent_indent="    ", break_on_hyphens=False)
         parts.append(f"```python\n{call}\n```")
-    parts.append(_shown(inspect.getdoc(thing) or "", is_complete or path.endswith("+")))
+    parts.append(_shown(inspect.getdoc(thing) or ""))
     if name not in manyhands.__all__:
         parts.append(f"Import it from `{module}`.")
     if inspect.isclass(thing):
         names = _documented(thing) if members == "*" else members.split()
-        parts.append("\n".join(_member(thing, member, is_complete) for member in names))
+        parts.append("\n".join(_member(thing, member) for member in names))
     return re.sub(r"(?<!`)``(?!`)", "`", "\n\n".join(filter(None, parts)))
 
 
@@ -91,25 +88,13 @@ def _text(kind: type, name: str) -> str:
     return ""
 
 
-def _without_errors(docstring: str) -> str:
-    """Drop the sentences that begin with "Raises", because the page says once what all functions raise."""
-    sentence = r"(?:^|\s+)Raises\s(?:[^.]|\.(?=\S))*\."
-    paragraphs = []
-    for paragraph in docstring.split("\n\n"):
-        rest, dropped = re.subn(sentence, "", paragraph)
-        paragraphs.append(fill(rest.strip(), 116, break_on_hyphens=False) if dropped else paragraph)
-    return "\n\n".join(filter(None, paragraphs))
+def _shown(docstring: str) -> str:
+    """The whole docstring, except what it says about deprecated parameters."""
+    return OLD_PARAMETER.sub("", docstring)
 
 
-def _shown(docstring: str, is_complete: bool) -> str:
-    """The summary of a docstring, or all of it."""
-    text = _without_errors(OLD_PARAMETER.sub("", docstring))
-    return text if is_complete else text.partition("\n\n")[0]
-
-
-def _member(kind: type, listed: str, is_complete: bool) -> str:
-    name = listed.removesuffix("+")
-    text = _shown(_text(kind, name), is_complete or listed.endswith("+"))
+def _member(kind: type, name: str) -> str:
+    text = _shown(_text(kind, name))
     assert text, f"{kind.__name__} has no documented member {name}"
     head, member = name, getattr(kind, name, MISSING)
     if field := getattr(kind, "__dataclass_fields__", {}).get(name):

@@ -9,8 +9,6 @@ import re
 from collections import defaultdict
 from pathlib import Path
 
-import docstrings
-
 DOCS = Path(__file__).resolve().parent
 ROOT = DOCS.parent
 HOME, CONTENTS = ROOT / "README.md", DOCS / "index.md"
@@ -124,8 +122,6 @@ class Site:
             return Path(os.path.relpath(self._add(target), Path(address(file)).parent)).as_posix()
 
         text = file.read_text(encoding="utf-8")
-        if file == DOCS / "reference/api.md":
-            text = docstrings.with_entries(text, is_complete=True)
         text = LINKED_FILE.sub(relinked, text) + self._menus.get(file, "")
         if address(file).startswith(("notes/", "source/")):  # not in the menu
             return f"---\norphan: true\n---\n{text}"

@@ -12,14 +12,16 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import fields
 from functools import lru_cache
+from itertools import groupby
 from math import ceil
 from pathlib import Path
-from textwrap import fill
 
 import docstrings
+import option_reference
+from markup import bullets, table, wrapped
 
 from manyhands import Specification
-from manyhands.cli.main import GROUPS
+from manyhands.cli.main import COMMANDS
 from manyhands.lab import dry_run
 from manyhands.nodes.ledger import Ledger
 from manyhands.optim.optimizers import OPTIMIZERS
@@ -32,6 +34,7 @@ from manyhands.studies.reproduction_tables import misses, summary, verdict_count
 from manyhands.tasks.registry import outline_task
 from manyhands.trainer.networks import NETWORKS
 from manyhands.utils.config.options import Option, options_of
+from manyhands.utils.config.refusals import Refusal, refusals_of
 from manyhands.utils.errors import UserError
 
 DOCS = Path(__file__).parent
@@ -39,6 +42,8 @@ PAGES = [
     *sorted((DOCS / "reference/strategies").glob("*.md")),
     DOCS / "reference/api.md",
     DOCS / "reference/cli.md",
+    DOCS / "reference/commands.md",
+    DOCS / "reference/values.md",
     DOCS / "how-to/large-models.md",
     DOCS / "how-to/own-loop.md",
     DOCS / "evidence/method.md",
@@ -66,50 +71,16 @@ VARIANTS = {
     "fedavg": tuple(name for name, kind in STRATEGIES.items() if kind.unit == "round" and name != "fedavg"),
 }
 """the variants of a strategy, whose sections do not repeat what they share with it"""
-EXPLAINED = {"aggregation", "cohort", "compression", "privacy", "topology"}
-"""options whose values have a table of their own in the manual, so that a list of options does not repeat them"""
-WITHOUT_ROUNDS = ("cohort", "deadline", "over-selection", "bucket", "privacy", "secure")
-REFUSED = {
-    "ditto": ("privacy dp-sgd",),
-    "fedasync": WITHOUT_ROUNDS,
-    "fedbuff": WITHOUT_ROUNDS,
-    "fednova": ("privacy dp",),
-    "fedrep": ("privacy dp-sgd",),
-    "fedsgd": ("local-epochs", "local-steps"),
-    "moon": ("privacy dp-sgd",),
-}
-"""the options of `fedavg`, or single values of them, that a federated method refuses"""
-GUIDES = {
-    "compare": "how-to/studies.md",
-    "advise": "how-to/advise.md",
-    "train": "reference/cli.md#train",
-    "plan": "how-to/large-models.md#plan-a-training-on-gpus",
-    "launch": "how-to/two-machines.md",
-    "invite": "how-to/sites.md",
-    "join": "how-to/sites.md",
-    "nvflare": "how-to/sites.md#sites-over-nvflare",
-    "report": "how-to/reports.md",
-    "ui": "how-to/reports.md#the-live-page",
-    "evaluate": "how-to/use-the-model.md#predict-from-files",
-    "generate": "reference/task.md#language-models",
-    "export": "how-to/reports.md#tensorboard-mlflow-and-wb",
-    "predict": "how-to/advise.md#predict-without-training",
-    "retime": "reference/cli.md#retime-a-run",
-    "schedule": "how-to/large-models.md#pipeline-schedules",
-    "bench": "how-to/bench.md",
-    "calibrate": "how-to/multi-node.md#measure-your-network",
-    "validate": "evidence/predictions.md#step-times-on-cpus",
-    "reproduce": "evidence/reproductions.md",
-    "strategies": "reference/strategies/index.md",
-}
-"""where the manual explains a command"""
+PAGE_OF = {"diloco": "diloco.md", "local-sgd": "local-steps.md", "fedavg": "federated.md"}
+"""the pages of the strategies that have variants"""
 
 
 def facts(strategy: Strategy) -> str:
-    """Links to the paper, the source file, and the plain loop with which tests compare the strategy."""
+    """The tagline, and links to the paper, the source file, and the plain loop with which tests compare it."""
     source = Path("src", *type(strategy).__module__.split(".")).with_suffix(".py").as_posix()
     loop = f"references/{_reference(strategy.name).name}"
-    return f"[{strategy.paper}]({strategy.url}) · [source](../../../{source}) · [plain loop](../../../{loop})"
+    links = f"[{strategy.paper}]({strategy.url}) · [source](../../../{source}) · [plain loop](../../../{loop})"
+    return f"**{strategy.tagline}**\n\n{links}"
 
 
 def details(strategy: Strategy) -> str:
@@ -118,15 +89,22 @@ def details(strategy: Strategy) -> str:
     if deviation := _deviation(_reference(strategy.name)):
         items.append(f"**Not as in the paper:** {deviation}")
     items.append(f"**Traffic:** {_traffic(strategy)}")
-    options = list(_options(strategy))
-    if strategy.name in VARIANTS:  # a whole family shares these, so the page explains them
-        items += [f"{_with_default(option)}: {_about(option)}" for option in options]
-    elif options:
-        items.append(f"**Options:** {', '.join(map(_with_default, options))}.")
-    if strategy.name in REFUSED:
-        flags = [f"`--strategy.{option}`" for option in REFUSED[strategy.name]]
-        items.append(f"It refuses {listed(flags)}.")
-    return "\n".join(_wrapped(f"- {item}", indent="  ") for item in items)
+    items += [option_reference.option_entry(option, folder="../") for option in _options(strategy)]
+    if original := _original(strategy):
+        items.append(f"It also takes the options of [`{original.name}`]({PAGE_OF[original.name]}#{original.name}).")
+    items += _refusals(strategy)
+    return bullets(items)
+
+
+def _refusals(strategy: Strategy) -> Iterator[str]:
+    """A sentence for each reason for which the strategy refuses options or values."""
+    for reason, refusals in groupby(refusals_of(type(strategy)), key=lambda refusal: refusal.reason):
+        yield f"It refuses {listed(list(map(_refused, refusals)))}, because {reason}."
+
+
+def _refused(refusal: Refusal) -> str:
+    flag = f"`--strategy.{refusal.option.replace('_', '-')}`"
+    return flag if refusal.is_total else f"{refusal.values} for {flag}"
 
 
 def _traffic(strategy: Strategy) -> str:
@@ -164,27 +142,20 @@ def _options(strategy: Strategy) -> Iterator[Option]:
     for option in options_of(type(strategy), "strategy."):
         name = option.field.name
         is_inherited = name in inherited and inherited[name] == option.default
-        if is_inherited or (name == "compression" and strategy.compression.lossless):
-            continue
-        yield option
-
-
-def _with_default(option: Option) -> str:
-    """Return the option's flag, with its default if it has one."""
-    if str(option.default) and not isinstance(option.default, bool):
-        return f"`{option.flag}` (default `{option.default}`)"
-    return f"`{option.flag}`"
+        is_common = name == "compression" and strategy.compression.lossless
+        if option.is_offered and not (is_inherited or is_common):
+            yield option
 
 
 def held(_: Strategy) -> str:
     """What a worker holds and sends, depending on what is divided."""
-    lines = [_row(["strategy", "splits", *PURPOSES, "a worker sends"]), _row(["---"] * (3 + len(PURPOSES)))]
+    rows = []
     for name, what in HELD.items():
         ledgers = _divided(name)
         memory = max((ledger.memory for ledger in ledgers), key=lambda memory: sum(memory.values()))
         sizes = [size(memory[purpose]) for purpose in PURPOSES]
-        lines.append(_row([f"`{name}`", what, *sizes, size(_sent(ledgers))]))
-    return "\n".join(lines)
+        rows.append([f"`{name}`", what, *sizes, size(_sent(ledgers))])
+    return table(["strategy", "splits", *PURPOSES, "a worker sends"], rows)
 
 
 def _divided(strategy: str) -> list[Ledger]:
@@ -210,7 +181,7 @@ def references(_: Strategy) -> str:
     """How far the strategies' results are from those of their references."""
     measured = [_differences()[name] for name in STRATEGIES]
     settings, largest = sum(one["settings"] for one in measured), max(one["difference"] for one in measured)
-    return _wrapped(
+    return wrapped(
         f"Over {len(measured)} strategies and {settings} settings, the largest relative difference of the final "
         f"weights is **{_power(largest)}**."
     )
@@ -245,12 +216,12 @@ def _power(number: float) -> str:
 
 def verdicts(_: Strategy) -> str:
     """How many published numbers have each verdict."""
-    return _wrapped(summary(reproduction.reproductions(), reproduction.last_results()))
+    return wrapped(summary(reproduction.reproductions(), reproduction.last_results()))
 
 
 def rule(_: Strategy) -> str:
     """What each verdict means."""
-    return "\n".join(_wrapped(f"- {line}", indent="  ") for line in reproduction.RULE)
+    return bullets(reproduction.RULE)
 
 
 def reproductions(_: Strategy) -> str:
@@ -263,13 +234,13 @@ def reproductions(_: Strategy) -> str:
         effort = f"{published.takes}, {seeds} seeds" if seeds > 1 else published.takes
         counts = ", ".join(verdict_counts(published, last))
         rows.append([f"[{study.title}]({published.url})", f"`{arguments}` ({effort})", counts])
-    return _table(["study", "`manyhands reproduce …`", "verdicts"], rows)
+    return table(["study", "`manyhands reproduce …`", "verdicts"], rows)
 
 
 def reasons(_: Strategy) -> str:
     """Why a study misses its published numbers, or has no result."""
-    return "\n".join(
-        _wrapped(f"- `{name}`: {study.published.reason}", indent="  ")
+    return bullets(
+        f"`{name}`: {study.published.reason}"
         for name, study in reproduction.reproductions().items()
         if study.published.reason
     )
@@ -284,29 +255,30 @@ def missed(_: Strategy) -> str:
         if not study.published.unknown_settings
         for row in misses(study.published, results.get(name))
     ]
-    return _table(["study", "number", "published", "ours", "verdict"], rows)
+    return table(["study", "number", "published", "ours", "verdict"], rows)
 
 
 def commands(_: Strategy) -> str:
-    """All commands in the groups of ``manyhands --help``, with links to their guides."""
-    lines = []
-    for title, group in GROUPS.items():
-        links = [f"[`{name}`](../{GUIDES[name]})" if name in GUIDES else f"`{name}`" for name in group]
-        lines.append(_wrapped(f"- {title.capitalize()}: {', '.join(links)}", indent="  "))
-    return "\n".join(lines)
+    """All commands in the order of ``manyhands --help``, with links to their sections."""
+    sections = {words[0]: "-".join(words) for words in reversed(list(option_reference.command_lines()))}
+    rows = [[f"[`{name}`](#manyhands-{sections[name]})", about] for name, about in COMMANDS.items()]
+    return table(["command", "what it answers or does"], rows)
+
+
+def options(_: Strategy) -> str:
+    """All options of all commands."""
+    return option_reference.all_commands()
+
+
+def values(_: Strategy) -> str:
+    """All values that have a name, such as the partitions and the optimizers."""
+    return option_reference.all_values()
 
 
 def networks(_: Strategy) -> str:
     """The networks that have a name."""
     rows = [[f"`{kind.name}`", kind.bandwidth, kind.latency] for kind in NETWORKS.values()]
-    return _table(["name", "bandwidth", "latency"], rows)
-
-
-def _about(option: Option) -> str:
-    """The help of an option, without a list of values that the manual has elsewhere."""
-    if option.field.name in EXPLAINED:
-        return option.help.removesuffix(": " + ": ".join(option.usages))
-    return option.help
+    return table(["name", "bandwidth", "latency"], rows)
 
 
 def capabilities(_: Strategy) -> str:
@@ -324,7 +296,7 @@ def capabilities(_: Strategy) -> str:
     for text in (*names, "all-reduce:compression=powersgd:2", "all-reduce:combine=adasum"):
         strategy = parse_strategy(f"{text}:period=50" if hasattr(parse_strategy(text), "period") else text)
         rows.setdefault(tuple(_accepts(strategy, usage) for usage in usages.values()), []).append(f"`{text}`")
-    return _table(["strategies", *usages], [[", ".join(texts), *answers] for answers, texts in rows.items()])
+    return table(["strategies", *usages], [[", ".join(texts), *answers] for answers, texts in rows.items()])
 
 
 def _accepts(strategy: Strategy, usage: Usage) -> str:
@@ -337,7 +309,7 @@ def _accepts(strategy: Strategy, usage: Usage) -> str:
 
 def symbols(_: Strategy) -> str:
     """The meaning of the symbols in all formulas."""
-    return _table(["symbol", "meaning"], formula.SYMBOLS.items())
+    return table(["symbol", "meaning"], formula.SYMBOLS.items())
 
 
 BLOCKS: dict[str, Callable[[Strategy], str]] = {
@@ -345,6 +317,7 @@ BLOCKS: dict[str, Callable[[Strategy], str]] = {
     for block in (
         *(facts, details, held, symbols, references),
         *(verdicts, rule, reproductions, reasons, missed, commands, networks, capabilities),
+        *(options, values),
     )
 }
 
@@ -360,21 +333,6 @@ def updated(page: Path) -> str:
 
     text = docstrings.with_entries(text)
     return re.sub(rf"<!-- ({'|'.join(BLOCKS)}) -->\n.*?<!-- end -->", block, text, flags=re.DOTALL)
-
-
-def _wrapped(words: str, indent: str = "") -> str:
-    """A paragraph in lines of 120 columns, which never break within code."""
-    unbreakable = re.sub("`.*?`", lambda code: code[0].replace(" ", "\0"), words)
-    lines = fill(unbreakable, 120, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
-    return lines.replace("\0", " ")
-
-
-def _table(header: Sequence[str], rows: Iterable[Iterable[str]]) -> str:
-    return "\n".join(map(_row, [header, ["---"] * len(header), *rows]))
-
-
-def _row(cells: Iterable[str]) -> str:
-    return f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |"
 
 
 if __name__ == "__main__":

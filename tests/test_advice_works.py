@@ -65,7 +65,7 @@ train --strategy pipeline --task mnist-mini/mlp --workers 7 | use --workers | --
 train --strategy pipeline | with more blocks | --task mnist-mini/mlp
 train --strategy zero --strategy.stage 1 --strategy.overlap | use --strategy.stage 2 or 3 | --strategy.stage 2
 train --strategy zero --optimizer lamb | use sgd or adamw | --optimizer adamw
-train --strategy zero --strategy.compression int8 | remove --strategy.compression | --strategy.compression -
+train --strategy zero --strategy.compression int8 | remove it | --strategy.compression -
 train --strategy tensor-parallel --lora rank=1 | use zero or pipeline | --strategy zero
 train --strategy tensor-parallel --workers 3 --task addition/gpt:layers=1 | a number that divides 4 | --workers 2
 train --sequence-parallel --task addition/llama:layers=1 | add --mesh tensor=2 | --mesh tensor=2

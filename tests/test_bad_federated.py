@@ -51,9 +51,9 @@ REPLIES = {
     "--strategy.secure --strategy.aggregation krum:1": "the sum of the replies, but krum:1 needs each",
     "--strategy.secure --strategy.compression sign": "--strategy.secure does not work with compression: remove",
     "--strategy.secure --workers 1": "--strategy.secure needs at least 2 clients per round",
-    "--strategy fedasync --strategy.secure": "use fedavg, not fedasync",
-    "--strategy fedbuff --strategy.secure": "--strategy.secure needs rounds in which all clients start together",
-    "--strategy fedbuff --strategy.privacy dp:1,1": "use fedavg, not fedbuff",
+    "--strategy fedasync --strategy.secure": "remove it, or use fedavg",
+    "--strategy fedbuff --strategy.secure": "this option needs rounds in which all clients start together",
+    "--strategy fedbuff --strategy.privacy dp:1,1": "fedbuff cannot use --strategy.privacy",
     "--strategy parameter-server --strategy.aggregation median --strategy.consistency async": "sync or ssp:BOUND",
     "--strategy parameter-server --strategy.aggregation krum:1 --strategy.servers 2": "use --strategy.servers 1",
     "--faults sabotage": "unknown fault 'sabotage': choose from label-flip:SHARE",
@@ -84,17 +84,17 @@ def test_predict_says_which_strategy_cannot_be_and_why(refused: Refused) -> None
 
 METHODS = {
     "--strategy fedper --strategy.layers 2": "is more than the number of linear layers in the model (1)",
-    "--strategy fedper --strategy.compression powersgd:1": "fedper cannot use powersgd:1: it compresses whole layers",
+    "--strategy fedper --strategy.compression powersgd:1": "powersgd:1, because its clients keep some of the layers",
     "--strategy fedavg --strategy.local-steps 3": "fedavg with --strategy.local-steps needs --rounds",
     "--strategy fedopt --strategy.server-optimizer adamw": "unknown server optimizer 'adamw': choose from sgd, adagrad",
     "--strategy fedopt --strategy.server-optimizer adam:lr=0": "lr must be above 0, not 0",
     "--strategy fedbuff --strategy.staleness old": "unknown staleness 'old': choose from constant, polynomial, hinge",
-    "--strategy fedasync --strategy.deadline 3s": "fedasync never waits for slow clients",
-    "--strategy fedasync --strategy.cohort weighted": "do not use --strategy.cohort",
+    "--strategy fedasync --strategy.deadline 3s": "it never waits for slow clients",
+    "--strategy fedasync --strategy.cohort weighted": "cannot use --strategy.cohort",
     "--strategy fedasync --strategy.aggregation krum:1": "at least 5 clients, but gets only 1",
     "--strategy fedbuff --strategy.aggregation krum:1 --strategy.buffer 4": "at least 5 clients, but gets only 4",
-    "--strategy fednova --strategy.privacy dp:1,1": "fednova does not work with --strategy.privacy",
-    "--strategy fedsgd --strategy.local-epochs 2": "fedsgd takes no local steps, only one gradient",
+    "--strategy fednova --strategy.privacy dp:1,1": "fednova cannot use --strategy.privacy",
+    "--strategy fedsgd --strategy.local-epochs 2": "it takes no local steps, only one gradient",
 }
 """the methods' own options"""
 

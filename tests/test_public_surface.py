@@ -64,7 +64,7 @@ def test_new_public_names_are_pinned(package: str) -> None:
 
 @pytest.mark.parametrize(
     ("key", "most"),
-    [("manyhands:Node", 90), ("manyhands:Strategy", 35), ("manyhands.strategies.federated:Federated", 70)],
+    [("manyhands:Node", 90), ("manyhands:Strategy", 37), ("manyhands.strategies.federated:Federated", 72)],
 )
 def test_a_new_member_of_the_core_is_on_the_api_page(key: str, most: int) -> None:
     page = (FILE.parent.parent / "docs/reference/api.md").read_text(encoding="utf-8")
@@ -72,7 +72,7 @@ def test_a_new_member_of_the_core_is_on_the_api_page(key: str, most: int) -> Non
     for base in (key, "manyhands:Strategy") if issubclass(kind, manyhands.Strategy) else (key,):
         listed = re.search(rf"<!-- api {base.replace(':', '.')} (.*?)-->", page, re.DOTALL)
         assert listed
-        known |= {*listed[1].replace("+", "").split(), *UNDOCUMENTED[base].split()}
+        known |= {*listed[1].split(), *UNDOCUMENTED[base].split()}
     assert not members(kind) - known, "begin their names with an underscore, or add them to docs/reference/api.md"
     assert len(members(kind)) <= most
 

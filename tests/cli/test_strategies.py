@@ -16,18 +16,28 @@ def options_of(strategy: type[Strategy]) -> list[str]:
     return [option.name for option in fields(strategy)]
 
 
-def test_every_strategy_has_its_line_paper_and_options(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_list_has_one_line_for_each_strategy(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["strategies"]) == 0
+    lines = capsys.readouterr().out.partition("\n\n")[0].splitlines()
+    assert max(map(len, lines)) <= 80
+    assert [line.split()[0] for line in lines] == list(STRATEGIES)
+    assert len({line.split(maxsplit=1)[1] for line in lines}) == len(STRATEGIES), "each needs a tagline of its own"
+
+
+def test_a_named_strategy_has_its_paper_traffic_and_options(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["strategies", "fedbuff"]) == 0
     out = capsys.readouterr().out
     assert max(map(len, out.splitlines())) <= 80
-    *parts, legend = out.split("\n\n")
-    assert [part.splitlines()[0] for part in parts] == list(STRATEGIES)
-    for part, strategy in zip(parts, STRATEGIES.values(), strict=True):
-        assert strategy.paper in " ".join(part.split())
-        assert strategy.url in part
-        assert f" a worker sends {str(strategy().sends).partition(';')[0]}" in " ".join(part.split())
-        assert all(f"--strategy.{option.replace('_', '-')}" in part for option in options_of(strategy))
-    assert [line.split()[0] for line in legend.splitlines()[1:] if line[2] != " "] == list(SYMBOLS)
+    words = " ".join(out.split())
+    assert STRATEGIES["fedbuff"].paper in words
+    assert "A worker sends P per round; the server sends n · P per round. n number of workers P bytes" in words
+    assert "--strategy.buffer N updates per server step (K in the paper, which uses 10) (default: 4)" in words
+    assert "--strategy.deadline" not in out
+
+
+def test_an_unknown_name_is_an_error(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["strategies", "gosip"]) == 2
+    assert "perhaps you meant gossip" in capsys.readouterr().err
 
 
 def test_json_tells_defaults_that_can_be_read_back(capsys: pytest.CaptureFixture[str]) -> None:

@@ -27,20 +27,13 @@ def test_a_section_shows_calls_and_defaults() -> None:
     assert "- `rounds()`" in entry("manyhands.Node", "rounds")
 
 
-def test_a_section_has_summaries_unless_it_asks_for_more() -> None:
-    assert "anchor‖" not in entry("manyhands.Node", "train")
-    assert "anchor‖" in entry("manyhands.Node", "train+")
-    assert "Raises" not in entry("manyhands.load_task+")
-    assert entry("manyhands.load_task+").endswith("its own augmentation.")
-    assert entry("manyhands.load_task").endswith("downloaded first.")
-
-
-def test_a_complete_section_has_all_paragraphs() -> None:
-    assert entry("manyhands.Node", "train", is_complete=True) == entry("manyhands.Node+", "train+")
+def test_a_section_has_the_whole_docstring() -> None:
+    assert "anchor‖" in entry("manyhands.Node", "train")
+    assert "Raises UserError" in entry("manyhands.train")
 
 
 def test_a_section_leaves_out_deprecated_parameters() -> None:
-    section = entry("manyhands.train+")
+    section = entry("manyhands.train")
     assert "pool=None" in section
     assert "fleet" not in section
 

@@ -120,12 +120,12 @@ def test_details_have_the_traffic_and_only_the_options_that_differ_from_fedavg()
     assert details.startswith("- **Not as in the paper:** the server always scales")
     assert "a worker sends `C · (P + 4)` bytes per round, and the server sends `n · C · P` bytes per round" in details
     assert re.findall(r"--strategy\.([\w-]+)", details) == ["mu", "privacy"]
-    assert details.endswith("It refuses `--strategy.privacy dp`.")
+    assert "- It refuses dp for `--strategy.privacy`, because clients also send" in details
 
 
 def test_details_of_a_variant_have_only_the_defaults_that_differ() -> None:
     details = tables.details(STRATEGIES["noloco"]())
-    assert re.findall(r"--strategy\.([\w-]+)", details) == ["outer-momentum"]
+    assert re.findall(r"--strategy\.([\w-]+)", details) == ["outer-momentum", "compression"]
     assert "the same as with `fedavg`" in tables.details(STRATEGIES["fedprox"]())
 
 

@@ -169,12 +169,12 @@ REFUSED: list[tuple[Any, dict[str, Any], str]] = [
     (Scaffold, {"server_lr": 0}, "--strategy.server-lr of scaffold must be above 0, not 0"),
     (FedDyn, {"alpha": 0}, "--strategy.alpha of feddyn must be above 0, not 0"),
     (FedAsync, {"alpha": 1.1}, r"--strategy.alpha of fedasync must be above 0 and at most 1, not 1.1"),
-    (FedAsync, {"deadline": "3s"}, "fedasync never waits for slow clients: do not use --strategy.deadline"),
-    (FedBuff, {"over_selection": 0.3}, "fedbuff never waits for slow clients: do not use --strategy.deadline"),
+    (FedAsync, {"deadline": "3s"}, "fedasync cannot use --strategy.deadline, because it never waits for slow clients"),
+    (FedBuff, {"over_selection": 0.3}, "fedbuff cannot use --strategy.over-selection, because it never waits"),
     (FedBuff, {"buffer": 0}, "--strategy.buffer of fedbuff must be at least 1, not 0"),
     (FedPer, {"layers": -1}, "--strategy.layers of fedper must be at least 0, not -1"),
-    (FedSGD, {"local_epochs": 2}, "fedsgd takes no local steps, only one gradient over all of a client's samples"),
-    (FedSGD, {"local_steps": 2}, "fedsgd takes no local steps"),
+    (FedSGD, {"local_epochs": 2}, "it takes no local steps, only one gradient over all of a client's samples"),
+    (FedSGD, {"local_steps": 2}, "fedsgd cannot use --strategy.local-steps"),
     (FedAvg, {"local_steps": -2}, "--strategy.local-steps of fedavg must be from 0 to 10,000,000, not -2"),
     (ServerSGD, {"lr": 0}, "lr must be above 0, not 0"),
     (ServerAdam, {"beta2": 1}, "beta2 must be at least 0 and below 1, not 1"),
@@ -196,7 +196,7 @@ def test_fedper_refuses_more_layers_than_the_model_has() -> None:
 
 
 def test_personal_layers_do_not_work_with_layerwise_compression() -> None:
-    with pytest.raises(UserError, match="fedbn cannot use powersgd:2: it compresses whole layers"):
+    with pytest.raises(UserError, match="powersgd:2, because its clients keep some of the layers"):
         parse_strategy("fedbn:compression=powersgd:2")
 
 
@@ -241,7 +241,7 @@ def test_a_parameter_server_has_new_buckets_in_each_step(servers: int, tmp_path:
         ("fedavg:bucket=2", "needs a robust aggregation, not mean"),
         ("fedavg:bucket=8,aggregation=median", "averages all 8 replies"),
         ("parameter-server:bucket=2,consistency=async", "needs a robust aggregation, not uniform"),
-        ("fedbuff:bucket=2,aggregation=median", "do not use it with fedbuff"),
+        ("fedbuff:bucket=2,aggregation=median", "fedbuff cannot use --strategy.bucket"),
         ("fedavg:bucket=2,aggregation=krum:1", "at least 5 clients, but gets only 4"),
     ],
 )

@@ -148,8 +148,14 @@ def test_what_the_bound_would_not_cover_is_refused():
     with pytest.raises(UserError, match="computes the gradients itself"):
         lab.prepare(private(), task(update=update, optimizer=lambda model: torch.optim.SGD(model.parameters())))
     for name in ("ditto", "moon", "fedrep", "fedasync"):
-        with pytest.raises(UserError, match=f"cannot count the steps of {name}"):
+        with pytest.raises(UserError, match=f"{name} cannot use --strategy.privacy"):
             lab.prepare(private(name), task())
+
+    class Variant(STRATEGIES["fedavg"]):
+        pass
+
+    with pytest.raises(UserError, match="cannot count the steps of variant"):
+        lab.prepare(replace(private(), strategy=Variant(privacy=RecordPrivacy(3))), task())
 
 
 def test_a_run_with_dropout_resumes_bit_for_bit(tmp_path):

@@ -30,13 +30,13 @@ class Invite:
     examples = ("manyhands invite north south --host hub.example.org",)
 
     names: tuple[str, ...] = field(default=(), metadata=POSITIONAL)
-    """of the sites"""
+    """the names of the sites"""
     host: str = ""
     """name or IP address at which the sites reach the server; default: that of the last invitation, or localhost"""
     port: Annotated[int, Bounds(least=1, most=65535)] | None = None
-    """its port; default: that of the last invitation, or 8473"""
+    """the server's port; default: that of the last invitation, or 8473"""
     days: Annotated[float, Bounds(above=0, most=3650)] = 30.0
-    """after which the invitations expire"""
+    """number of days after which the invitations expire"""
     revoke: bool = False
     """end the invitations of these sites, also in a run that is under way"""
     keys: Path = Path(Sites.keys)

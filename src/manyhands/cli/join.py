@@ -39,9 +39,9 @@ class Join:
     code: tuple[str, ...] = ()
     """classes of your own that the run may use, such as its strategy, each as FILE.py:NAME"""
     host: str = ""
-    """of the server, if it is not the one in the invitation"""
+    """name or address of the server, if it is not the one in the invitation"""
     port: Port = 0
-    """of the server, if it is not the one in the invitation"""
+    """port of the server, if it is not the one in the invitation"""
     data_dir: DataDir = None
     json: AsJson = False
     quiet: bool = False

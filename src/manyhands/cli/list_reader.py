@@ -62,6 +62,15 @@ class ListReader(Reader):
         for kind in dict.fromkeys(shown):
             title = f"{option.name} options ({kind.name})"
             self._add_member(self._parser.add_argument_group(title, first_line(kind)), option.name, kind)
+        for kind in shown:
+            self._add_refused(option.name, kind)
+
+    def _add_refused(self, axis: str, kind: type[Any]) -> None:
+        """Read the options that no named member offers, so that the error can give the reason."""
+        for option in options_of(kind, f"{axis}."):
+            if not option.is_offered and option.flag not in self.flags:
+                self._of_members.add(option.flag)
+                self._add_list(None, option, arguments_for(option, option.takes))
 
     def _add_member(self, group: Any, axis: str, kind: type[Any], skip: Sequence[type[Any]] = ()) -> None:
         """``skip``: members whose options are added later."""
@@ -72,7 +81,7 @@ class ListReader(Reader):
         if issubclass(kind, Simulated):
             options += [option for option in options_of(Processes, f"{axis}.") if option.field.name == "network"]
         for option in options:
-            if option.flag not in self.flags and option.flag not in later:
+            if option.is_offered and option.flag not in self.flags and option.flag not in later:
                 self._of_members.add(option.flag)
                 about = {"help": f"network to train on: {NETWORK}"} if option.flag == "--cluster.network" else {}
                 self._add_list(group, option, arguments_for(option, option.takes) | about)

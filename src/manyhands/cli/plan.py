@@ -69,7 +69,7 @@ class PlanOptions:
     """the cross-entropy keeps 12, 6 or no bytes for each logit; default: fused, chunked with --lora or --weights bf16,
     plain with --kernels eager, or as the task has it"""
     memory_format: MemoryFormat | None = None
-    """of the images in convolutions; default: channels-last, with a range that covers both"""
+    """memory layout of the images in convolutions; default: channels-last, with a range that covers both"""
     layout: str = ""
     """one plan instead of a search, e.g. data=64,zero=3,micro-batch=8,recompute=full; also tensor, pipeline, chunks,
     precision (mixed, tf32, fp32) and outer"""

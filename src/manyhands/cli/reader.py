@@ -203,18 +203,32 @@ def _of_cluster(kind: type[Any], values: dict[str, Any], network: str | None, fl
 
 def arguments_for(option: Option, word: str) -> dict[str, Any]:
     """What argparse must know about an option; ``word`` stands for the value in the help."""
+    choices = ""
+    if option.kind is bool:
+        arguments: dict[str, Any] = {"action": "store_const", "const": not option.default}
+    else:
+        word = word.removesuffix(" ...")
+        if len(word) > WIDEST_CHOICES:
+            choices = word.replace("|", ", ")
+            word = singular(option.name.removeprefix(option.prefix)).upper()
+        arguments = {"nargs": "*" if is_list(option.kind) else None, "metavar": word}
+    # The parser also reads a refused option, so that the error can give the reason.
+    about = explanation(option, choices).replace("%", "%%") if option.is_offered else SUPPRESS
+    return arguments | {"dest": option.name, "help": about}
+
+
+def explanation(option: Option, choices: str = "") -> str:
+    """Return what the help says about an option: its meaning, any ``choices``, refused values, and its default."""
     about, default = option.help, option.default
     if option.kind is bool:
-        about = f"do not {about}" if default else about
-        arguments: dict[str, Any] = {"action": "store_const", "const": not default}
-    else:
-        if len(word) > WIDEST_CHOICES:
-            about = f"{about}: {word.removesuffix(' ...').replace('|', ', ')}"
-            word = singular(option.name.removeprefix(option.prefix)).upper()
-        if default not in (None, (), ""):
-            about += f" (default: {' '.join(map(str, default)) if isinstance(default, tuple) else default})"
-        arguments = {"nargs": "*" if is_list(option.kind) else None, "metavar": word.removesuffix(" ...")}
-    return arguments | {"dest": option.name, "help": about.replace("%", "%%")}
+        return f"do not {about}" if default else about
+    if choices:
+        has_several_clauses = "; " in about or ". " in about
+        about += f". The choices are: {choices}" if has_several_clauses else f": {choices}"
+    about += option.restriction
+    if default in (None, ()) or not str(default).strip():
+        return about
+    return f"{about} (default: {' '.join(map(str, default)) if isinstance(default, tuple) else default})"
 
 
 def _read(option: Option, label: str, given: Mapping[str, Any]) -> Any:
@@ -239,7 +253,7 @@ def _owners(axis: str, option: str) -> list[str]:
     """The strategies, clusters or optimizers that have an option; ``axis`` is a flag such as ``--cluster``."""
     families: dict[str, Family[Any]] = {"--strategy": STRATEGIES, "--cluster": CLUSTERS, "--optimizer": OPTIMIZERS}
     members = families[axis].items() if axis in families else ()
-    return [name for name, kind in members if option.replace("-", "_") in (field.name for field in fields(kind))]
+    return [name for name, kind in members if any(own.name == option and own.is_offered for own in options_of(kind))]
 
 
 def _unknown(word: str, flags: Iterable[str]) -> str:

@@ -1,20 +1,23 @@
-"""``manyhands strategies``: every registered strategy with its paper and options, or the check of your own."""
+"""``manyhands strategies``: the list of all strategies, the details of some, or the check of your own."""
 
 import json
+import re
 from collections.abc import Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from typing import Any
 
-from manyhands.cli.flags import AsJson, parse
+from manyhands.cli.flags import POSITIONAL, AsJson, parse
+from manyhands.cli.reader import explanation
 from manyhands.runs.format import ExerciseName
 from manyhands.strategies import STRATEGIES, Strategy
 from manyhands.strategies.formula import SYMBOLS
 from manyhands.trainer.traits import traits_of
-from manyhands.utils.config.options import options_of
+from manyhands.utils.config.options import Option, options_of
+from manyhands.utils.config.refusals import refusals_of
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.terminal import wrapped
 
-DESCRIPTION = """List the strategies: what the workers do, the paper, and the options with their defaults.
+DESCRIPTION = """List the strategies, one line each. If you name some, show their papers, traffic and options.
 
 --check tries your own strategy on a tiny task instead. The exit status is 0 if it passes, 1 if it fails, and 2 if the
 command is wrong or the file is missing."""
@@ -27,8 +30,10 @@ COMMON = {option.name for option in fields(Strategy)}
 class Strategies:
     """The options of ``manyhands strategies``."""
 
-    examples = ("manyhands strategies --quiet", "manyhands strategies --check ring.py:Ring --exercise ring")
+    examples = ("manyhands strategies gossip", "manyhands strategies --check ring.py:Ring --exercise ring")
 
+    names: tuple[str, ...] = field(default=(), metadata=POSITIONAL)
+    """strategies to describe in detail"""
     check: str | None = None
     """check this strategy, such as FILE.py:NAME"""
     exercise: ExerciseName | None = None
@@ -41,17 +46,21 @@ class Strategies:
 def run(argv: Sequence[str]) -> int:
     options = parse(Strategies, argv, "manyhands strategies", DESCRIPTION)
     if options.check is not None:
+        if options.names:
+            raise UserError(f"--check tries only one strategy: remove {options.names[0]}")
         return _check(options.check, options)
     if options.exercise:
         raise UserError("--exercise needs your solution: add --check FILE.py:NAME")
-    if options.quiet and not options.json:
-        print("\n".join(STRATEGIES))
-        return 0
-    facts = [_facts(strategy) for strategy in STRATEGIES.values()]
+    named = [STRATEGIES.member_in(name, "strategy") for name in options.names]
+    shown = named or list(STRATEGIES.values())
     if options.json:
-        print(json.dumps({"strategies": facts, "symbols": SYMBOLS}, ensure_ascii=False))
+        print(json.dumps({"strategies": list(map(_facts, shown)), "symbols": SYMBOLS}, ensure_ascii=False))
+    elif options.quiet:
+        print("\n".join(strategy.name for strategy in shown))
+    elif named:
+        print("\n\n".join(map(_details, named)))
     else:
-        print("\n\n".join([*map(_text, facts), _legend()]))
+        print(_listing(shown))
     return 0
 
 
@@ -76,22 +85,45 @@ def _facts(strategy: type[Strategy]) -> dict[str, Any]:
         "after_crash": traits_of(strategy()).after_crash,
         "options": [
             {"name": option.field.name, "takes": option.takes, "default": str(option.default), "about": option.help}
-            for option in sorted(options_of(strategy), key=lambda option: option.field.name in COMMON)  # its own first
+            for option in _options(strategy)
+        ],
+        "refuses": [
+            {"option": refusal.option, "values": refusal.values or "all", "reason": refusal.reason}
+            for refusal in refusals_of(strategy)
         ],
     }
 
 
-def _text(facts: dict[str, Any]) -> str:
-    lines = [facts["name"], *[wrapped(facts[key], "  ") for key in ("about", "paper", "url") if key in facts]]
-    if "sends" in facts:
-        lines.append(wrapped(f"a worker sends {facts['sends'].replace('; ', '; the ')}", "  "))
-    lines.append(wrapped(f"if a worker crashes, {facts['after_crash']}", "  "))
-    for option in facts["options"]:
-        flag = f"--strategy.{option['name'].replace('_', '-')} {option['takes']}"
-        lines += [f"  {flag}", wrapped(f"{option['about']} (default: {option['default']})", "      ")]
+def _options(strategy: type[Strategy]) -> list[Option]:
+    """Return the options of a strategy, with those of all strategies last."""
+    return sorted(options_of(strategy, "strategy."), key=lambda option: option.field.name in COMMON)
+
+
+def _listing(strategies: Sequence[type[Strategy]]) -> str:
+    """Return one line for each strategy."""
+    width = max(len(strategy.name) for strategy in strategies)
+    lines = [f"{strategy.name:<{width}}  {strategy.tagline}".rstrip() for strategy in strategies]
+    return "\n".join([*lines, "", "For the paper and the options of one: manyhands strategies NAME"])
+
+
+def _details(strategy: type[Strategy]) -> str:
+    """Return the description, traffic and options of a strategy."""
+    facts = _facts(strategy)
+    lines = [strategy.name]
+    lines += [wrapped(facts[key], "  ") for key in ("about", "paper", "url") if facts.get(key)]
+    lines += ["", wrapped(f"If a worker crashes, {facts['after_crash']}.", "  ")]
+    if facts.get("sends"):
+        lines += _traffic(facts["sends"])
+    for option in _options(strategy):
+        if option.is_offered:
+            usage = option.flag if option.kind is bool else f"{option.flag} {option.takes}"
+            lines += ["", f"  {usage}", wrapped(explanation(option), "      ")]
     return "\n".join(lines)
 
 
-def _legend() -> str:
-    lines = [wrapped(f"{symbol}  {meaning}", "  ", "     ") for symbol, meaning in SYMBOLS.items()]
-    return "\n".join(["where", *lines])
+def _traffic(formula: str) -> list[str]:
+    """Return the lines that say what a strategy sends, and what the symbols in its ``formula`` mean."""
+    by_role = re.sub(r"; (\w+):", r"; the \1 sends", formula)
+    words = re.findall(r"[A-Za-z]+", formula)
+    meanings = [wrapped(f"{symbol}  {SYMBOLS[symbol]}", "    ", "       ") for symbol in SYMBOLS if symbol in words]
+    return [wrapped(f"A worker sends {by_role}.", "  "), *meanings]

@@ -42,7 +42,9 @@ class Step(Schedule):
     """Multiply the learning rate by ``gamma`` at each milestone, e.g. ``step:0.5,0.75,gamma=0.2``."""
 
     milestones: OrText[tuple[float, ...]]
+    """the moments at which the rate changes, as shares of the whole training"""
     gamma: Share = 0.1
+    """the factor for the learning rate at each milestone"""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -83,6 +85,7 @@ class OneCycle(Schedule):
     """
 
     peak: Annotated[float, Bounds(above=0, below=1)] = 0.3
+    """the share of the training after which the learning rate is highest"""
 
     def factor(self, progress: float) -> float:
         start = 1 / 25

@@ -46,6 +46,7 @@ from manyhands.strategies.tensor_parallel import TensorParallel
 from manyhands.strategies.zero import Zero
 from manyhands.updates import dp_sgd  # noqa: F401  (registers a kind of privacy)
 from manyhands.updates.chunks import elementwise
+from manyhands.utils.config.refusals import Refusal
 
 __all__ = [
     "DDPPO",
@@ -83,6 +84,7 @@ __all__ = [
     "Pipeline",
     "PostLocalSGD",
     "PushSum",
+    "Refusal",
     "Scaffold",
     "Single",
     "SlowMomentum",

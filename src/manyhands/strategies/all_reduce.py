@@ -37,6 +37,7 @@ class AllReduce(Strategy):
     """how to combine the workers' steps: mean or adasum. Adasum averages parallel steps, and adds orthogonal steps
     (Maleki et al. 2020)"""
 
+    tagline = "Synchronous SGD, as in PyTorch DDP."
     paper = "Li et al. 2020, PyTorch Distributed: Experiences on Accelerating Data Parallel Training"
     url = "https://arxiv.org/abs/2006.15704"
 

@@ -16,6 +16,7 @@ class Alone(Personal):
     The server only starts the rounds. Papers call this local training.
     """
 
+    tagline = "Each client trains by itself."
     paper = "Smith et al. 2017, Federated Multi-Task Learning"
     url = "https://arxiv.org/abs/1705.10467"
     sends = "nothing"

@@ -34,6 +34,7 @@ class ApeX(Impala):
     follow: Count = 200
     """number of the learner's steps between two updates of the target network"""
 
+    tagline = "Many actors fill the replay buffer of one learner."
     paper = "Horgan et al. 2018, Distributed Prioritized Experience Replay"
     url = "https://arxiv.org/abs/1803.00933"
     algorithm = "dqn"

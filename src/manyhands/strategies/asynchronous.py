@@ -5,12 +5,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from manyhands.nodes.message import Tensors
-from manyhands.strategies.cohort import Uniform
 from manyhands.strategies.federated import Federated
 from manyhands.strategies.subclasses import overrides
 from manyhands.updates.effects import note_effect
 from manyhands.utils.bounds import NotNegative
 from manyhands.utils.config.keywords import OrText
+from manyhands.utils.config.refusals import Refusal
 from manyhands.utils.config.values import Family, Value
 from manyhands.utils.errors import UserError
 
@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from manyhands.nodes.node import Node
+
+_WITHOUT_ROUNDS = "this option needs rounds in which all clients start together"
 
 
 @dataclass(frozen=True)
@@ -38,7 +40,7 @@ STALENESS: Family[Discount] = Family("staleness", Discount)
 @STALENESS.register("constant")
 @dataclass(frozen=True)
 class ConstantDiscount(Discount):
-    """s(u) = 1."""
+    """Every update counts fully, however stale it is."""
 
     def factor(self, staleness: float) -> float:
         return 1.0
@@ -47,9 +49,10 @@ class ConstantDiscount(Discount):
 @STALENESS.register("polynomial")
 @dataclass(frozen=True)
 class PolynomialDiscount(Discount):
-    """s(u) = (1 + u)^−a."""
+    """An update that is u versions old counts (1 + u)^−a times."""
 
     a: NotNegative = 0.5
+    """how quickly the factor falls; with 0, stale updates count fully"""
 
     def factor(self, staleness: float) -> float:
         return float((1 + staleness) ** -self.a)
@@ -58,10 +61,12 @@ class PolynomialDiscount(Discount):
 @STALENESS.register("hinge")
 @dataclass(frozen=True)
 class HingeDiscount(Discount):
-    """s(u) = 1 for u ≤ b, and 1 / (a · (u − b) + 1) above."""
+    """An update that is u versions old counts fully for u ≤ b, and 1 / (a · (u − b) + 1) times above."""
 
     a: NotNegative = 10.0
+    """how quickly the factor falls once an update is more than b versions old"""
     b: NotNegative = 4.0
+    """the staleness up to which an update counts fully"""
 
     def factor(self, staleness: float) -> float:
         return 1 / (self.a * max(0.0, staleness - self.b) + 1)
@@ -95,6 +100,14 @@ class Asynchronous(Federated):
 
     evaluates_while_training = True
     joint_steps = False
+    refuses = (
+        Refusal("cohort", "it chooses one client at a time, uniformly"),
+        Refusal("deadline", "it never waits for slow clients"),
+        Refusal("over_selection", "it never waits for slow clients"),
+        Refusal("bucket", _WITHOUT_ROUNDS, advice="remove it, or use fedavg"),
+        Refusal("privacy", _WITHOUT_ROUNDS, advice="remove it, or use fedavg"),
+        Refusal("secure", _WITHOUT_ROUNDS, advice="remove it, or use fedavg"),
+    )
 
     async def server(self, node: "Node") -> None:
         concurrent = self.cohort_size(len(node.workers))
@@ -148,17 +161,6 @@ class Asynchronous(Federated):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.cohort != Uniform():
-            raise UserError(
-                f"{self.name} chooses one client at a time, uniformly: do not use --strategy.cohort",
-                option="--strategy.cohort",
-            )
         for hook in ("choose_clients", "client_answer"):
             if overrides(type(self), hook) and not overrides(type(self), "server"):
                 raise UserError(f"{self.name} has no common rounds, so it never calls {hook}: subclass FedAvg instead")
-        if self._drops_stragglers:
-            raise UserError(
-                f"{self.name} never waits for slow clients: "
-                "do not use --strategy.deadline or --strategy.over-selection",
-                option="--strategy.deadline",
-            )

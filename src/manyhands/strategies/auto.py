@@ -16,11 +16,10 @@ from manyhands.strategies.base import STRATEGIES, Strategy
 from manyhands.strategies.diloco import DiLoCo
 from manyhands.strategies.local_sgd import LocalSGD
 from manyhands.strategies.streaming_sgd import StreamingSGD
-from manyhands.updates.compression import Uncompressed
 from manyhands.updates.eden import BUCKETS, SLICES_CODE_LIKE, USUAL_BUCKET, VARIANCES, Eden
 from manyhands.updates.eden_layout import tile_size
+from manyhands.utils.config.refusals import Refusal
 from manyhands.utils.config.units import format_seconds, format_size
-from manyhands.utils.errors import UserError
 
 AUTO = "auto"
 COMPRESSED = Eden.name
@@ -80,11 +79,7 @@ class AutoStrategy(Strategy):
     """Chooses exact or compressed all-reduce, streaming-sgd or diloco from the times of a step and of the link."""
 
     name = AUTO
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if not isinstance(self.compression, Uncompressed):
-            raise UserError("auto chooses the compression itself: remove it, or name a strategy")
+    refuses = (Refusal("compression", "it chooses the compression itself", advice="remove it, or name a strategy"),)
 
 
 STRATEGIES.placeholders[AUTO] = AutoStrategy

@@ -15,6 +15,7 @@ from manyhands.strategies.subclasses import check_hiding_options, needless_corou
 from manyhands.updates.compression import Compression, Uncompressed
 from manyhands.utils.config.keywords import OrText
 from manyhands.utils.config.own_code import is_of_package
+from manyhands.utils.config.refusals import Refusal, check_refusals
 from manyhands.utils.config.values import Component, Family, accept_fields
 from manyhands.utils.errors import UserError
 
@@ -103,6 +104,9 @@ class Strategy(Component):
     lacks one of them"""
     capabilities: ClassVar[Capabilities] = Capabilities()
     """the things that `distribute` and the integrations may do with the strategy"""
+    refuses: ClassVar[tuple[Refusal, ...]] = ()
+    """the inherited options that the strategy cannot use, in addition to those that its base classes refuse. Such an
+    option is an error, and the help does not offer it"""
     supported_faults: ClassVar[frozenset[str]] = frozenset({"data"})
     """the things that faults may change (`manyhands.nodes.faults.Touches`)"""
     workers_keep_weights: ClassVar[bool] = False
@@ -132,6 +136,8 @@ class Strategy(Component):
     sends_gradients: ClassVar[bool] = cast(bool, _ImpliedBy("averages_gradients"))
     """whether workers send gradients, as all do that average them. If so, a task cannot define its own ``update``"""
 
+    tagline: ClassVar[str] = ""
+    """the strategy in up to 60 characters, for the list that `manyhands strategies` prints"""
     paper: ClassVar[str] = ""
     """the authors, year and title of the method's paper"""
     url: ClassVar[str] = ""
@@ -197,12 +203,13 @@ class Strategy(Component):
         super().__init_subclass__()
         if not is_of_package(cls):  # your own code may do anything
             cls.symmetric = vars(cls).get("symmetric", False)
-            for claim in {"paper", "url", "sends"} - vars(cls).keys():
+            for claim in {"tagline", "paper", "url", "sends"} - vars(cls).keys():
                 setattr(cls, claim, "")
 
     def __post_init__(self) -> None:
         """Parse options that are texts, and raise UserError for a wrong one. Subclasses call this first."""
         accept_fields(self, "--strategy.", f" of {self.name}")
+        check_refusals(self, "--strategy.")
         if not is_of_package(type(self)):
             check_hiding_options(self, self._required_members())
             self._check_coroutines()
@@ -223,11 +230,6 @@ class Strategy(Component):
             return
         if names := [name for name in needless_coroutines(kind) if name not in self._may_be_async()]:
             raise UserError(f"nothing awaits {names[0]} of {kind.__name__}: write def instead of async def")
-
-    def _require_accurate_compression(self, reason: str) -> None:
-        """Raise UserError if compression loses more than error feedback could correct here."""
-        if not self.compression.accurate:
-            raise UserError(f"{self.name} cannot use {self.compression}: {reason}; use bf16, int8 or qsgd:255")
 
 
 STRATEGIES: Family[Strategy] = Family("strategy", Strategy)

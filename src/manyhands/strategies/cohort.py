@@ -134,6 +134,7 @@ class Available(_Available):
     """
 
     file: str
+    """the file with the times at which each client is available"""
     period: NotNegative = 0.0
     """seconds after which the trace repeats; 0: never"""
 
@@ -173,9 +174,9 @@ class Diurnal(_Available):
     """
 
     period: Positive
-    """seconds"""
+    """the length of a period, in seconds"""
     share: Share
-    """of the period, above 0 and at most 1"""
+    """the share of each period for which a client is available, above 0 and at most 1"""
 
     def available(self, node: "Node", now: float) -> list[int]:
         available: list[int] = np.flatnonzero(self._positions(node, now) < self.share).tolist()

@@ -18,6 +18,7 @@ class DataParallel(Strategy):
     ``--loss-mean global``, but all traffic passes through the root. Batch statistics come from the root alone.
     """
 
+    tagline = "One root sends out weights and slices of the batch."
     paper = "Paszke et al. 2019, PyTorch: An Imperative Style, High-Performance Deep Learning Library"
     url = "https://arxiv.org/abs/1912.01703"
     sends = "G per step; root: (n − 1) · (P + X) per step"

@@ -21,6 +21,7 @@ class DDPPO(Strategy):
     preempt: Share = 0.6
     """share of the workers that must have finished acting before the others stop; with 1, nobody stops early"""
 
+    tagline = "All-reduce in which stragglers cut their rollouts short."
     paper = "Wijmans et al. 2020, DD-PPO: Learning Near-Perfect PointGoal Navigators from 2.5 Billion Frames"
     url = "https://arxiv.org/abs/1911.00357"
     sends = "2 · (n − 1)/n · G per step"

@@ -32,6 +32,7 @@ class DecoupledDiLoCo(OuterNesterov):
     grace: NotNegative = 0.2
     """how long the server waits for more workers once it has its quorum, as a share of the time since its last step"""
 
+    tagline = "DiLoCo that does not wait for stragglers."
     paper = "Douillard et al. 2026, Decoupled DiLoCo for Resilient Distributed Pre-training"
     url = "https://arxiv.org/abs/2604.21428"
     sends = "P every k steps; server: n · P every k steps"

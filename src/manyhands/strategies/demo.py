@@ -27,6 +27,7 @@ class DeMo(Strategy):
     mean_over: MeanOver = "workers"
     """whether to average each frequency over all workers, or only over its senders, as the authors' code does"""
 
+    tagline = "Workers send the strongest frequencies of their momentum."
     paper = "Peng, Quesnelle & Kingma 2024, DeMo: Decoupled Momentum Optimization"
     url = "https://arxiv.org/abs/2411.19870"
     sends = "2 (n − 1)/n · G per step"

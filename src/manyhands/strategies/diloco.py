@@ -41,6 +41,7 @@ class DiLoCo(OuterNesterov):
     and SGD, this is local SGD.
     """
 
+    tagline = "Local AdamW steps, then a shared Nesterov step."
     paper = "Douillard et al. 2023, DiLoCo: Distributed Low-Communication Training of Language Models"
     url = "https://arxiv.org/abs/2311.08105"
     sends = "2 (n − 1)/n · P every k steps"

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.base import register
 from manyhands.strategies.fedavg import FedAvg
+from manyhands.strategies.refusals import record_privacy
 from manyhands.utils.bounds import Strength
 from manyhands.utils.errors import UserError
 
@@ -30,8 +31,10 @@ class Ditto(FedAvg):
     """how strongly a client's model is pulled towards the shared model (λ in the paper; the authors' code tries 0.1, 1
     and 2)"""
 
+    tagline = "Each client's own model is pulled towards the shared one."
     paper = "Li et al. 2021, Ditto: Fair and Robust Federated Learning Through Personalization"
     url = "https://arxiv.org/abs/2012.04221"
+    refuses = (record_privacy("its clients use each batch for two models"),)
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
         (weights,), batches = received, self.batches(node)

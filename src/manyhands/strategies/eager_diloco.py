@@ -4,8 +4,8 @@ from typing import TYPE_CHECKING
 from manyhands.strategies.base import register
 from manyhands.strategies.capabilities import MEAN_OF_WEIGHTS
 from manyhands.strategies.diloco import OuterNesterov
+from manyhands.strategies.refusals import layerwise_compression
 from manyhands.utils.bounds import Positive
-from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node
@@ -24,11 +24,13 @@ class EagerDiLoCo(OuterNesterov):
     """learning rate of the outer step. Above 0.3, training can diverge, because most of the progress arrives a period
     late"""
 
+    tagline = "DiLoCo with delay instead of waiting."
     paper = "Kale et al. 2025, Eager Updates For Overlapped Communication and Computation in DiLoCo"
     url = "https://arxiv.org/abs/2502.12996"
     sends = "at most 2 (n − 1)/n · P every k steps"
     symmetric = False
     capabilities = MEAN_OF_WEIGHTS
+    refuses = (layerwise_compression("it sends parts of layers"),)
 
     async def worker(self, node: "Node") -> None:
         velocity, sent = node.kept("velocity", node.zeros), node.kept("sent", node.zeros)
@@ -46,8 +48,3 @@ class EagerDiLoCo(OuterNesterov):
             if not over:
                 sent.copy_(share)
                 await node.start_mean(progress, self.length(node))
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if self.compression.layerwise:
-            raise UserError(f"{self.compression} compresses whole layers, but {self.name} sends parts of them")

@@ -2,6 +2,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from manyhands.strategies.base import Strategy, register
+from manyhands.strategies.refusals import inaccurate_compression
 from manyhands.utils.bounds import Count, Share
 
 if TYPE_CHECKING:
@@ -26,6 +27,7 @@ class ElasticAveraging(Strategy):
     pull: Share = 0.9
     """how strongly all workers together move the server's weights (β in the paper)"""
 
+    tagline = "Workers and a server pull each other's weights closer."
     paper = "Zhang, Choromanska & LeCun 2015, Deep learning with Elastic Averaging SGD"
     url = "https://arxiv.org/abs/1412.6651"
     sends = "P every k steps; server: n · P every k steps"
@@ -34,6 +36,7 @@ class ElasticAveraging(Strategy):
     evaluates_while_training = True
     joint_steps = False
     workers_keep_weights = True
+    refuses = (inaccurate_compression("worker and centre must know each other's weights"),)
 
     async def worker(self, node: "Node") -> None:
         alpha = self.pull / len(node.workers)
@@ -72,7 +75,3 @@ class ElasticAveraging(Strategy):
                     await node.send(message.source, difference)
                 elif message.tag == epoch:
                     busy -= 1
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        self._require_accurate_compression("worker and centre must know each other's weights")

@@ -26,6 +26,7 @@ class FedAsync(Asynchronous):
     rho: NotNegative = 0.005
     """how strongly clients are pulled back to the weights that they received (ρ in the paper)"""
 
+    tagline = "The server mixes in each client's update on arrival."
     paper = "Xie, Koyejo & Gupta 2019, Asynchronous Federated Optimization"
     url = "https://arxiv.org/abs/1903.03934"
     sends = "P per round; server: n · P per round"

@@ -19,6 +19,7 @@ class FedAvg(Federated):
     synchronous SGD.
     """
 
+    tagline = "Clients train on their own data, and a server averages."
     paper = "McMahan et al. 2017, Communication-Efficient Learning of Deep Networks from Decentralized Data"
     url = "https://arxiv.org/abs/1602.05629"
     sends = "C · P per round; server: n · C · P per round"

@@ -17,6 +17,7 @@ class FedBN(Personal):
     not discuss. Without norm layers, this is federated averaging.
     """
 
+    tagline = "Each client keeps its own norm layers."
     paper = "Li et al. 2021, FedBN: Federated Learning on Non-IID Features via Local Batch Normalization"
     url = "https://arxiv.org/abs/2102.07623"
     sends = "C · (P − H) per round; server: n · C · (P − H) per round"

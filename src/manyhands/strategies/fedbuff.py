@@ -29,6 +29,7 @@ class FedBuff(Asynchronous):
     """factor for the server's steps (η_g in the paper). Lower it if the buffer is small, because the server then takes
     more steps"""
 
+    tagline = "The server takes a step after every K client updates."
     paper = "Nguyen et al. 2022, Federated Learning with Buffered Asynchronous Aggregation"
     url = "https://arxiv.org/abs/2106.06639"
     sends = "P per round; server: n · P per round"

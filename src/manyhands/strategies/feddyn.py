@@ -34,6 +34,7 @@ class FedDyn(Federated):
     aggregation: OrText[Aggregation] = UniformMean()
     """how the server combines the replies"""
 
+    tagline = "Clients adjust their losses until all agree."
     paper = "Acar et al. 2021, Federated Learning Based on Dynamic Regularization"
     url = "https://arxiv.org/abs/2111.04263"
     sends = "C · P per round; server: n · C · P per round"

@@ -7,7 +7,7 @@ from manyhands.nodes.message import Tensors
 from manyhands.strategies.base import register
 from manyhands.strategies.federated import Federated
 from manyhands.utils.bounds import Strength
-from manyhands.utils.errors import UserError
+from manyhands.utils.config.refusals import Refusal
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node
@@ -27,10 +27,20 @@ class FedNova(Federated):
     mu: Strength = 0.0
     """strength of the pull towards the weights that the client received, as in FedProx"""
 
+    tagline = "Clients that take more steps do not count more."
     paper = "Wang et al. 2020, Tackling the Objective Inconsistency Problem in Heterogeneous Federated Optimization"
     url = "https://arxiv.org/abs/2007.07481"
     sends = "C · (P + 4) per round; server: n · C · P per round"
     divides_by_lr = True
+    refuses = (
+        Refusal(
+            "privacy",
+            "clients also send the distance of their steps, which would be clipped together with the update",
+            when=lambda privacy: privacy.private,
+            values="dp",
+            advice="use dp-sgd or another strategy",
+        ),
+    )
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
         (weights,), size = received, node.layout.parameters
@@ -49,14 +59,6 @@ class FedNova(Federated):
         change = direction.clone()
         change[: node.layout.parameters] *= distance
         self.apply(node, change)
-
-    def check(self, workers: int) -> None:
-        super().check(workers)
-        if self.privacy.private:
-            raise UserError(
-                f"{self.name} does not work with --strategy.privacy {self.privacy}: clients also send the distance of "
-                "their steps, and it would be clipped together with the update. Use dp-sgd or another strategy."
-            )
 
 
 @singledispatch  # `_compat` registers each subclass of Node that overrides `reach`

@@ -33,14 +33,16 @@ SERVER_OPTIMIZERS: Family[ServerOptimizer] = Family("server optimizer", ServerOp
 @SERVER_OPTIMIZERS.register("sgd")
 @dataclass(frozen=True)
 class ServerSGD(ServerOptimizer):
-    """v ← momentum · v + Δ,  x ← x + lr · v.
+    """A step along the clients' mean change Δ: v ← momentum · v + Δ,  x ← x + lr · v.
 
     With momentum, this is FedAvgM (Hsu et al. 2019, https://arxiv.org/abs/1909.06335). With ``lr=1`` and no momentum,
     it is federated averaging.
     """
 
     lr: Positive = 1.0
+    """the server's learning rate"""
     momentum: Decay = 0.0
+    """the share of the previous round's velocity that is kept"""
 
     def step(self, node: "Node", change: "Tensor") -> "Tensor":
         if not self.momentum:
@@ -61,6 +63,7 @@ class Adaptive(ServerOptimizer):
     tau: Annotated[float, Bounds(above=0, most=1e18)] = 1e-3
     """the smallest divisor of a step; larger values make the optimizer less adaptive"""
     beta1: Decay = 0.9
+    """the share of the mean change that is kept in each round"""
 
     def step(self, node: "Node", change: "Tensor") -> "Tensor":
         mean = node.kept("server-mean", change.new_zeros(len(change)))
@@ -77,7 +80,7 @@ class Adaptive(ServerOptimizer):
 @SERVER_OPTIMIZERS.register("adagrad")
 @dataclass(frozen=True)
 class ServerAdagrad(Adaptive):
-    """v ← v + Δ²."""
+    """FedAdagrad: each step is divided by √v, where v ← v + Δ² adds up the squares of the clients' mean change Δ."""
 
     beta1: Decay = 0.0
 
@@ -88,9 +91,10 @@ class ServerAdagrad(Adaptive):
 @SERVER_OPTIMIZERS.register("adam")
 @dataclass(frozen=True)
 class ServerAdam(Adaptive):
-    """v ← beta2 · v + (1 − beta2) · Δ²."""
+    """FedAdam: each step is divided by √v, where v ← beta2 · v + (1 − beta2) · Δ² for the clients' mean change Δ."""
 
     beta2: Decay = 0.99
+    """the share of the mean squared change that is kept in each round"""
 
     def accumulate(self, square: "Tensor", new: "Tensor") -> None:
         square.mul_(self.beta2).add_(new, alpha=1 - self.beta2)
@@ -99,7 +103,7 @@ class ServerAdam(Adaptive):
 @SERVER_OPTIMIZERS.register("yogi")
 @dataclass(frozen=True)
 class ServerYogi(ServerAdam):
-    """v ← v − (1 − beta2) · Δ² · sign(v − Δ²)."""
+    """FedYogi: like FedAdam, but v changes more slowly: v ← v − (1 − beta2) · Δ² · sign(v − Δ²)."""
 
     def accumulate(self, square: "Tensor", new: "Tensor") -> None:
         square.sub_(new * (square - new).sign(), alpha=1 - self.beta2)
@@ -117,6 +121,7 @@ class FedOpt(FedAvg):
     server_optimizer: OrText[ServerOptimizer] = ServerAdam()
     """the server's optimizer"""
 
+    tagline = "FedAvg with an optimizer on the server."
     paper = "Reddi et al. 2021, Adaptive Federated Optimization"
     url = "https://arxiv.org/abs/2003.00295"
 

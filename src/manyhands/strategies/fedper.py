@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.base import register
 from manyhands.strategies.federated import Federated
+from manyhands.strategies.refusals import layerwise_compression
 from manyhands.utils.bounds import Whole
 from manyhands.utils.errors import UserError
 
@@ -22,6 +23,8 @@ class Personal(Federated):
     Clients send only the other layers. The server's weights for the personal layers never change. If there are no
     personal layers, this is federated averaging; if all are personal, each client trains alone.
     """
+
+    refuses = (layerwise_compression("its clients keep some of the layers"),)
 
     def own(self, layout: "Layout") -> "Ranges":
         """The personal positions in the weights: a tuple of ascending ``range`` objects. May raise UserError."""
@@ -71,13 +74,6 @@ class Personal(Federated):
         super().check_model(layout)
         self.own(layout)
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if self.compression.layerwise:
-            raise UserError(
-                f"{self.name} cannot use {self.compression}: it compresses whole layers, but clients keep some of them"
-            )
-
 
 @register("fedper")
 @dataclass(frozen=True, kw_only=True)
@@ -91,6 +87,7 @@ class FedPer(Personal):
     layers: Whole = 1
     """how many of the model's last linear layers stay with the clients (K_P in the paper)"""
 
+    tagline = "Each client keeps its own last layers."
     paper = "Arivazhagan et al. 2019, Federated Learning with Personalization Layers"
     url = "https://arxiv.org/abs/1912.00818"
     sends = "C · (P − H) per round; server: n · C · (P − H) per round"

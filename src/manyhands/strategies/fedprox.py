@@ -22,6 +22,7 @@ class FedProx(FedAvg):
     mu: Strength = 0.01
     """strength of the pull (μ in the paper, which tries 0.001 to 1)"""
 
+    tagline = "FedAvg with clients that stay close to the server."
     paper = "Li et al. 2020, Federated Optimization in Heterogeneous Networks"
     url = "https://arxiv.org/abs/1812.06127"
 

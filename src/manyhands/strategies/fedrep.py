@@ -3,6 +3,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from manyhands.strategies.base import register
 from manyhands.strategies.fedper import Personal, last_layers
+from manyhands.strategies.refusals import record_privacy
 from manyhands.utils import limits
 from manyhands.utils.bounds import Bounds, Whole
 
@@ -26,9 +27,11 @@ class FedRep(Personal):
     head_epochs: Annotated[int, Bounds(least=0, most=limits.LOCAL_EPOCHS.most)] = 1
     """number of local epochs in which a client trains its head; the paper mostly uses 10"""
 
+    tagline = "Each client trains its own last layers, then the others."
     paper = "Collins et al. 2021, Exploiting Shared Representations for Personalized Federated Learning"
     url = "https://arxiv.org/abs/2102.07078"
     sends = "C · (P − H) per round; server: n · C · (P − H) per round"
+    refuses = (record_privacy("its clients pass over their data once more, to train the head"),)
 
     def own(self, layout: "Layout") -> "Ranges":
         return last_layers(layout, self.layers)

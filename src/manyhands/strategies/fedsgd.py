@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.base import register
 from manyhands.strategies.federated import Federated
-from manyhands.utils.errors import UserError
+from manyhands.utils.config.refusals import Refusal
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node
@@ -21,10 +21,15 @@ class FedSGD(Federated):
     gradient ``batch_size`` samples at a time, which only matters for batch norm.
     """
 
+    tagline = "One gradient per client and round."
     paper = "McMahan et al. 2017, Communication-Efficient Learning of Deep Networks from Decentralized Data"
     url = "https://arxiv.org/abs/1602.05629"
     sends = "C · (G + B) per round; server: n · C · P per round"
     sends_gradients = joint_steps = True
+    refuses = tuple(
+        Refusal(option, "it takes no local steps, only one gradient over all of a client's samples")
+        for option in ("local_epochs", "local_steps")
+    )
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
         """The gradient [T], followed by the change of the batch statistics; for a global mean, also its weight."""
@@ -48,12 +53,3 @@ class FedSGD(Federated):
         reply, size = mean[0], node.layout.parameters
         node.step(node.weighting.relative(reply[:size], mean[1]) if node.weighting.global_mean else reply[:size])
         node.buffers.add_(reply[size:])
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if self.local_epochs != 1 or self.local_steps:
-            raise UserError(
-                f"{self.name} takes no local steps, only one gradient over all of a client's samples: "
-                "do not use --strategy.local-epochs or --strategy.local-steps",
-                option="--strategy.local-epochs",
-            )

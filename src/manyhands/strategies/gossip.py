@@ -59,6 +59,7 @@ class Gossip(Decentralised):
     """how far to move towards the neighbours' mean (γ in CHOCO-SGD). auto chooses 1, or a smaller value if the
     compression is strong"""
 
+    tagline = "Workers average with their neighbours only."
     paper = "Lian et al. 2017, Can Decentralized Algorithms Outperform Centralized Algorithms?"
     url = "https://arxiv.org/abs/1705.09056"
     sends = "d · P per step"

@@ -82,6 +82,7 @@ class Edges(Graph):
     """
 
     edges: OrText[tuple[str, ...]]
+    """the edges, such as 0-1 for both directions, or 2>0 for one"""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -152,7 +153,9 @@ class RandomRegular(Graph):
     """
 
     degree: Count
+    """the number of neighbours of each worker"""
     seed: Whole = 0
+    """the seed from which the graph is drawn"""
 
     def arcs(self, size: int) -> list[Arc]:
         import networkx
@@ -187,7 +190,9 @@ class Networkx(Graph):
     """
 
     generator: str
+    """the name of a function of networkx"""
     arguments: OrText[tuple[str, ...]] = ()
+    """the function's positional arguments"""
     seed: Whole = 0
     """for generators of random graphs"""
     directed: bool = False

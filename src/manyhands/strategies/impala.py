@@ -18,6 +18,7 @@ class Impala(Strategy):
     V-trace corrects for this. The tag of a message is the version of the weights.
     """
 
+    tagline = "Many actors send their experience to one learner."
     paper = "Espeholt et al. 2018, IMPALA: Scalable Distributed Deep-RL with Importance Weighted Actor-Learners"
     url = "https://arxiv.org/abs/1802.01561"
     sends = "X per step; server: n · P per step"

@@ -85,6 +85,7 @@ class LocalSGD(Periodic):
     With ``period=1`` and no momentum, this equals averaging the gradients with all-reduce.
     """
 
+    tagline = "Workers train by themselves, and average every few steps."
     paper = "Stich 2019, Local SGD Converges Fast and Communicates Little"
     url = "https://arxiv.org/abs/1805.09767"
     sends = "2 (n − 1)/n · P every k steps"

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.base import register
 from manyhands.strategies.fedavg import FedAvg
+from manyhands.strategies.refusals import record_privacy
 from manyhands.utils.bounds import Positive, Strength
 from manyhands.utils.errors import UserError
 
@@ -28,8 +29,10 @@ class Moon(FedAvg):
     temperature: Positive = 0.5
     """temperature of the contrastive term (τ in the paper)"""
 
+    tagline = "Clients add a contrastive term to their loss."
     paper = "Li, He & Song 2021, Model-Contrastive Federated Learning"
     url = "https://arxiv.org/abs/2103.16257"
+    refuses = (record_privacy("its clients also use their data for the contrastive term"),)
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
         (weights,) = received

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING
 from manyhands.strategies.base import register
 from manyhands.strategies.capabilities import MEAN_OF_WEIGHTS
 from manyhands.strategies.local_sgd import Periodic
+from manyhands.strategies.refusals import inaccurate_compression
 from manyhands.utils import seeds
 from manyhands.utils.bounds import Decay, Positive
 
@@ -25,12 +26,14 @@ class NoLoCo(Periodic):
     outer_momentum: Decay = 0.5
     """momentum of the outer step"""
 
+    tagline = "DiLoCo in random pairs."
     paper = "Kolehmainen et al. 2025, NoLoCo: No-all-reduce Low Communication Training Method for Large Models"
     url = "https://arxiv.org/abs/2506.10911"
     sends = "P every k steps"
     default_optimizer = "adamw"
     symmetric = False
     capabilities = replace(MEAN_OF_WEIGHTS, takes_weighted_means=False)
+    refuses = (inaccurate_compression("its workers send their weights, not updates"),)
 
     async def worker(self, node: "Node") -> None:
         velocity = node.kept("velocity", node.zeros, role="other")
@@ -55,7 +58,3 @@ class NoLoCo(Periodic):
         order = seeds.stream(node.seed, "pairs", step).permutation(node.workers).tolist()
         place = order.index(node.rank) ^ 1
         return order[place] if place < len(order) else None
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        self._require_accurate_compression("workers send their weights, not updates")

@@ -16,6 +16,7 @@ class PeerGradients(Strategy):
     The result is the same as with all-reduce, but each worker sends N − 1 whole gradients per step, not 2(N − 1)/N.
     """
 
+    tagline = "Every worker sends its gradient to all others."
     paper = "Strom 2015, Scalable Distributed DNN Training Using Commodity GPU Cloud Computing"
     url = "https://www.isca-archive.org/interspeech_2015/strom15_interspeech.html"
     sends = "(n − 1) · G per step"

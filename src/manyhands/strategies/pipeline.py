@@ -33,6 +33,7 @@ class Pipeline(DividedModel):
     micro_batches: Count = 8
     """number of micro-batches in a batch"""
 
+    tagline = "Each worker holds some of the layers."
     paper = "Narayanan et al. 2021, Efficient Large-Scale Language Model Training on GPU Clusters Using Megatron-LM"
     url = "https://arxiv.org/abs/2104.04473"
     sends = "2/n · A per step"

@@ -96,6 +96,7 @@ class Interleaved(PipelineSchedule):
     """
 
     chunks: Count = 2
+    """the number of separate parts of the model that each worker holds"""
 
     def moves(self, stage: int, stages: int, parts: int) -> Iterator[Move]:
         warm_up = 2 * (stages - stage - 1) + (self.chunks - 1) * stages

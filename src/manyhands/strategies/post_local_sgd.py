@@ -21,6 +21,7 @@ class PostLocalSGD(Periodic):
     switch: WithinOne = 0.5
     """share of the training after which local SGD begins"""
 
+    tagline = "All-reduce first, local SGD later."
     paper = "Lin et al. 2020, Don't Use Large Mini-Batches, Use Local SGD"
     url = "https://arxiv.org/abs/1808.07217"
     sends = "2 (n − 1)/n · (f · G + (1 − f) · P/k) per step, and 2 (n − 1)/n · P once"

@@ -7,6 +7,7 @@ from manyhands.learner.mesh import Ranks
 from manyhands.strategies.base import Kept, register
 from manyhands.strategies.capabilities import MEAN_OF_NEIGHBOURS
 from manyhands.strategies.gossip import Decentralised
+from manyhands.strategies.refusals import inaccurate_compression
 from manyhands.strategies.topology import OnePeerExponential, Topology
 from manyhands.utils.config.keywords import OrText
 
@@ -30,10 +31,12 @@ class PushSum(Decentralised):
     topology: OrText[Topology] = OnePeerExponential()
     """who sends to whom"""
 
+    tagline = "Gossip over one-way links."
     paper = "Assran et al. 2019, Stochastic Gradient Push for Distributed Deep Learning"
     url = "https://arxiv.org/abs/1811.10792"
     sends = "d · (P + 8) per step"
     capabilities = MEAN_OF_NEIGHBOURS
+    refuses = (inaccurate_compression("the shares of all workers must add up to the whole weights"),)
 
     async def worker(self, node: "Node") -> None:
         workers, place, size = node.workers, node.place, len(node.workers)
@@ -54,10 +57,6 @@ class PushSum(Decentralised):
     def regroup(self, kept: Kept, present: Ranks, samples: Sequence[int]) -> None:
         for own in kept.values():
             own.pop("mass", None)  # the masses of all must add up to their number
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        self._require_accurate_compression("the shares of all workers must add up to the whole weights")
 
 
 @singledispatch  # `_compat` registers each subclass of Node that overrides `number`

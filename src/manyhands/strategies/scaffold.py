@@ -36,6 +36,7 @@ class Scaffold(Federated):
     aggregation: OrText[Aggregation] = UniformMean()
     """how the server combines the replies"""
 
+    tagline = "Clients correct their gradients for skewed data."
     paper = "Karimireddy et al. 2020, SCAFFOLD: Stochastic Controlled Averaging for Federated Learning"
     url = "https://arxiv.org/abs/1910.06378"
     sends = "C · (P + G) per round; server: n · C · (P + G) per round"

@@ -3,7 +3,7 @@ from typing import TYPE_CHECKING
 
 from manyhands.strategies.base import Strategy, register
 from manyhands.strategies.capabilities import MEAN_OF_WEIGHTS
-from manyhands.updates.compression import Uncompressed
+from manyhands.utils.config.refusals import Refusal
 from manyhands.utils.errors import OptionName, UserError
 
 if TYPE_CHECKING:
@@ -15,21 +15,16 @@ if TYPE_CHECKING:
 class Single(Strategy):
     """One worker with all the data: minibatch SGD, the baseline for every speedup."""
 
+    tagline = "One worker with all the data."
     paper = "Robbins & Monro 1951, A Stochastic Approximation Method"
     url = "https://doi.org/10.1214/aoms/1177729586"
     sends = "nothing"
     capabilities = replace(MEAN_OF_WEIGHTS, initial_weights="unused", works_in_chunks=True)
+    refuses = (Refusal("compression", "it sends nothing"),)
 
     async def worker(self, node: "Node") -> None:
         async for batch in node.batches():
             await node.learn(batch)
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if not isinstance(self.compression, Uncompressed):
-            raise UserError(
-                "single sends nothing that could be compressed: do not use ", OptionName("--strategy.compression")
-            )
 
     def check(self, workers: int) -> None:
         if workers != 1:

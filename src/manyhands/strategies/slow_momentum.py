@@ -23,6 +23,7 @@ class SlowMomentum(Periodic):
     slow_lr: Positive = 1.0
     """learning rate of the step with slow momentum (α in the paper)"""
 
+    tagline = "Local SGD with momentum on the averaged progress."
     paper = "Wang et al. 2020, SlowMo: Improving Communication-Efficient Distributed SGD with Slow Momentum"
     url = "https://arxiv.org/abs/1910.00643"
     sends = "2 (n − 1)/n · P every k steps"

@@ -33,6 +33,7 @@ class SparseLoCo(Periodic):
     mean_over: MeanOver = "workers"
     """whether to average each value over all workers, or only over its senders, as the authors' code does"""
 
+    tagline = "DiLoCo that sends one value in fifty."
     paper = "Sarfi et al. 2025, Communication Efficient LLM Pre-training with SparseLoCo"
     url = "https://arxiv.org/abs/2508.15706"
     sends = "2 (n − 1)/n · P every k steps"

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING
 from manyhands.strategies.base import register
 from manyhands.strategies.capabilities import MEAN_OF_WEIGHTS
 from manyhands.strategies.diloco import OuterNesterov
+from manyhands.strategies.refusals import layerwise_compression
 from manyhands.utils.bounds import Count, Whole, WithinOne
 from manyhands.utils.errors import OptionName, UserError
 
@@ -30,11 +31,13 @@ class StreamingDiLoCo(OuterNesterov):
     own_share: WithinOne = 0.5
     """the share of its own weights that a worker keeps when a fragment arrives; not used without overlap"""
 
+    tagline = "DiLoCo that trains while it communicates."
     paper = "Douillard et al. 2025, Streaming DiLoCo with overlapping communication: Towards a Distributed Free Lunch"
     url = "https://arxiv.org/abs/2501.18512"
     sends = "at most 2 (n − 1)/n · P every k steps"
     symmetric = False
     capabilities = MEAN_OF_WEIGHTS
+    refuses = (layerwise_compression("it sends parts of layers"),)
 
     async def worker(self, node: "Node") -> None:
         overlap = self.overlap_in(self.length(node))
@@ -71,11 +74,6 @@ class StreamingDiLoCo(OuterNesterov):
     def overlap_in(self, period: int) -> int:
         """Return the steps for which a fragment travels in a ``period``. It must arrive before the next one leaves."""
         return min(self.overlap, max(1, period // self.fragments))
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if self.compression.layerwise:
-            raise UserError(f"{self.compression} compresses whole layers, but {self.name} sends parts of them")
 
     def check_model(self, layout: "Layout") -> None:
         super().check_model(layout)

@@ -3,9 +3,8 @@ from typing import TYPE_CHECKING
 
 from manyhands.strategies.base import Strategy, register
 from manyhands.strategies.capabilities import MEAN_OF_WEIGHTS
-from manyhands.updates.compression import Uncompressed
 from manyhands.utils.bounds import Count, Positive, Whole
-from manyhands.utils.errors import UserError
+from manyhands.utils.config.refusals import Refusal
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node
@@ -31,11 +30,13 @@ class StreamingSGD(Strategy):
     ramp: Whole = 0
     """number of steps over which that factor grows from 1, because training is less stable at the start"""
 
+    tagline = "One bit per weight, sent while the workers compute."
     paper = "Wang et al. 2023, CocktailSGD: Fine-tuning Foundation Models over 500Mbps Networks"
     url = "https://proceedings.mlr.press/v202/wang23t.html"
     sends = "at most (n − 1) · (G/30 + B) every k steps, and (n − 1) · (G/30 + B) once, and 38 (n − 1) per step"
     joint_steps = False
     capabilities = replace(MEAN_OF_WEIGHTS, has_shared_weights=True)
+    refuses = (Refusal("compression", "it always sends one bit per weight", advice="remove it, or raise the period"),)
 
     async def worker(self, node: "Node") -> None:
         stream = self._stream(node)
@@ -61,8 +62,3 @@ class StreamingSGD(Strategy):
         from manyhands.nodes.progress_stream import ProgressStream  # it imports torch, which a list of options does not
 
         return ProgressStream(node)
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if not isinstance(self.compression, Uncompressed):
-            raise UserError(f"{self.name} always sends one bit per weight: remove the compression, or raise the period")

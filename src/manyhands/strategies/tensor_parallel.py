@@ -25,6 +25,7 @@ class TensorParallel(DividedModel):
     other layers.
     """
 
+    tagline = "The workers split each layer."
     paper = "Shoeybi et al. 2019, Megatron-LM: Training Multi-Billion Parameter Language Models"
     url = "https://arxiv.org/abs/1909.08053"
     sends = "4 (n − 1)/n · A per step"

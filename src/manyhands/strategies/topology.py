@@ -241,7 +241,7 @@ class Torus(_Circulant):
     """
 
     rows: Whole = 0
-    """0: as square as possible"""
+    """the number of rows; 0 makes the grid as square as possible"""
 
     def check(self, size: int) -> None:
         super().check(size)

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Literal
 
 from manyhands.strategies.base import DividedModel, from_options, register
 from manyhands.strategies.tensor_parallel import backward, forward
+from manyhands.utils.config.refusals import Refusal
 from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
@@ -32,8 +33,10 @@ class Zero(DividedModel):
     overlap: bool = False
     """in stages 2 and 3, send weights and gradients while other blocks compute, as in FSDP"""
 
+    tagline = "Sharded data parallelism, as in FSDP."
     paper = "Rajbhandari et al. 2020, ZeRO: Memory Optimizations Toward Training Trillion Parameter Models"
     url = "https://arxiv.org/abs/1910.02054"
+    refuses = (Refusal("compression", "its workers exchange shares of the gradient, and not whole ones"),)
 
     def __post_init__(self) -> None:
         super().__post_init__()

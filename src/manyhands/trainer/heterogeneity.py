@@ -56,7 +56,9 @@ class UniformFactors(Heterogeneity):
     """Factors between two bounds, all equally likely."""
 
     low: Positive
+    """the smallest factor"""
     high: Positive
+    """the largest factor"""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -73,6 +75,7 @@ class FactorsFromFile(Heterogeneity):
     """Factors from a file: a JSON list of numbers for client 0, 1, …; the file may have more factors than clients."""
 
     path: str
+    """the JSON file"""
 
     def _draw(self, clients: int, rng: np.random.Generator) -> list[float]:
         factors: list[float] = read_json(Path(self.path), list[Positive])

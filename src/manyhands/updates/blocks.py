@@ -33,7 +33,7 @@ class BlockTopK(Sparse):
     """
 
     bits: Literal[2, 32] = 32
-    """of each number that is sent"""
+    """the bits of each number that is sent"""
     dct: bool = False
     """send frequencies, after a discrete cosine transform"""
 

@@ -34,7 +34,6 @@ strategy.renamed(
     conductors="coordinators",
     followers_keep_weights="workers_keep_weights",
 )
-strategy.renamed(use="compression.accurate", require_accurate_compression="_require_accurate_compression")
 strategy.answered(
     "trainer.traits.traits_of",
     "trainer.traits.StrategyTraits",
@@ -122,8 +121,14 @@ def positive(strategy: str, option: str, value: float) -> None:
         raise UserError(f"--strategy.{option.replace('_', '-')} of {strategy} must be positive, not {value}")
 
 
+@strategy.method("require_accurate_compression", use="compression.accurate")
+def _require_accurate_compression(self: Any, reason: str) -> None:
+    if not self.compression.accurate:
+        raise UserError(f"{self.name} cannot use {self.compression}: {reason}; use bf16, int8 or qsgd:255")
+
+
 def dense_alone(strategy: Any, why: str) -> None:
-    strategy._require_accurate_compression(why)
+    _require_accurate_compression(strategy, why)
 
 
 kept("strategies.base", positive, use="the type manyhands.utils.bounds.Positive for the option")

@@ -159,7 +159,7 @@ def _describe(option: Option) -> Json:
     content: Json = {
         "flag": option.flag,
         "label": option.flag[2:].replace("-", " ") if option.opposite_flag else _label(option),
-        "about": option.help,
+        "about": option.help + option.restriction,
         "default": _written(default),
         "takes": option.takes,
     }
@@ -168,7 +168,7 @@ def _describe(option: Option) -> Json:
             {
                 "name": name,
                 "about": first_line(member),
-                "fields": [_describe(own) for own in options_of(member, f"{option.name}.")],
+                "fields": [_describe(own) for own in options_of(member, f"{option.name}.") if own.is_offered],
             }
             for name, member in option.components.items()
         ]

@@ -61,6 +61,7 @@ class Rotation(FeatureSkew):
     """
 
     degrees: Finite
+    """the angle between the images of one worker and those of the next"""
     groups: Whole = 0
     """number of different angles; 0 gives each worker its own"""
 

@@ -111,6 +111,7 @@ class Shards(Partition):
     by_class = True
 
     per_worker: Count
+    """the number of shards that each worker gets"""
 
     def _owners(self, targets: Indices, workers: int, rng: np.random.Generator) -> Indices:
         shards, samples = workers * self.per_worker, len(targets)
@@ -137,6 +138,7 @@ class Similarity(Partition):
     by_class = True
 
     share: WithinOne
+    """the share of a worker's samples that is drawn at random, from 0 to 1"""
 
     def _owners(self, targets: Indices, workers: int, rng: np.random.Generator) -> Indices:
         samples = len(targets)
@@ -160,6 +162,7 @@ class Labels(Partition):
     by_class = True
 
     per_worker: Count
+    """the number of classes that each worker has"""
 
     def _owners(self, targets: Indices, workers: int, rng: np.random.Generator) -> Indices:
         labels = np.unique(targets)

@@ -18,6 +18,7 @@ class Portions(Partition):
     """Random samples; worker i gets the i-th of the given fractions."""
 
     fractions: OrText[tuple[Share, ...]]
+    """each worker's share of the samples, in the order of the workers"""
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -13,6 +13,7 @@ from types import UnionType
 from typing import Any, Literal, Union, get_args, get_origin
 
 from manyhands.utils.config import syntax
+from manyhands.utils.config.refusals import Refusal, refusals_of
 from manyhands.utils.config.unstated import is_unstated, plain
 from manyhands.utils.config.values import Component, Family, field_types, is_list, is_value, option_in, read
 from manyhands.utils.errors import UserError
@@ -77,6 +78,21 @@ class Option:
         """The text below the field or in its ``Annotated`` type, and the members of its family if it has one."""
         shared = "".join(note for note in getattr(self.field.type, "__metadata__", ()) if isinstance(note, str))
         return ": ".join([field_docs(self.owner).get(self.field.name, shared), *self.usages])
+
+    @property
+    def refusals(self) -> list[Refusal]:
+        """The values of the option that its owner refuses."""
+        return [refusal for refusal in refusals_of(self.owner) if refusal.option == self.field.name]
+
+    @property
+    def is_offered(self) -> bool:
+        """Whether the owner accepts any value but the default. Otherwise help, forms and manual omit the option."""
+        return not any(refusal.is_total for refusal in self.refusals)
+
+    @property
+    def restriction(self) -> str:
+        """The sentences that name refused values, such as ". ditto refuses dp-sgd", to be appended to the help."""
+        return "".join(f". {self.owner.name} refuses {refusal.values}" for refusal in self.refusals if refusal.values)
 
 
 def options_of(owner: Any, prefix: str = "", start: Any = None) -> list[Option]:
