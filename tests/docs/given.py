@@ -10,6 +10,7 @@ from pathlib import Path
 
 from terminals import ROOT
 
+from manyhands.cli import examples
 from manyhands.plugins.zoo.datasets.catalogue import CARDS
 
 HERE = {
@@ -132,12 +133,16 @@ def _copy_from_the_project(folder: Path) -> None:
     shutil.copytree(ROOT / folder.name, folder)
 
 
+def _copy_examples(folder: Path) -> None:
+    assert examples.run(["--out", str(folder), "--quiet"]) == 0
+
+
 WRITERS = {
     "sales.xlsx": _write_workbook,
     "photos": _write_images,
     "scans": _write_images,
     "hospitals": _write_hospitals,
-    "examples": _copy_from_the_project,
+    "examples": _copy_examples,
     "notebooks": _copy_from_the_project,
 }
 

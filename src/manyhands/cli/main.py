@@ -45,6 +45,7 @@ GROUPS = {
     "see what there is": {
         "strategies": "list the strategies and their options, or check your own",
         "data": "list, download, check and show datasets",
+        "examples": "copy the examples that the guides use into this folder",
         "doctor": "show what this machine has and what is missing",
     },
 }
@@ -73,7 +74,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         sys.stdout.flush()
         return status
     except (UserError, RunError) as error:
-        print(terminal.one_line(f"manyhands: error: {error}"), file=sys.stderr)
+        print(terminal.one_line(f"manyhands: error: {error}{_hint_at_examples(words)}"), file=sys.stderr)
         return 2
     except MemoryError:
         print("manyhands: error: there is not enough memory: use a smaller job or file", file=sys.stderr)
@@ -89,6 +90,14 @@ def main(argv: Sequence[str] | None = None) -> int:
             raise
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # the flush at exit must not fail again
         return 0
+
+
+def _hint_at_examples(words: Sequence[str]) -> str:
+    """Return the end of an error if a command names a file in ``examples``, and there is no such folder here."""
+    names_example = any(word.startswith(("examples/", "examples\\")) for word in words)
+    if names_example and not os.path.exists("examples"):
+        return ". To get the examples, run: manyhands examples"
+    return ""
 
 
 # `_compat` wraps this, to accept earlier commands and options.
