@@ -16,10 +16,10 @@ def feddyn(problem: Problem, *, rounds: int, fraction: float, local_epochs: int,
         P, lr = problem.cohort(fraction, t), problem.lr(t)
         theta_of = {}
         for k in P:
-            theta_k = theta
+            theta_k, step = theta, problem.optimizer()
             for _ in range(local_epochs):
                 for batch in problem.start.one_pass(k):
-                    theta_k = theta_k - lr * (problem.gradient(theta_k, batch) - g[k] + alpha * (theta_k - theta))
+                    theta_k = step(theta_k, problem.gradient(theta_k, batch) - g[k] + alpha * (theta_k - theta), lr)
             g[k] = g[k] - alpha * (theta_k - theta)
             theta_of[k] = theta_k
         h = h - alpha / m * sum(theta_of[k] - theta for k in P)

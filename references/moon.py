@@ -19,11 +19,11 @@ def moon(problem: Problem, *, rounds: int, fraction: float, local_epochs: int, m
     for t in range(rounds):
         S, lr = problem.cohort(fraction, t), problem.lr(t)
         for i in S:
-            w_i = w
+            w_i, step = w, problem.optimizer()
             for _ in range(local_epochs):
                 for batch in problem.start.one_pass(i):
                     contrast = contrastive_gradient(problem, w_i, w, previous[i], batch, temperature)
-                    w_i = w_i - lr * (problem.gradient(w_i, batch) + mu * contrast)
+                    w_i = step(w_i, problem.gradient(w_i, batch) + mu * contrast, lr)
             previous[i] = w_i
         w = sum(n[i] * previous[i] for i in S) / sum(n[i] for i in S)
     return w

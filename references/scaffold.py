@@ -1,6 +1,7 @@
 """Karimireddy et al. 2020, SCAFFOLD: Stochastic Controlled Averaging for Federated Learning, algorithm 1, option II.
 
 https://arxiv.org/abs/1910.06378
+The new c_i is the mean of the local gradients. With plain SGD, that is the paper's c_i − c + (x − y_i) / (K · lr).
 """
 
 import torch
@@ -16,12 +17,12 @@ def scaffold(problem: Problem, *, rounds: int, fraction: float, local_epochs: in
         S, lr = problem.cohort(fraction, t), problem.lr(t)
         changes = []
         for i in S:
-            y, K = x, 0
+            y, step, G = x, problem.optimizer(), []
             for _ in range(local_epochs):
                 for batch in problem.start.one_pass(i):
-                    y = y - lr * (problem.gradient(y, batch) - c_of[i] + c)
-                    K += 1
-            c_new = c_of[i] - c + (x - y) / (K * lr)
+                    G.append(problem.gradient(y, batch))
+                    y = step(y, G[-1] - c_of[i] + c, lr)
+            c_new = sum(G) / len(G)
             changes.append((y - x, c_new - c_of[i]))
             c_of[i] = c_new
         x = x + server_lr * sum(dy for dy, _ in changes) / len(S)

@@ -85,6 +85,14 @@ def test_crashes_and_returns_happen_as_in_the_longer_run(variant: str, fault: st
 
 
 @pytest.mark.parametrize("variant", ["local-sgd:period=5", "scaffold:fraction=0.5"])
+def test_an_exponential_schedule_lets_a_run_go_on(variant: str, tmp_path: Path) -> None:
+    task = task_of(variant, Dropped, 120)
+    short, long = (harsh(variant, length, schedule="exponential:0.7") for length in (3, 7))
+    train(short, task, tmp_path / "grown")
+    assert_is_uninterrupted(train(long, task, tmp_path / "grown"), train(long, task, tmp_path / "whole"))
+
+
+@pytest.mark.parametrize("variant", ["local-sgd:period=5", "scaffold:fraction=0.5"])
 def test_real_processes_go_on_too(variant: str, tmp_path: Path) -> None:
     task = task_of(variant, Dropped, 120)
     short, long = (replace(harsh(variant, length, cluster="processes"), workers=2) for length in (2, 3))

@@ -14,7 +14,7 @@ from manyhands.runs.folder import RunFolder
 
 pytestmark = pytest.mark.slow
 
-WITHOUT_OWN_SCHEDULER = ("fednova", "pipeline", "scaffold", "slow-momentum", "tensor-parallel", "zero")
+WITHOUT_OWN_SCHEDULER = ("fednova", "pipeline", "slow-momentum", "tensor-parallel", "zero")
 
 
 def specified(name, **options):

@@ -83,6 +83,7 @@ training loss) and bytes sent by all nodes, after the last epoch or round"""
 REVISED: dict[int, dict[str, Result]] = {
     1: {"fedavg:compression=top-k:0.1 resnet": (0.060799907, 2.28523, 57664)},
     2: {"all-reduce gpt": (0.007068142, 2.38520, 345600), "all-reduce lstm": (0.00643855, 2.41426, 243744)},
+    46: {"scaffold:fraction=0.5,server_lr=0.7": (0.031733891, 1.00414, 1004800)},
 }
 """by revision of behaviour: the results that it has changed"""
 

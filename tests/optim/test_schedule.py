@@ -24,7 +24,19 @@ EXAMPLES = ["constant", "step:0.5", "step:0.3,0.6,0.9,gamma=0.2", "linear", "cos
 
 
 def test_every_schedule_has_an_example_here() -> None:
-    assert {text.partition(":")[0] for text in EXAMPLES} == set(SCHEDULES)
+    assert {text.partition(":")[0] for text in EXAMPLES} == set(SCHEDULES) - {"exponential"}  # it needs a length
+
+
+@pytest.mark.parametrize("total", [1, 49, 2000])
+def test_exponential_is_that_of_torch_after_each_round_of_any_length(total: int) -> None:
+    optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=0.1)
+    theirs = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.998)
+    plan = TrainingPlan(total=total, steps_per_epoch=1, lr=0.1, schedule=SCHEDULES.parse("exponential:0.998"))
+    for number in range(min(total, 200)):
+        assert plan.lr_at(number / total) == plan.lr_at((number + 0.9) / total)
+        assert isclose(plan.lr_at(number / total), theirs.get_last_lr()[0])
+        optimizer.step()
+        theirs.step()
 
 
 @pytest.mark.parametrize("text", EXAMPLES)
@@ -110,6 +122,8 @@ def test_scaling_rules() -> None:
         ("step:0.5,gamma=0", "gamma must be above 0 and at most 1, not 0.0"),
         ("step:0.5,gamma=2", "gamma must be above 0 and at most 1, not 2.0"),
         ("one-cycle:1", "peak must be above 0 and below 1, not 1.0"),
+        ("exponential", "needs gamma"),
+        ("exponential:1.1", "gamma must be above 0 and at most 1, not 1.1"),
         ("cosine:3", "it takes none"),
         ("line", "unknown schedule 'line': choose from constant, step:MILESTONES, linear, cosine, one-cycle"),
     ],

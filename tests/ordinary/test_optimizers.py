@@ -209,7 +209,7 @@ def test_a_prediction_has_the_time_of_the_run(tmp_path):
         ("single", {"optimizer": optim.Adam}, "optimizer= must be a function such as"),
         ("single", {"scheduler": plateau}, "scheduler= needs optimizer="),
         ("single", {"optimizer": sgd, "scheduler": plateau}, "ReduceLROnPlateau needs validation data"),
-        ("scaffold", {"optimizer": grouped}, "scaffold divides steps by their learning rate.*--optimizer sgd"),
+        ("fednova", {"optimizer": grouped}, "fednova divides steps by their learning rate.*--optimizer sgd"),
         ("parameter-server:servers=2", {"optimizer": sgd}, "needs the whole model.*--optimizer sgd"),
     ],
 )

@@ -224,7 +224,12 @@ CASES: dict[str, list[Case]] = {
         Case("push-sum", UNEQUAL | {"workers": 5}),
         Case("push-sum:topology=edges:0-1,1>2,2>3,3>0", MOMENTUM),
     ],
-    "scaffold": [Case("scaffold"), Case("scaffold:server_lr=0.7,fraction=0.5,local_epochs=2", UNEQUAL | CHANGING)],
+    "scaffold": [
+        Case("scaffold"),
+        Case("scaffold:server_lr=0.7,fraction=0.5,local_epochs=2", UNEQUAL | CHANGING),
+        Case("scaffold:fraction=0.5", UNEQUAL | MOMENTUM | {"lr": 0.03}),
+        Case("scaffold", UNEQUAL | ADAMW | {"schedule": "exponential:0.8"}),
+    ],
     "single": [Case("single", {"workers": 1}), Case("single", MOMENTUM | {"workers": 1})],
     "slow-momentum": [
         Case("slow-momentum:period=5", UNEQUAL | MOMENTUM),
@@ -272,8 +277,8 @@ def reference_of(name: str) -> Callable[..., Tensor]:
     return getattr(import_module(module), module)  # type: ignore[no-any-return]
 
 
-def difference(case: Case, folder: Path) -> float:
-    """Relative difference between the weights of a simulated run and of its reference."""
+def difference(case: Case, folder: Path, **arguments: Any) -> float:
+    """Relative difference between the weights of a simulated run and of its reference, which may get ``arguments``."""
     specification, task = specify(case), case.task() if case.task else clouds(case.model)
     with recorded() as events:
         run = load_file(train(specification, task=task, out=folder) / "model.safetensors")
@@ -282,7 +287,7 @@ def difference(case: Case, folder: Path) -> float:
     steps = -(-len(task.train) // (specification.workers * specification.batch_size)) * specification.total
     strategy = specification.strategy
     known = {"steps": steps, "rounds": specification.total, "lr": specification.lr, "events": events}
-    known |= vars(specification.chosen_optimizer) | vars(strategy)
+    known |= vars(specification.chosen_optimizer) | vars(strategy) | arguments
     known |= vars(start.algorithm) if start.algorithm else {}
     for value in [value for value in vars(strategy).values() if isinstance(value, Value)]:
         known |= vars(value)  # such as the k of a compression

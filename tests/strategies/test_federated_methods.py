@@ -46,19 +46,17 @@ def close(expected: Any, actual: Any) -> None:
 
 
 @pytest.mark.slow
-def test_scaffold_with_momentum(tmp_path: Path) -> None:
-    """Karimireddy et al. 2020, algorithm 1 with option II, but K is replaced by the distance of K steps."""
-    momentum = 0.8
-    specification = specify(Scaffold(fraction=0.5, server_lr=0.7), rounds=4, optimizer=SGD(momentum=momentum))
+def test_scaffold_with_plain_sgd_is_option_two(tmp_path: Path) -> None:
+    """Karimireddy et al. 2020, algorithm 1."""
+    specification = specify(Scaffold(fraction=0.5, server_lr=0.7), rounds=4, optimizer=SGD())
     world = World(specification)
     x, c, c_of = world.start, 0 * world.start, dict.fromkeys(world.workers, 0 * world.start)
     for number in range(4):
         cohort = world.cohort(HALF, number)
         changes, variate_changes = [], []
         for i in cohort:
-            y, steps = world.local(i, x, lambda w, c=c, own=c_of[i]: c - own, momentum)
-            far = sum(sum(momentum**k for k in range(steps - step)) for step in range(steps))
-            plus = c_of[i] - c + (x - y) / (far * LR)
+            y, steps = world.local(i, x, lambda w, c=c, own=c_of[i]: c - own, 0.0)
+            plus = c_of[i] - c + (x - y) / (steps * LR)
             changes.append(y - x)
             variate_changes.append(plus - c_of[i])
             c_of[i] = plus

@@ -16,8 +16,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from manyhands.nodes.faults import Crash
+from manyhands.optim.optimizers import FromTask
 from manyhands.strategies.fedbuff import FedBuff
 from manyhands.strategies.federated import Federated
+from manyhands.strategies.scaffold import Scaffold
 from manyhands.tasks.partition.features import Groups, read_groups
 from manyhands.trainer.cluster import Sites
 from manyhands.trainer.specification import Specification
@@ -392,6 +394,30 @@ def _eden(specification: Specification, task: "Task", model: "nn.Module") -> boo
     return specification.strategy.compression.name == "eden"
 
 
+def _took_variates_from_distance(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    """The distance of a client's steps gives its mean gradient only with plain SGD."""
+    from manyhands.learner.inspection.models import taken
+    from manyhands.learner.lightning import planned
+    from manyhands.learner.torch_optimizer import is_plain_sgd, optimizers_for
+
+    strategy, optimizer = specification.strategy, specification.chosen_optimizer
+    if not isinstance(strategy, Scaffold):
+        return False
+    if task.update or traits_of(strategy).own_step:
+        return True
+    if not isinstance(optimizer, FromTask):
+        return not optimizer.is_plain_sgd
+    if optimizer.clip_norm or task.scheduler:
+        return True
+    with_weights = planned(taken(task), epochs=specification.total, steps=specification.total)
+    return not is_plain_sgd(optimizers_for(task, with_weights))
+
+
+def _hid_scheduler(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    uses_scheduler = bool(task.scheduler) and isinstance(specification.chosen_optimizer, FromTask)
+    return uses_scheduler and _own_strategy(specification, task, model)
+
+
 IN_BLOCKS = 4
 """a run that began before this revision goes on with one block, because the shares in its checkpoints are of that"""
 OBSERVED_SCALING = 9
@@ -475,6 +501,8 @@ REVISIONS: dict[int, Revision] = {
     SLICES: Revision("lets more than two workers with eden average slices, and sends its buckets directly", _eden),
     UNWRAPPED: Revision("saves a model without the wrapper of torch.compile or DataParallel", _corrects("wrappers")),
     45: Revision("measures the local steps of your own strategies, and checks their training options", _own_strategy),
+    46: Revision("takes the mean gradient as SCAFFOLD's variate, with any optimizer", _took_variates_from_distance),
+    47: Revision("includes the task's scheduler in node.lr", _hid_scheduler),
 }
 
 

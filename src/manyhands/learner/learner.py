@@ -423,8 +423,12 @@ class Learner:
         parameters = weights[: self.parameters]
         state = optimizer.init(parameters)
         before = parameters.clone() if objective.fixed else parameters
+        taken = 0
 
         def step(gradient: Tensor, batch: Batch) -> None:
+            nonlocal taken
+            taken += 1
+            objective.note_gradient(gradient, taken)
             objective.add_gradient(gradient, parameters)
             scheduled = optimizer.at(batch.tick)
             uses_all_parameters = self.traits.known or batch.uses_all

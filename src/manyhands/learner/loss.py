@@ -172,6 +172,13 @@ class Objective:
     """only for such an update: `WorkMeter.note_use`"""
     measured: list[StepProducts] | None = None
     """only for such an update: a list that gets the products of each step, if the simulated clock needs them"""
+    mean_gradient: Tensor | None = None
+    """float32 [T], which gets the mean of the steps' gradients of F alone"""
+
+    def note_gradient(self, gradient: Tensor, count: int) -> None:
+        """Include a ``gradient`` of F [T] in `mean_gradient`. ``count`` is the number of its step, from 1."""
+        if self.mean_gradient is not None:
+            self.mean_gradient.lerp_(gradient, 1 / count)
 
     def add_gradient(self, gradient: Tensor, parameters: Tensor) -> None:
         """Add the gradient of the other terms at ``parameters`` [T] to that of F, ``gradient`` [T], in place.
@@ -194,7 +201,8 @@ class Objective:
     @property
     def traffic(self) -> int:
         """Bytes that the terms read and write in memory per parameter and step."""
-        return 12 * (self.offset is not None) + 16 * bool(self.pull) + 12 * bool(self.fixed)
+        terms = 12 * (self.offset is not None) + 16 * bool(self.pull) + 12 * bool(self.fixed)
+        return terms + 12 * (self.mean_gradient is not None)
 
 
 PLAIN = Objective()

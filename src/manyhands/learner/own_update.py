@@ -1,6 +1,7 @@
 """Steps that your own code takes: a task's ``update``, or the ``local_step`` of a federated method."""
 
-from collections.abc import Callable, Iterable, Iterator, MutableMapping
+from collections import Counter
+from collections.abc import Callable, Container, Iterable, Iterator, MutableMapping
 from contextlib import contextmanager, nullcontext
 from functools import cached_property, partial
 from math import isfinite
@@ -202,6 +203,8 @@ class _Optimizers:
         """whether the update has read the learning rate. With the task's optimizer, we assume so"""
         self._state = OptimizerState(as_list(self.made), self._parameters)
         self._initial = self._state.read()
+        self._noted = Counter[Tensor]()
+        """how many gradients of each parameter are in `Objective.mean_gradient`"""
         self._clip_norm = self._own.clip_norm if self._own else None
         if objective.traffic or self._clip_norm:
             for one in innermost(as_list(self.made)):
@@ -250,7 +253,9 @@ class _Optimizers:
         own = dict.fromkeys(one for group in optimizer.param_groups for one in group["params"])
         objective, values = self._objective, _joined(self._parameters)
         if objective.traffic:
-            objective.add_gradient(gradient := _gradient_of(self._parameters), values)
+            gradient = _gradient_of(self._parameters)
+            self._note_gradient(gradient, own)
+            objective.add_gradient(gradient, values)
             for parameter, part in cut(gradient, self._parameters):
                 if parameter in own:
                     parameter.grad = part.to(parameter.dtype)
@@ -260,6 +265,16 @@ class _Optimizers:
         if objective.anchor is not None:
             terms += objective.pull / 2 * (values - objective.anchor).square().sum()
         return terms
+
+    def _note_gradient(self, gradient: Tensor, stepped: Container[Tensor]) -> None:
+        """Do `Objective.note_gradient` for the ``stepped`` parameters. An update may step some more often."""
+        if (mean := self._objective.mean_gradient) is None:
+            return
+        parts = zip(cut(gradient, self._parameters), cut(mean, self._parameters), strict=True)
+        for (parameter, part), (_, mean_part) in parts:
+            if parameter in stepped:
+                self._noted[parameter] += 1
+                mean_part.lerp_(part, 1 / self._noted[parameter])
 
 
 class _Group(dict[str, Any]):

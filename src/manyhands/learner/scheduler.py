@@ -53,6 +53,16 @@ class SchedulerValues:
         self._shorter: dict[int, _Table | None] = {}
         self._lock = threading.RLock()
 
+    @property
+    def has_scheduler(self) -> bool:
+        """Whether the settings can change at all."""
+        return bool(self._task.scheduler)
+
+    def of_each_epoch(self) -> list[Settings]:
+        """Return the settings at the start of each epoch or round, as far as they are known before the run."""
+        known = self._epochs if self.has_scheduler and not self.follows else 1
+        return [self.at(epoch * self.steps) for epoch in range(known)]
+
     def at(self, position: int) -> Settings:
         """After so many steps of the scheduler."""
         with self._lock:

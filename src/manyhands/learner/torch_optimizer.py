@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.learner.optimizer_state import OptimizerState, Settings, collections_of, groups_of, innermost
-from manyhands.learner.scheduler import SchedulerValues, as_list
+from manyhands.learner.scheduler import SchedulerValues, as_list, rate_of
 from manyhands.optim.optimizers import SGD, FromTask, Mask, Shapes, State
 from manyhands.optim.schedule import Tick
 from manyhands.tasks.task import Task
@@ -139,6 +139,15 @@ def _is_sgd(optimizer: torch.optim.Optimizer) -> bool:
     return isinstance(optimizer, torch.optim.SGD) or getattr(optimizer, "acts_as_sgd", False)
 
 
+def is_plain_sgd(optimizers: list[torch.optim.Optimizer]) -> bool:
+    """Return whether the ``optimizers`` only subtract the gradient, times one learning rate for all parameters."""
+    if any(type(optimizer) is not torch.optim.SGD for optimizer in optimizers):
+        return False
+    groups = groups_of(optimizers)
+    does_more = any(group[setting] for group in groups for setting in ("momentum", "weight_decay", "maximize"))
+    return not does_more and len({float(group["lr"]) for group in groups}) == 1
+
+
 def _step(optimizer: torch.optim.Optimizer) -> None:
     if isinstance(optimizer, torch.optim.SparseAdam):
         for parameter in (one for group in optimizer.param_groups for one in group["params"] if one.grad is not None):
@@ -189,14 +198,23 @@ class TorchOptimizer(FromTask):
     def skips_unused(self) -> bool:
         return True
 
+    def rate(self, lr: float) -> float:
+        return rate_of(self.flat.settings(lr, self.tick)) if self.flat.scheduled.has_scheduler else lr
+
+    @property
+    def is_plain_sgd(self) -> bool:
+        return not (self.clip_norm or self.flat.scheduled.has_scheduler) and is_plain_sgd(self.flat.optimizers)
+
     def reach(self, steps: int, shrink: float = 0.0) -> float:
-        group = self.flat.scheduled.at(0)[0]
+        group = self.flat.settings(self.flat.base, self.tick)[0]
         if not all(map(_is_sgd, innermost(self.flat.optimizers))):
             return float(steps)
         return SGD(momentum=group["momentum"], nesterov=group["nesterov"]).reach(steps, shrink)
 
     @property
     def has_one_rate(self) -> bool:
-        """Whether all parameters move at the learning rate of the run, and with the same momentum."""
-        groups = self.flat.scheduled.at(0)
-        return len({(group.get("lr"), group.get("momentum"), group.get("nesterov")) for group in groups}) == 1
+        """Whether all parameters have the same learning rate and momentum, in each epoch or round."""
+        return all(
+            len({(group.get("lr"), group.get("momentum"), group.get("nesterov")) for group in groups}) == 1
+            for groups in self.flat.scheduled.of_each_epoch()
+        )

@@ -131,7 +131,16 @@ def step(node: Node, gradient: object, scale: object = 1.0) -> None:
 
 
 @_checks()
-def train(node: Node, batches: Any, *, pull: Any = 0.0, anchor: Any = None, offset: Any = None, **_: object) -> None:
+def train(
+    node: Node,
+    batches: Any,
+    *,
+    pull: Any = 0.0,
+    anchor: Any = None,
+    offset: Any = None,
+    mean_gradient: Any = None,
+    **_: object,
+) -> None:
     expected = "a list of batches, such as node.local_batches(epochs=1)"
     _require(isinstance(batches, Sized), expected, batches)
     for batch in _several(batches, expected):
@@ -139,6 +148,8 @@ def train(node: Node, batches: Any, *, pull: Any = 0.0, anchor: Any = None, offs
     for vector in (anchor if pull else None, offset):
         if vector is not None and not _is_number(vector):
             _vector(node, vector, node.layout.parameters, "parameters")
+    if mean_gradient is not None:
+        _vector(node, mean_gradient, node.layout.parameters, "parameters")
 
 
 def with_vectors(node: Node, options: dict[str, Any]) -> dict[str, Any]:

@@ -164,9 +164,10 @@ class Node(ClusterCalls):
 
     @property
     def lr(self) -> float:
-        """The current learning rate."""
-        self.meter.note_use("lr")
-        return self.timeline.plan.lr_at(self.timeline.progress)
+        """The current learning rate, with the schedule of the run and the scheduler of the task."""
+        if self._is_in_local_steps:  # clusters pass it on to the optimizer, which applies its scheduler by itself
+            return self._planned_lr
+        return self.optimizer.at(self.timeline.tick).rate(self._planned_lr)
 
     async def batches(self) -> AsyncIterator[Batch]:
         """Yield one batch of this worker's samples for each remaining step."""
@@ -339,7 +340,7 @@ class Node(ClusterCalls):
         if not storage.optimizer_state:
             self._note_optimizer()
         if not (storage.scales_loss and is_skipped(gradient)):
-            self._optimize(gradient, self.lr * scale)
+            self._optimize(gradient, self._planned_lr * scale)
         state_bytes = sum(state.nbytes for state in storage.optimizer_state.values())
         self.meter.vector_bytes += 3 * gradient.nbytes + 2 * state_bytes
         self.meter.matrix_flops += self.optimizer.flops(storage.layout.shapes)
@@ -350,7 +351,7 @@ class Node(ClusterCalls):
             self._note_optimizer()
             self.meter.expect_losses([batch])
             objective = self._for_own_update(Objective(optimizer_state=self.storage.optimizer_state))
-            await self._train([batch], objective, None)
+            await self._local_steps([batch], objective, None)
         else:
             (await self.prepare_step(batch))(scale)
 
@@ -378,6 +379,7 @@ class Node(ClusterCalls):
         fixed: Ranges = (),
         contrast: tuple[float, float, Tensor, Tensor] | None = None,
         cost: float = 1.0,
+        mean_gradient: Tensor | None = None,
     ) -> bool:
         """Take a local step on each of the ``batches``, with a fresh optimizer. Return False if the node was halted.
 
@@ -389,6 +391,9 @@ class Node(ClusterCalls):
 
         If this client only pretends to train a smaller model, as with a mask, ``cost`` is its share of the whole
         model's operations, such as 0.25. The simulated clock then uses that share, and not the counted operations.
+
+        A vector ``mean_gradient``, float32 [T], gets the mean of the steps' gradients of F alone, before any clipping
+        or weight decay. It stays as it is if there are no batches, or if the node is halted.
         """
         if not 0 < cost < inf:
             raise RunError(f"node.train takes a positive cost, such as 0.25 for a quarter of the model, not {cost}")
@@ -398,7 +403,8 @@ class Node(ClusterCalls):
         may_undo = storage.keeps_weights and self.timeline.job != NOTHING
         before = storage.spill.hold(self.weights.clone()) if may_undo else None
         offset = None if offset is None else storage.spill.hold(offset)
-        objective = Objective(pull, anchor, offset, fixed, cost=float(cost))
+        running_mean = None if mean_gradient is None else storage.spill.hold(torch.zeros_like(mean_gradient))
+        objective = Objective(pull, anchor, offset, fixed, cost=float(cost), mean_gradient=running_mean)
         if self.setup.own_update:
             objective = self._for_own_update(objective)
         else:
@@ -407,7 +413,9 @@ class Node(ClusterCalls):
         if storage.scales_loss:
             for batch in batches:
                 batch.scaler = storage.scaler
-        if await self._train(batches, objective, Contrast(*contrast) if contrast else None):
+        if await self._local_steps(batches, objective, Contrast(*contrast) if contrast else None):
+            if batches and mean_gradient is not None and running_mean is not None:
+                mean_gradient.copy_(running_mean)
             return True
         if isinstance(self.batch_source.sampler, TurnSampler):
             self.batch_source.sampler.skip()
@@ -685,6 +693,7 @@ class Node(ClusterCalls):
     account = Shortcut[NodeAccount]("meter.account")
     """the record of its time, bytes and samples"""
     _model_part: ModelPart | None = field(default=None, init=False)
+    _is_in_local_steps: bool = field(default=False, init=False)
     _last_batch: Batch | None = field(default=None, init=False)
 
     @property
@@ -741,12 +750,26 @@ class Node(ClusterCalls):
         self._last_batch, batch.scaler = batch, self.storage.scaler
 
     @property
+    def _planned_lr(self) -> float:
+        """The learning rate that the optimizer gets: `lr` without the task's scheduler."""
+        self.meter.note_use("lr")
+        return self.timeline.plan.lr_at(self.timeline.progress)
+
+    @property
     def _local_lr(self) -> float:
-        """`lr` for `_train`. A ``local_step`` may ignore it, so there the learner says whether it was used."""
-        used, lr = self.account.used, self.lr
+        """`_planned_lr` for `_train`. A ``local_step`` may ignore it, so there the learner says whether it was used."""
+        used, lr = self.account.used, self._planned_lr
         if self.setup.own_update == "strategy":
             self.account.used = used
         return lr
+
+    async def _local_steps(self, batches: Sequence[Batch], objective: Objective, contrast: Contrast | None) -> bool:
+        """Have the cluster carry out `_train`."""
+        self._is_in_local_steps = True
+        try:
+            return await self._train(batches, objective, contrast)
+        finally:
+            self._is_in_local_steps = False
 
     def _for_own_update(self, objective: Objective) -> Objective:
         kept, note_use = self.storage.kept_with_objects, self.meter.note_use if self.setup.has_own_code else None

@@ -8,7 +8,7 @@ from typing import Any
 
 from manyhands.nodes.message import NOTHING
 from manyhands.nodes.watched_plan import MET_END, READ_LENGTH, WatchedPlan
-from manyhands.optim.schedule import Tick, TrainingPlan
+from manyhands.optim.schedule import Tick, TrainingPlan, whole_units
 
 
 @dataclass(eq=False, kw_only=True)
@@ -51,7 +51,7 @@ class Timeline:
     @property
     def round_number(self) -> int:
         """The number of the current epoch or round, from 0."""
-        return int(self.progress * self.plan.total + 1e-9)
+        return whole_units(self.plan.total, self.progress)
 
     @property
     def tick(self) -> Tick:

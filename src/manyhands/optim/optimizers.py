@@ -162,6 +162,15 @@ class Optimizer(Component):
         """The optimizer for a step at this time of the run. Only one with its own scheduler changes."""
         return self
 
+    def rate(self, lr: float) -> float:
+        """Return the learning rate of a step that is given ``lr``. Only an optimizer's own scheduler changes it."""
+        return lr
+
+    @property
+    def is_plain_sgd(self) -> bool:
+        """Whether each step subtracts exactly the learning rate times the gradient."""
+        return False
+
     def flops(self, shapes: Shapes) -> int:
         """Operations in the matrix products of a step, for the simulated clock. Most optimizers have none."""
         return 0
@@ -221,6 +230,10 @@ class SGD(Optimizer):
     @property
     def skips_unused(self) -> bool:
         return type(self) is SGD and not (self.momentum or self.weight_decay)
+
+    @property
+    def is_plain_sgd(self) -> bool:
+        return type(self) is SGD and not (self.momentum or self.weight_decay or self.clip_norm)
 
     def init(self, parameters: Tensor) -> State:
         """Empty, or ``momentum`` [T] of zeros."""

@@ -1,7 +1,8 @@
 """The learning rate during training: schedules, warm-up and scaling with the batch size.
 
 A schedule maps the progress of the training, from 0 to 1, to a factor on the learning rate. Steps and epochs play no
-part in it, so a schedule means the same for any number of workers and any batch size.
+part in it, so a schedule means the same for any number of workers and any batch size. Only `Exponential` counts epochs
+or rounds, so that it means the same for any length.
 """
 
 from dataclasses import dataclass
@@ -22,6 +23,10 @@ class Schedule(Value):
     def factor(self, progress: float) -> float:
         """The factor, from 0 to 1, at this progress of the training, from 0 to 1."""
         raise NotImplementedError
+
+    def factor_in(self, total: int, progress: float) -> float:
+        """Return the `factor` in a training of ``total`` epochs or rounds. Runs call this."""
+        return self.factor(progress)
 
 
 SCHEDULES: Family[Schedule] = Family("schedule", Schedule)
@@ -92,6 +97,25 @@ class OneCycle(Schedule):
         if progress < self.peak:
             return _anneal(start, 1.0, progress / self.peak)
         return _anneal(1.0, start * 1e-4, (progress - self.peak) / (1 - self.peak))
+
+
+@SCHEDULES.register("exponential")
+@dataclass(frozen=True)
+class Exponential(Schedule):
+    """Multiply the learning rate by ``gamma`` after each round or epoch, e.g. ``exponential:0.998``.
+
+    The rate does not depend on the length of the training, so a run can go on to more rounds or epochs.
+    """
+
+    gamma: Share
+
+    def factor_in(self, total: int, progress: float) -> float:
+        return float(self.gamma ** whole_units(total, progress))
+
+
+def whole_units(total: int, progress: float) -> int:
+    """Return how many of the ``total`` epochs or rounds are done at this ``progress``, despite its rounding."""
+    return int(progress * total + 1e-9)
 
 
 def warm_up(progress: float, fraction: float, start: float = 0.0) -> float:
@@ -173,4 +197,5 @@ class TrainingPlan:
 
     def lr_at(self, progress: float) -> float:
         """The learning rate at this progress of the training, from 0 to 1."""
-        return self.lr * self.schedule.factor(progress) * warm_up(progress, self.warm_up, self.warm_up_start)
+        factor = self.schedule.factor_in(self.total, progress)
+        return self.lr * factor * warm_up(progress, self.warm_up, self.warm_up_start)

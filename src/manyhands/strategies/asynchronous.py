@@ -141,7 +141,7 @@ class Asynchronous(Federated):
                 note_effect("aggregation")
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
-        (weights,) = received
+        weights = received[0]
         node.weights = weights
         done = await node.train(self.batches(node))
         return (node.weights - weights,) if done else ()

@@ -123,7 +123,8 @@ class Strategy(Component):
     """whether each step averages over several workers, so that more workers allow a larger learning rate. Local steps
     do not: each is as noisy as one worker's batch"""
     divides_by_lr: ClassVar[bool] = False
-    """whether the strategy divides steps by their learning rate. If so, all parameters must have the same rate"""
+    """whether the strategy divides steps by their learning rate, `Node.lr`. If so, all parameters must have the same
+    rate, and a task's scheduler may change it only between epochs or rounds"""
 
     evaluates_while_training: ClassVar[bool] = False
     """whether workers go on while the servers' weights are evaluated, instead of pausing after each epoch"""

@@ -37,7 +37,7 @@ class Ditto(FedAvg):
     refuses = (record_privacy("its clients use each batch for two models"),)
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
-        (weights,), batches = received, self.batches(node)
+        weights, batches = received[0], self.batches(node)
         node.weights = weights
         if not await node.train(batches):
             return ()

@@ -33,7 +33,7 @@ class FedAsync(Asynchronous):
     updates_per_step = 1
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
-        (weights,) = received
+        weights = received[0]
         node.weights = weights
         done = await node.train(self.batches(node), pull=self.rho, anchor=weights[: node.layout.parameters])
         return (node.weights - weights,) if done else ()

@@ -25,7 +25,7 @@ class FedAvg(Federated):
     sends = "C · P per round; server: n · C · P per round"
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
-        (weights,) = received
+        weights = received[0]
         node.weights = weights
         done = await node.train(self.batches(node))
         return (node.weights - weights,) if done else ()

@@ -40,7 +40,7 @@ class FedDyn(Federated):
     sends = "C · P per round; server: n · C · P per round"
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
-        (weights,), size = received, node.layout.parameters
+        weights, size = received[0], node.layout.parameters
         memory = self.memory(node)
         node.weights = weights
         if not await node.train(self.batches(node), pull=self.alpha, anchor=weights[:size], offset=-memory):

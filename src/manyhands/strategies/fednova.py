@@ -43,7 +43,7 @@ class FedNova(Federated):
     )
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
-        (weights,), size = received, node.layout.parameters
+        weights, size = received[0], node.layout.parameters
         node.weights, batches = weights, self.batches(node)
         if not await node.train(batches, pull=self.mu, anchor=weights[:size]):
             return ()
@@ -64,4 +64,4 @@ class FedNova(Federated):
 @singledispatch  # `_compat` registers each subclass of Node that overrides `reach`
 def reach(node: "Node", steps: int, pull: float = 0.0) -> float:
     """Return how far local steps go if every gradient is 1, in learning rates."""
-    return node.optimizer.reach(steps, node.lr * pull)
+    return node.optimizer.at(node.timeline.tick).reach(steps, node.lr * pull)

@@ -38,7 +38,7 @@ class Personal(Federated):
         return (node.layout.take(node.weights, self.shared(node.layout)),)
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
-        (weights,), layout = received, node.layout
+        weights, layout = received[0], node.layout
         own, shared = self.own(layout), self.shared(layout)
         personal = node.kept("personal", layout.take(node.initial_weights, own))
         node.weights = node.initial_weights  # a client that reads its weights first would keep them

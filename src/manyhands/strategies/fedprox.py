@@ -27,7 +27,7 @@ class FedProx(FedAvg):
     url = "https://arxiv.org/abs/1812.06127"
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
-        (weights,) = received
+        weights = received[0]
         node.weights = weights
         done = await node.train(self.batches(node), pull=self.mu, anchor=weights[: node.layout.parameters])
         return (node.weights - weights,) if done else ()

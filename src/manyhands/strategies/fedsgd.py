@@ -33,7 +33,7 @@ class FedSGD(Federated):
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
         """The gradient [T], followed by the change of the batch statistics; for a global mean, also its weight."""
-        (weights,) = received
+        weights = received[0]
         node.weights = weights
         gradient = await node.gradient(batch := node.whole_batch())
         reply = node.weights - weights

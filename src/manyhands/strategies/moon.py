@@ -35,7 +35,7 @@ class Moon(FedAvg):
     refuses = (record_privacy("its clients also use their data for the contrastive term"),)
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
-        (weights,) = received
+        weights = received[0]
         node.weights, previous = weights, node.kept("previous", node.initial_weights)
         contrast = (self.mu, self.temperature, weights, previous) if self.mu else None
         if not await node.train(self.batches(node), contrast=contrast):

@@ -23,12 +23,11 @@ class Scaffold(Federated):
     """Clients correct their gradients for the difference between their own data and everyone's.
 
     The server keeps a control variate c, and each client i has its own c_i. They estimate the gradient over all data
-    and over the client's own data. Local steps use the corrected gradient g − c_i + c. The new c_i is the mean gradient
-    of the local steps (option II of the paper's algorithm 1), computed from the distance they covered:
-    (x − y_i) / (K · lr) after K steps without momentum. Steps with momentum go further, so K is then replaced by
-    `Optimizer.reach`; otherwise the variates would grow without bound. All clients have the same weight, as in the
-    paper. As long as all variates are zero, as in the first round, this is federated averaging with
-    ``aggregation=uniform``.
+    and over the client's own data. Local steps use the corrected gradient g − c_i + c. The new c_i is the mean of the
+    local steps' gradients g, before any correction, clipping or weight decay. With plain SGD, that is option II of the
+    paper's algorithm 1: c_i − c + (x − y_i) / (K · lr) after K steps. The mean also suits other optimizers, for which
+    that formula does not hold. All clients have the same weight, as in the paper. As long as all variates are zero, as
+    in the first round, this is federated averaging with ``aggregation=uniform``.
     """
 
     server_lr: Positive = 1.0
@@ -40,22 +39,27 @@ class Scaffold(Federated):
     paper = "Karimireddy et al. 2020, SCAFFOLD: Stochastic Controlled Averaging for Federated Learning"
     url = "https://arxiv.org/abs/1910.06378"
     sends = "C · (P + G) per round; server: n · C · (P + G) per round"
-    divides_by_lr = True
 
     def outgoing(self, node: "Node") -> Tensors:
         return node.weights, self.variate(node)
 
     async def client(self, node: "Node", received: Tensors) -> Tensors:
-        weights, theirs = received
+        weights, theirs = received[:2]
         own, batches = self.variate(node), self.batches(node)
         node.weights = weights
-        if not await node.train(batches, offset=theirs - own):
+        # The distance of plain steps shows their mean gradient, which saves a pass over the memory in each step.
+        uses_distance = node.optimizer.is_plain_sgd and not node.setup.own_update
+        mean_gradient = None if uses_distance else own.new_empty(len(own))
+        if not await node.train(batches, offset=theirs - own, mean_gradient=mean_gradient):
             return ()
-        change, variate_change = node.weights - weights, own * 0
-        if batches and node.lr > 0:  # at the end of some schedules, the weights have not changed
-            corrected = change[: len(own)] / (-node.lr * reach(node, len(batches)))  # the mean of g − c_i + c
-            variate_change = corrected - theirs
-            own.add_(variate_change)
+        change = node.weights - weights
+        if not batches or node.lr == 0:  # at the end of some schedules, the weights have not changed
+            return change, own * 0
+        if mean_gradient is None:
+            variate_change = change[: len(own)] / (-node.lr * reach(node, len(batches))) - theirs
+        else:
+            variate_change = mean_gradient - own
+        own.add_(variate_change)
         return change, variate_change
 
     def reply_sizes(self, node: "Node") -> tuple[int, ...]:

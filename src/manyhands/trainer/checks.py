@@ -194,10 +194,15 @@ def _check_own_optimizer(experiment: Experiment) -> None:
         raise UserError(f"the optimizer of {task.name} needs the whole model, but {divider} divides it here: {instead}")
     optimizer = experiment.optimizer
     assert isinstance(optimizer, TorchOptimizer)
-    if spec.strategy.divides_by_lr and (task.scheduler or not optimizer.has_one_rate):
+    if spec.strategy.divides_by_lr and task.scheduler and not optimizer.flat.scheduled.by_epoch:
         raise UserError(
-            f"{name} divides steps by their learning rate, but the optimizer of {task.name} has several, from its "
-            f"groups or its scheduler: {instead}"
+            f"{name} divides steps by their learning rate, but the scheduler of {task.name} changes it after each "
+            f'step: give the task scheduler_interval="epoch", or {instead}'
+        )
+    if spec.strategy.divides_by_lr and not optimizer.has_one_rate:
+        raise UserError(
+            f"{name} divides steps by their learning rate, but the groups in the optimizer of {task.name} have "
+            f"different ones: {instead}"
         )
     if experiment.follows and spec.strategy.evaluates_while_training:
         raise UserError(

@@ -119,7 +119,8 @@ class Training:
     """multiply the learning rate by the number of batches in a step (linear), or by the square root of that number
     (sqrt). A step has one batch for each worker, unless the strategy applies each worker's update separately"""
     schedule: OrText[Schedule] = _CONSTANT
-    """how the learning rate changes during training"""
+    """how the learning rate changes during training; exponential:0.998 multiplies it by 0.998 after each round or
+    epoch"""
     warm_up: NotNegative = 0.0
     """epochs or rounds at the start in which the learning rate rises linearly"""
     optimizer: OrText[Optimizer | None] = None
@@ -445,8 +446,10 @@ Training.augment, Training.evaluate_early = plain(Training.augment), plain(Train
 def usual_optimizer(task: str, strategy: Strategy | type[Strategy], mesh: Mesh | None = None) -> Optimizer:
     """The recipe's optimizer, unless the strategy has its own, relies on the steps of SGD, or splits layers."""
     recipe = recipe_of(task)
-    if recipe and strategy.default_optimizer == Strategy.default_optimizer and not strategy.divides_by_lr:
+    if recipe and strategy.default_optimizer == Strategy.default_optimizer:
         traits = traits_of(strategy if isinstance(strategy, Strategy) else built_in_base(strategy)())
+        if strategy.divides_by_lr or traits.prefers_plain_sgd:
+            return OPTIMIZERS[strategy.default_optimizer]()
         by_tensor = traits.divided_axis == "tensor" or (mesh and mesh.tensor > 1)
         splits_layers = traits.sharded or traits.shares_weights or by_tensor
         return AdamW() if splits_layers and recipe.optimizer.layerwise else recipe.optimizer

@@ -40,6 +40,7 @@ from manyhands.strategies.noloco import NoLoCo
 from manyhands.strategies.parameter_server import ParameterServer
 from manyhands.strategies.pipeline import Pipeline
 from manyhands.strategies.post_local_sgd import PostLocalSGD
+from manyhands.strategies.scaffold import Scaffold
 from manyhands.strategies.single import Single
 from manyhands.strategies.streaming_diloco import StreamingDiLoCo
 from manyhands.strategies.streaming_sgd import StreamingSGD
@@ -104,6 +105,11 @@ class StrategyTraits:
     def steps_locally(self) -> bool:
         """Whether the clients of a round take local steps, so that it makes sense to evaluate their own weights."""
         return not isinstance(self.strategy, FedSGD)
+
+    @property
+    def prefers_plain_sgd(self) -> bool:
+        """Whether the method was designed for the steps of SGD, so that a model's recipe does not replace them."""
+        return isinstance(self.strategy, Scaffold)
 
     @property
     def own_step(self) -> Callable[..., Any] | None:

@@ -112,11 +112,12 @@ def test_where_processes_are_impossible_they_are_refused_in_one_line(
         {},
         {"strategy": parse_strategy("fedprox:mu=0.1")},
         {"strategy": parse_strategy("scaffold")},
+        {"strategy": parse_strategy("scaffold"), "optimizer": SGD(momentum=0.5)},
         {"strategy": parse_strategy("moon")},
         {"strategy": AllReduce(), "rounds": None, "epochs": 2},
         {"accumulate": 2, "warm_up": 2, "optimizer": SGD(momentum=0.5, weight_decay=0.1, decay_norms_and_biases=False)},
     ],
-    ids=["fedavg", "fedprox", "scaffold", "moon", "all-reduce", "accumulation"],
+    ids=["fedavg", "fedprox", "scaffold", "scaffold with momentum", "moon", "all-reduce", "accumulation"],
 )
 def test_any_number_of_threads_or_processes_gives_the_same_bits(options: dict[str, Any], tmp_path: Path) -> None:
     contents = set()

@@ -1,6 +1,7 @@
 """Several clients at once on a GPU: the same results as one after another."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -106,6 +107,19 @@ def test_other_terms_of_the_loss_count() -> None:
         start = learner.initial_weights[: learner.parameters]
         objective = Objective(0.5, anchor=0.9 * start, offset=0.01 * torch.sign(start), fixed=(range(100),))
         compare(learner, SGD(weight_decay=0.1), objective=objective)
+    assert not gpu.faults
+
+
+def test_each_client_gets_the_mean_of_its_own_gradients() -> None:
+    with emulated_gpu() as gpu:
+        learner, means = make_learner("logistic"), []
+        for train in (learner.train_many, ManyClients(learner).train):
+            means.append(learner.initial_weights.new_zeros(3, learner.parameters))
+            pairs = zip(make_clients(learner, [3, 5, 2]), means[-1], strict=True)
+            clients = [replace(client, objective=Objective(mean_gradient=mean)) for client, mean in pairs]
+            train(clients, SGD(momentum=0.9), None)
+        assert means[0].norm(dim=1).cpu().all()
+        torch.testing.assert_close(means[1].cpu(), means[0].cpu())
     assert not gpu.faults
 
 

@@ -27,13 +27,15 @@ def specify(strategy: str, executor: Any) -> Specification:
         samples=600,
         test_samples=100,
         kernels="torch",
+        optimizer="sgd:momentum=0.5",
     )
 
 
-def test_a_ray_cluster_gives_the_same_bits(ray_cluster: Any, tmp_path: Path) -> None:
+@pytest.mark.parametrize("strategy", ["fedsgd", "scaffold"])
+def test_a_ray_cluster_gives_the_same_bits(strategy: str, ray_cluster: Any, tmp_path: Path) -> None:
     """Local steps of clients, and gradients."""
-    here = lab.train(specify("fedsgd", "threads"), out=tmp_path / "here")
-    there = lab.train(specify("fedsgd", "ray"), out=tmp_path / "there")
+    here = lab.train(specify(strategy, "threads"), out=tmp_path / "here")
+    there = lab.train(specify(strategy, "ray"), out=tmp_path / "there")
     assert RunFolder(there).read_run()["executor"]["name"] == "ray"
     for name in ("model.safetensors", "history.jsonl", "ledger.json"):
         assert (here / name).read_bytes() == (there / name).read_bytes()

@@ -14,7 +14,7 @@ from dataclasses import replace
 from io import BytesIO
 from mmap import mmap
 from multiprocessing.connection import Connection
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -32,6 +32,15 @@ NUMBERS = 2**20
 """weights of clients that are sent at once, if they are small; there is always room for two vectors"""
 NOWHERE = torch.empty(0, dtype=torch.float32, device="cpu")
 """in place of weights that are in the shared memory"""
+
+
+class ByProducts(NamedTuple):
+    """What the local steps of a client find besides its weights and losses."""
+
+    loss_weights: list[float | None]
+    """the `Batch.weight` of each batch"""
+    mean_gradient: Tensor | None
+    """see `Objective.mean_gradient`"""
 
 
 class LearnerProxy(ABC):
@@ -95,9 +104,9 @@ class Helper(LearnerProxy):
             for place, client in zip(places, part, strict=True):
                 place.copy_(client.weights)
             without_weights = [replace(client, weights=NOWHERE) for client in part]
-            part_losses, batch_weights = self._ask(_train, without_weights, optimizer, mask)
+            part_losses, by_products = self._ask(_train, without_weights, optimizer, mask)
             losses += part_losses
-            set_loss_weights(part, batch_weights)
+            set_by_products(part, by_products)
             for place, client in zip(places, part, strict=True):
                 client.weights.copy_(place)
             release_pages()
@@ -128,21 +137,26 @@ def _gradient(learner: Learner, places: Tensor, batch: Batch, rank: int) -> tupl
 
 def _train(
     learner: Learner, places: Tensor, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None
-) -> tuple[list[list[float]], list[float | None]]:
+) -> tuple[list[list[float]], list[ByProducts]]:
     """Train clients whose weights are in these places."""
     there = [replace(client, weights=places[number]) for number, client in enumerate(clients)]
-    return learner.train_many(there, optimizer, mask), loss_weights(clients)
+    return learner.train_many(there, optimizer, mask), by_products_of(clients)
 
 
-def loss_weights(clients: Sequence[ClientSteps]) -> list[float | None]:
-    """The weight of the loss of each batch of some clients, to send to the process that has the original batches."""
-    return [batch.weight for client in clients for batch in client.batches]
+def by_products_of(clients: Sequence[ClientSteps]) -> list[ByProducts]:
+    """Collect what the steps of some clients have left in their arguments, for the process that has the originals."""
+    return [
+        ByProducts([batch.weight for batch in client.batches], client.objective.mean_gradient) for client in clients
+    ]
 
 
-def set_loss_weights(clients: Sequence[ClientSteps], weights: Sequence[float | None]) -> None:
-    """Give the batches of some clients the `loss_weights` that another process has computed."""
-    for batch, weight in zip((batch for client in clients for batch in client.batches), weights, strict=True):
-        batch.weight = weight
+def set_by_products(clients: Sequence[ClientSteps], by_products: Sequence[ByProducts]) -> None:
+    """Give some clients the ``by_products`` that another process has computed."""
+    for client, (loss_weights, mean_gradient) in zip(clients, by_products, strict=True):
+        for batch, weight in zip(client.batches, loss_weights, strict=True):
+            batch.weight = weight
+        if client.objective.mean_gradient is not None and mean_gradient is not None:
+            client.objective.mean_gradient.copy_(mean_gradient)
 
 
 def _serve(pipe: Connection, learner: Learner, places: Tensor) -> None:

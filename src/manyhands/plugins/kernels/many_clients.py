@@ -177,7 +177,7 @@ class ManyClients:
         steps = [[batch for batch in given if batch] for given in zip_longest(*[client.batches for client in clients])]
         tables = _tables(steps, learner.device)
         losses: list[Tensor] = []
-        for given, (indices, shares) in zip(steps, tables, strict=True):
+        for number, (given, (indices, shares)) in enumerate(zip(steps, tables, strict=True), 1):
             active = len(given)
             own = parameters[:active]
             *inputs, targets = (
@@ -187,6 +187,8 @@ class ManyClients:
             changing = [part[:active] for part in buffers]
             gradient, loss = self._gradients(own, *changing, *masks, shares, targets, *inputs)
             losses.append(loss.clone())
+            for client, row in zip(clients, gradient, strict=False):
+                client.objective.note_gradient(row, number)
             _first(objective, active).add_gradient(gradient, own)
             own_state = {name: value[:active] if value.dim() else value for name, value in state.items()}
             optimizer.step(own, gradient, own_state, clients[0].lr, mask)

@@ -110,7 +110,8 @@ class NativeGradient:
         """Whether `train` can make the steps of this optimizer."""
         terms = (vector for vector in (objective.offset, objective.anchor) if vector is not None)
         can_read_terms = all(has_form(vector, self._vector) for vector in terms)
-        return Descent.takes(optimizer) and can_read_terms and not self._table.dropouts
+        needs_gradients = objective.mean_gradient is not None
+        return Descent.takes(optimizer) and can_read_terms and not (needs_gradients or self._table.dropouts)
 
     def train(
         self,

@@ -16,7 +16,7 @@ from ray.exceptions import RayActorError, RayError, RayTaskError
 from torch import Tensor
 
 from manyhands.clusters.payload import check_sendable
-from manyhands.clusters.simulated.helpers import HelperPool, LearnerProxy, loss_weights, set_loss_weights
+from manyhands.clusters.simulated.helpers import ByProducts, HelperPool, LearnerProxy, by_products_of, set_by_products
 from manyhands.learner.learner import ClientSteps
 from manyhands.optim.optimizers import Optimizer
 from manyhands.plugins.ray.connection import connected
@@ -83,8 +83,8 @@ class RayHelper(LearnerProxy):
         self, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None
     ) -> list[list[float]]:
         losses: list[list[float]]
-        weights, losses, batch_weights = self._ask("train_many", list(clients), optimizer, mask)
-        set_loss_weights(clients, batch_weights)
+        weights, losses, by_products = self._ask("train_many", list(clients), optimizer, mask)
+        set_by_products(clients, by_products)
         for client, trained in zip(clients, weights, strict=True):
             client.weights.copy_(trained)
         return losses
@@ -109,10 +109,18 @@ class _Computer:
 
     def train_many(
         self, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None
-    ) -> tuple[list[Tensor], list[list[float]], list[float | None]]:
-        copies = [replace(client, weights=client.weights.clone()) for client in clients]
+    ) -> tuple[list[Tensor], list[list[float]], list[ByProducts]]:
+        copies = [_writable(client) for client in clients]
         losses = self._learner.train_many(copies, optimizer, mask)
-        return [client.weights for client in copies], losses, loss_weights(copies)
+        return [client.weights for client in copies], losses, by_products_of(copies)
+
+
+def _writable(client: ClientSteps) -> ClientSteps:
+    """Copy the tensors that a client's steps change, because those that Ray delivers are read-only."""
+    objective = client.objective
+    if objective.mean_gradient is not None:
+        objective = replace(objective, mean_gradient=objective.mean_gradient.clone())
+    return replace(client, weights=client.weights.clone(), objective=objective)
 
 
 def _to_numpy(tensor: Tensor) -> Any:
