@@ -173,16 +173,16 @@ def test_a_federated_method_overrides_steps_that_have_become_private() -> None:
     assert Mine(deadline="3s")._deadline_seconds() == 6
 
 
-def test_an_option_still_sets_an_old_flag_and_is_named() -> None:
+@pytest.mark.filterwarnings("error")
+def test_an_option_may_have_the_name_of_an_old_flag() -> None:
     @dataclass(frozen=True, kw_only=True)
     class Mine(LocalSGD):
         pools_data: bool = False
         sharded: bool = True
         cycle: int = 3
 
-    with pytest.warns(UserWarning, match="the option (pools_data|sharded) of Mine"):
-        traits = traits_of(Mine(pools_data=True, period=2))
-    assert (traits.pools_data, traits.sharded, traits.cycle(4)) == (True, False, 2)
+    traits = traits_of(Mine(pools_data=True, period=2))
+    assert (traits.pools_data, traits.sharded, traits.cycle(4)) == (False, False, 2)
 
 
 @pytest.mark.filterwarnings("error::UserWarning")

@@ -62,7 +62,7 @@ class Mine(Strategy):
         ("averaging", "InheritsTheAnswer", "collectives", "manyhands.strategies"),
         ("averaging", "KnowsTheSamples", "2 workers", "what you divide by"),
         ("averaging", "MixesUpTheSenders", "same as fedavg", "its sender"),
-        ("averaging", "KnowsTheRate", "another model and learning rate", "ignores --lr|check the learning rate"),
+        ("averaging", "KnowsTheRate", "another model and learning rate", "check the learning rate"),
         ("averaging", "DrawsItsBatchesOnce", "same as fedavg", "after round 2,.* should reset"),
     ],
 )

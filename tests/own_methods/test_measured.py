@@ -11,7 +11,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from manyhands import RunError, RunView, Specification, Strategy, Task, train
+from manyhands import RunView, Specification, Strategy, Task, train
 from manyhands.clusters.simulated import own_work
 from manyhands.strategies import AllReduce, FedAvg
 
@@ -244,22 +244,20 @@ class NeverSteps(FedAvg):
         (Unrounded, "wire", "bf16"),
     ],
 )
-def test_an_ignored_training_option_is_refused(kind, option, value, run, tmp_path):
-    with pytest.raises(RunError, match=f"ignores --{option.replace('_', '-')} "):
-        run(kind(), **{option: value})
-    assert [row["completed"] for row in RunView.read(tmp_path / "0").history] == [0]
+def test_an_ignored_training_option_gets_a_warning(kind, option, value, run):
+    result = run(kind(), **{option: value})
+    assert result.finished
+    assert f"seems to ignore --{option.replace('_', '-')} " in str(result.warnings)
 
 
-def test_a_mean_that_ignores_the_weights_of_losses_is_refused(run):
+def test_a_mean_that_ignores_the_weights_of_losses_gets_a_warning(run):
     task = Task(model=dense, loss=nn.CrossEntropyLoss(torch.tensor([1.0, 5.0])), **DATA)
-    assert run(type("Same", (AllReduce,), {})(), task, loss_mean="global", wire="bf16").finished
-    with pytest.raises(RunError, match="ignores --loss-mean global"):
-        run(Unrounded(), task, loss_mean="global")
+    assert "ignore" not in str(run(type("Same", (AllReduce,), {})(), task, loss_mean="global", wire="bf16").warnings)
+    assert "seems to ignore --loss-mean global" in str(run(Unrounded(), task, loss_mean="global").warnings)
 
 
-def test_real_processes_refuse_it_too(run):
-    with pytest.raises(RunError, match="ignores --optimizer adamw"):
-        run(ByHand(), optimizer="adamw", cluster="processes")
+def test_real_processes_warn_of_it_too(run):
+    assert "seems to ignore --optimizer adamw" in str(run(ByHand(), optimizer="adamw", cluster="processes").warnings)
 
 
 class Stating(ByHand):
@@ -276,12 +274,12 @@ class Reading(ByHand):
 @pytest.mark.parametrize("kind", [Usual, Stating, Reading])
 def test_options_that_are_used_are_accepted(kind, run):
     options = {"optimizer": "sgd:momentum=0.5", "lr": 0.1, "schedule": "cosine", "loss": {"label_smoothing": 0.1}}
-    assert "ignores" not in str(run(kind(), precision="bf16", **options).warnings)
+    assert "ignore" not in str(run(kind(), precision="bf16", **options).warnings)
 
 
 def test_an_ignored_optimizer_of_the_task_gets_a_warning(run):
     task = Task(model=dense, optimizer=lambda model: torch.optim.SGD(model.parameters(), 0.1), **DATA)
-    assert "records --optimizer torch, but by-hand ignores it" in str(run(ByHand(), task).warnings)
+    assert "by-hand seems to ignore --optimizer torch" in str(run(ByHand(), task).warnings)
 
 
 @pytest.mark.parametrize(

@@ -206,18 +206,25 @@ class _Optimizers:
         self._noted = Counter[Tensor]()
         """how many gradients of each parameter are in `Objective.mean_gradient`"""
         self._clip_norm = self._own.clip_norm if self._own else None
-        if objective.traffic or self._clip_norm:
-            for one in innermost(as_list(self.made)):
-                vars(one)["step"] = partial(self._step, one, one.step)
-        elif objective.note_use:
-            for one in innermost(as_list(self.made)):
-                vars(one)["step"] = partial(self._plain_step, one.step)
+        self._open_steps = 0
+        """the steps that have begun and not ended. Torch calls the hooks again for the ``step`` of a parent class"""
+        if objective.traffic or self._clip_norm or objective.note_use:
+            for inner in innermost(as_list(self.made)):
+                self._watch(inner)
+
+    def _watch(self, optimizer: torch.optim.Optimizer) -> None:
+        if not hasattr(optimizer, "_optimizer_step_pre_hooks"):  # its class has skipped torch's __init__
+            torch.optim.Optimizer.__setstate__(optimizer, {"defaults": getattr(optimizer, "defaults", {})})
+        handle = optimizer.register_step_pre_hook(self._before_step)
+        optimizer._optimizer_step_pre_hooks.move_to_end(handle.id, last=False)  # your hooks see the whole gradient
+        optimizer.register_step_post_hook(self._after_step)
 
     @contextmanager
     def holding(self, state: State, batch: Batch, lr: float) -> Iterator[None]:
         """The context in which the optimizers have a worker's state; an empty one is that before the first step."""
         settings = self._own.flat.settings(lr, batch.tick) if self._own else [{"lr": lr}]
         self._state.write(state or {name: one.clone() for name, one in self._initial.items()}, settings)
+        self._open_steps = 0  # an error may have ended a step
         for place, parameter in enumerate(self._parameters):
             parameter.grad = state.get(f"{_GRADIENT}{place}")
         if self._own:
@@ -233,18 +240,27 @@ class _Optimizers:
             parameter.grad = None
         replace_state(state, after)
 
-    def _plain_step(self, step: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    def _before_step(
+        self, optimizer: torch.optim.Optimizer, arguments: tuple[Any, ...], options: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+        """Adjust the gradients, or return arguments whose closure does that. The first argument is the optimizer."""
         self.stepped = True
-        return step(*arguments, **options)
-
-    def _step(
-        self, optimizer: torch.optim.Optimizer, step: Callable[..., Any], closure: Callable[[], Any] | None = None
-    ) -> Any:
-        self.stepped = True
-        if closure is not None:
-            return step(lambda: closure() + self._adjust(optimizer))
+        self._open_steps += 1
+        if self._open_steps > 1 or not (self._objective.traffic or self._clip_norm):
+            return None
+        if callable(closure := options.get("closure")):
+            return arguments, options | {"closure": partial(self._adjusted_loss, optimizer, closure)}
+        if len(arguments) > 1 and callable(closure := arguments[1]):
+            return (optimizer, partial(self._adjusted_loss, optimizer, closure), *arguments[2:]), options
         self._adjust(optimizer)
-        return step()
+        return None
+
+    def _after_step(self, *_: Any) -> None:
+        self._open_steps -= 1
+
+    def _adjusted_loss(self, optimizer: torch.optim.Optimizer, closure: Callable[[], Any]) -> Any:
+        loss, terms = closure(), self._adjust(optimizer)
+        return None if loss is None else loss + terms
 
     @torch.no_grad()
     @not_counting()

@@ -10,6 +10,7 @@ from manyhands.own_loop.hints import OWN_LOOP, Hints
 from manyhands.strategies.base import DividedModel, Strategy
 from manyhands.strategies.capabilities import Capabilities, capabilities_of
 from manyhands.strategies.local_sgd import Periodic
+from manyhands.strategies.subclasses import algorithm_of
 from manyhands.trainer.traits import traits_of
 from manyhands.updates.compression import Coder, Sparse
 from manyhands.updates.exchange import is_cut
@@ -84,7 +85,7 @@ def check_usage(strategy: Strategy, usage: Usage, hints: Hints = OWN_LOOP) -> li
 
 def obstacle(strategy: Strategy) -> str:
     """Why a strategy cannot run in a script's loop; empty if it can."""
-    if strategy.algorithm:
+    if algorithm_of(strategy):
         return "its workers act in environments"
     if strategy.servers:
         return "it needs a server"

@@ -15,7 +15,7 @@ from manyhands.report.document import Document, Table
 from manyhands.report.renderers.notebook import render_notebook
 from manyhands.report.renderers.text_tables import to_latex, to_markdown
 from manyhands.report.results.columns import shared_aim
-from manyhands.report.results.labels import relabelled
+from manyhands.report.results.labels import as_in_reports, relabelled
 from manyhands.report.results.quantities import (
     OWN,
     OWN_WORDS,
@@ -217,6 +217,8 @@ def results_table(
         raise UserError("there are no runs for a table: choose a folder with a run or a study")
     if wrong := [name for name, label in labels.items() if not isinstance(label, str)]:
         raise UserError(f"labels needs a text for '{wrong[0]}', not {labels[wrong[0]]!r:.40}")
+    labels = {as_in_reports(name): label for name, label in labels.items()}
+    chosen = list(map(as_in_reports, chosen))
     offered = _offered(rows)
     quantities = [_quantity(name, offered, rows) for name in names or _usual_names(rows, by)]
     is_retimed = by == "network" and any(row.series.timed_networks for row in rows)
@@ -297,15 +299,18 @@ def _about_target(row: Row) -> str:
 
 
 def _usual_names(rows: Sequence[Row], by: str) -> list[str]:
-    """The first metric, what the report ranks by, and the rounds or epochs; until the target if there is one."""
+    """The first metric, what the report ranks by, and the rounds and epochs; until the target if there is one."""
     if by == "network":  # which changes only the times
         return ["seconds_to_target" if all(row.target_leads for row in rows) else "seconds"]
     names = [row.series.headline.name for row in rows]
     names += [quantity.key for quantity in map(ranked_by, rows) if quantity is not SCORE]
     if not by:
         methods = [row.series for row in rows if not row.series.is_baseline and row.series.runs[0].history]
-        length = "rounds" if methods and all(one.has_rounds for one in methods) else "epochs"
-        names.append(f"{length}_to_target" if any(row.target is not None for row in rows) else length)
+        lengths = [] if methods and all(one.has_rounds for one in methods) else ["epochs"]
+        if any(row.series.has_rounds for row in rows):
+            lengths.append("rounds")
+        has_target = any(row.target is not None for row in rows)
+        names += [f"{length}_to_target" if has_target else length for length in lengths]
     return list(dict.fromkeys(names))
 
 

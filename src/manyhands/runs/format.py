@@ -19,6 +19,8 @@ SHORT_LAST_BATCH = "each epoch ends with a batch of only "
 """the beginning of a warning in ``run.json``, by which reports know it"""
 TESTED_ON_TRAINING_ROWS = "the test score may be too good: "
 """the beginning of the warning about test rows that are also training rows"""
+UNUSED_OPTION = "an option may have had no effect: "
+"""the beginning of the warning about a training option that a strategy of your own does not seem to use"""
 
 
 class Formatted(TypedDict):

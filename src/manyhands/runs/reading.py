@@ -177,7 +177,12 @@ class RunView:
 
     @property
     def specification(self) -> Json:
-        return dict(self.record["specification"])
+        """The options of the run. Its compression is ``eden``, whether or not the record names the default bits."""
+        specification = dict(self.record["specification"])
+        strategy = specification.get("strategy")
+        if isinstance(strategy, dict) and strategy.get("compression") == "eden:2":
+            specification["strategy"] = strategy | {"compression": "eden"}
+        return specification
 
     @property
     def at_clients(self) -> Json:

@@ -6,10 +6,16 @@ from dataclasses import fields
 from functools import cache
 from inspect import getattr_static, iscoroutinefunction, isfunction, unwrap
 from numbers import Integral
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.errors import UserError
+
+if TYPE_CHECKING:
+    from manyhands.tasks.task import Task
+
+_FREE_NAMES = {"name", "algorithm", "symmetric", "shown", "family"}
+"""members whose readers tell them from an option"""
 
 
 def built_in_base(kind: type) -> type:
@@ -20,6 +26,27 @@ def built_in_base(kind: type) -> type:
 def overrides(kind: type, name: str) -> bool:
     """Whether one of your own classes defines this member."""
     return any(name in vars(base) for base in kind.__mro__ if not is_of_package(base))
+
+
+def is_option(kind: type, name: str) -> bool:
+    """Whether a class of strategies has an option of this name."""
+    return any(option.name == name for option in fields(kind))
+
+
+def algorithm_of(strategy: Any, task: "Task | None" = None) -> str:
+    """Return the algorithm of reinforcement learning that a ``strategy`` needs; empty if it needs none.
+
+    An option called ``algorithm`` means that only if the ``task`` can learn by an algorithm of this name.
+    """
+    kind: type = type(strategy)
+    if not is_option(kind, "algorithm") or (task and task.acting and task.acting.knows(strategy.algorithm)):
+        return str(strategy.algorithm)
+    return str(getattr(built_in_base(kind), "algorithm", ""))
+
+
+def is_symmetric(strategy: Any) -> bool:
+    """Whether a ``strategy`` has the setting `Strategy.symmetric`. An option of this name means something else."""
+    return bool(strategy.symmetric) and not is_option(type(strategy), "symmetric")
 
 
 @cache
@@ -55,8 +82,8 @@ _SETTINGS: dict[str, type] = {"servers": Integral, "needs": Collection, "default
 @cache
 def _hiding_options(kind: type) -> list[str]:
     base = built_in_base(kind)
-    members = set(dir(base)) - {option.name for option in fields(base)}
-    names = [option.name for option in fields(kind) if option.name in members and option.name != "name"]
+    members = set(dir(base)) - _FREE_NAMES - {option.name for option in fields(base)}
+    names = [option.name for option in fields(kind) if option.name in members]
     return [name for name in names if not _is_deprecated(getattr_static(base, name))]
 
 

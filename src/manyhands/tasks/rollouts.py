@@ -99,6 +99,10 @@ class Acting(ABC):
     def with_algorithm(self, name: str, task_name: str) -> "Acting":
         """A copy with the algorithm that a strategy needs; raises UserError if the user has chosen another one."""
 
+    def knows(self, name: object) -> bool:
+        """Whether `with_algorithm` takes this name."""
+        return False
+
     @abstractmethod
     def blank_samples(self, steps: int) -> Samples:
         """Training samples without content, as many as the algorithm makes of this number of steps."""

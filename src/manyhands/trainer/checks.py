@@ -17,6 +17,7 @@ from manyhands.nodes.layout import NORMS
 from manyhands.optim.optimizers import FromTask
 from manyhands.strategies.base import DividedModel
 from manyhands.strategies.pipeline_timeline import check_schedule
+from manyhands.strategies.subclasses import algorithm_of
 from manyhands.tasks.augmentation import Augmentation
 from manyhands.tasks.batches import leaves
 from manyhands.tasks.keras_models import AdaptedModel
@@ -42,7 +43,7 @@ def check_task(experiment: Experiment) -> None:
     spec, task = experiment.specification, experiment.task
     if task.acting:
         _check_acting(spec, task)
-    elif spec.strategy.algorithm:
+    elif algorithm_of(spec.strategy):
         raise UserError(
             f"{spec.strategy.name} learns from actions: use it with a task that has an environment, such as "
             "--task cartpole/mlp"

@@ -13,7 +13,7 @@ from manyhands.strategies.federated_hooks import uncounted_warning
 from manyhands.strategies.subclasses import overrides
 from manyhands.trainer.evaluator import Evaluator
 from manyhands.trainer.recorder import RecordedModel, Recorder
-from manyhands.trainer.training_options import check_training_options
+from manyhands.trainer.training_options import unused_option_warnings
 from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.errors import RunError
 
@@ -50,7 +50,7 @@ class OwnResults:
         return tested
 
     def check(self, model: RecordedModel, accounts: Sequence[NodeAccount], completed: int) -> None:
-        """Record the nodes' warnings. Raise OptionError if the ``model`` was trained without a training option."""
+        """Record the nodes' warnings, and warn if the ``model`` seems to be trained without a training option."""
         experiment = self.evaluator.experiment
         strategy = experiment.specification.strategy
         if is_of_package(type(strategy)) or experiment.placement.divided or not experiment.task.has_data:
@@ -67,7 +67,9 @@ class OwnResults:
                 self.recorder.warn(warning)
             if completed == 1 and experiment.specification.total > 1:
                 return  # a first round may only initialise the model, for example with the means of the classes
-        for warning in check_training_options(experiment, used):
+        suspected = list(unused_option_warnings(experiment, used))
+        self.recorder.withdraw_warnings({*unused_option_warnings(experiment)} - {*suspected})  # some are used late
+        for warning in suspected:
             self.recorder.warn(warning)
 
     def unchanged_warning(self) -> str:

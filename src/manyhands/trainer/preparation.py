@@ -18,6 +18,7 @@ from manyhands.nodes.faults import Crash, LabelFlip
 from manyhands.optim.optimizers import FromTask
 from manyhands.strategies.auto import AutoStrategy
 from manyhands.strategies.base import DividedModel
+from manyhands.strategies.subclasses import algorithm_of
 from manyhands.tasks.own_parts import parts_with_code
 from manyhands.tasks.partition import Groups, Iid
 from manyhands.tasks.recipes import recipe_of
@@ -195,7 +196,8 @@ def _with_data(task: Task, specification: Specification) -> Task:
     if task.acting:
         if specification.validation:
             raise UserError(f"--validation splits a dataset, but the workers of {task.name} make their own data")
-        task = learning_by(task, specification.strategy.algorithm) if specification.strategy.algorithm else task
+        if algorithm := algorithm_of(specification.strategy, task):
+            task = learning_by(task, algorithm)
     task = task.without_streams(specification.samples, specification.test_samples)
     if (samples := specification.samples) and not task.acting:
         if samples > len(task.train):

@@ -265,6 +265,12 @@ class Recorder:
             self.folder.update_run(warnings=[*before, warning])
         return warning not in before
 
+    def withdraw_warnings(self, disproved: set[str]) -> None:
+        """Remove these warnings from ``run.json``, if it has them."""
+        before = self.folder.read_run().get("warnings", []) if disproved else []
+        if not disproved.isdisjoint(before):
+            self.folder.update_run(warnings=[warning for warning in before if warning not in disproved])
+
     def record_early(self, row: Row, evaluation: Evaluation) -> None:
         """Append an evaluation within an epoch to ``early.jsonl``."""
         row = row | _measured(evaluation)

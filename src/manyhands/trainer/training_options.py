@@ -1,14 +1,15 @@
-"""Finds the training options that a run records, but that a strategy of your own has not used.
+"""Finds the training options that a run records, but that a strategy of your own does not seem to use.
 
 Any node may apply such an option: the workers step in gossip, and the server in a parameter server. So each node notes
-what it uses (`WorkMeter.note_use`), and the run looks at all notes once its model has changed.
+what it uses (`WorkMeter.note_use`), and the run looks at all notes once its model has changed. Your code may
+apply an option by hand, which no node sees. So this is only ever a warning.
 """
 
 from collections.abc import Container, Iterator
 from typing import NamedTuple
 
-from manyhands.nodes.duties import OptionError
 from manyhands.optim.optimizers import SGD, FromTask
+from manyhands.runs.format import UNUSED_OPTION
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.specification import Specification, Training, usual_optimizer
 
@@ -31,18 +32,20 @@ class _Option(NamedTuple):
     """false if the task or the strategy has brought it, so that you cannot remove it"""
 
 
-def check_training_options(experiment: Experiment, used: Container[str]) -> Iterator[str]:
-    """Raise OptionError if an option that you have chosen was not ``used``. Yield a warning for any other."""
+def unused_option_warnings(experiment: Experiment, used: Container[str] = ()) -> Iterator[str]:
+    """Yield a warning for each training option that was not ``used``."""
     strategy = experiment.specification.strategy.name
     for name, value, is_chosen in _options(experiment):
         use = "lr" if name in _OF_THE_RATE else name
         if name in used or use in used:
             continue
-        flag = f"--{name.replace('_', '-')}"
-        remedy = f"{_CALLS[use]}. If your own code applies it, say so with node.applied({name!r})"
+        remedy = _CALLS[use].capitalize()
         if is_chosen:
-            raise OptionError(f"{strategy} ignores {flag} {value}: remove the option, or {remedy}", option=flag)
-        yield f"the run records {flag} {value}, but {strategy} ignores it: {remedy}"
+            remedy = f"Remove the option, or {_CALLS[use]}"
+        yield (
+            f"{UNUSED_OPTION}{strategy} seems to ignore --{name.replace('_', '-')} {value}. {remedy}. If your own code "
+            f"applies it, call node.applied({name!r}) in any method that has the node"
+        )
 
 
 def _options(experiment: Experiment) -> Iterator[_Option]:

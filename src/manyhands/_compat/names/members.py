@@ -496,6 +496,8 @@ def _defines(kind: type, member: _Member) -> bool:
     """Whether a user's class has a field or a method that an earlier release would have taken for this ``member``."""
     from inspect import get_annotations
 
+    if isinstance(member, _Answered) and any(_is_option(base, member.name) for base in kind.__mro__):
+        return False
     own = _own(kind, member.name)
     if own is _ABSENT and member.name not in get_annotations(kind):
         return False
@@ -540,6 +542,8 @@ def overrides(kind: type, name: str) -> bool:
     definer, old = _definer(kind, name), built_in(kind, name)
     if definer is None or _is_ours(definer):
         return False
+    if isinstance(old, _Answered) and _is_option(definer, name):
+        return False
     function = _function(vars(definer)[name])
     if not isinstance(old, _Member):
         if not function or not hasattr(old, "old"):  # see `with_old_signature`
@@ -553,6 +557,13 @@ def overrides(kind: type, name: str) -> bool:
     if not _can_replace(function, model):
         return False
     return _parameters(function) == _parameters(model) or not _uses(definer, name)
+
+
+def _is_option(kind: type, name: str) -> bool:
+    """Whether a class annotates this name as a field. Its decorator may not have run yet."""
+    from inspect import get_annotations
+
+    return name in (annotations := get_annotations(kind)) and "ClassVar" not in str(annotations[name])
 
 
 def _can_replace(function: Function, model: Function) -> bool:

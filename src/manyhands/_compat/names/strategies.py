@@ -4,7 +4,6 @@
 """
 
 import re
-import warnings
 from abc import ABCMeta
 from collections.abc import Callable, Sequence
 from functools import cache, partial, wraps
@@ -49,16 +48,7 @@ def _ask_old_members(module: ModuleType) -> None:
     @cache
     def traits_for(kind: Any) -> Any:
         """Return traits that ask a user's class for the answers that it gives with its own members."""
-        from dataclasses import fields
-
         names = strategy.overriding(kind)
-        for option in fields(kind):
-            if option.name in names.values():
-                warnings.warn(
-                    f"the option {option.name} of {kind.__name__} hides Strategy.{option.name}, and the run uses it "
-                    "in that place: rename it, unless you mean that",
-                    stacklevel=1,
-                )
         answers = {new: property(attrgetter(f"strategy.{old}")) for new, old in names.items()}
         if "sharded" in answers:  # without servers, it gave wrong weights
             answers["sharded"] = property(lambda traits: traits.strategy.sharded and traits.strategy.servers > 0)

@@ -22,6 +22,7 @@ from manyhands.own_loop.suitability import Usage, check_usage
 from manyhands.strategies import AllReduce, Strategy
 from manyhands.strategies.base import DividedModel
 from manyhands.strategies.local_sgd import Periodic
+from manyhands.strategies.subclasses import algorithm_of
 from manyhands.trainer.cluster import Simulated
 from manyhands.updates.compression import Uncompressed
 from manyhands.utils.errors import UserError
@@ -173,7 +174,7 @@ def _within_machine(job: TrainingJob, kept: float, working: float, *, may_offloa
 
 def _check(strategy: Strategy) -> None:
     """Raise UserError unless a plan can have the strategy."""
-    if isinstance(strategy, DividedModel) or strategy.unit == "round" or strategy.algorithm:
+    if isinstance(strategy, DividedModel) or strategy.unit == "round" or algorithm_of(strategy):
         raise UserError("it does not train copies of a model step by step: use --layout, or manyhands predict")
     if isinstance(strategy, AllReduce) and isinstance(strategy.compression, Uncompressed):
         raise UserError("without compression, it is the plan DDP")

@@ -26,6 +26,7 @@ from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.runs.environment import hardware
 from manyhands.strategies import Single
 from manyhands.strategies.local_sgd import Periodic
+from manyhands.strategies.subclasses import algorithm_of
 from manyhands.tasks.task import Task, learning_by
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.networks import window_warning
@@ -117,7 +118,7 @@ class Predictor:
     def predict(self, configuration: Configuration) -> Prediction:
         """Raises UserError for an impossible configuration, and RunError for a strategy that needs tensor values."""
         specification, acting = configuration.specification, self.task.acting
-        algorithm = specification.strategy.algorithm
+        algorithm = algorithm_of(specification.strategy, self.task)
         if acting and algorithm not in ("", acting.algorithm.name):
             if algorithm not in self._others:
                 self._others[algorithm] = Predictor(learning_by(self.task, algorithm), self.profile)

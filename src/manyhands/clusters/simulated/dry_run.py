@@ -22,6 +22,7 @@ from manyhands.nodes.ledger import Ledger
 from manyhands.nodes.message import Tensors
 from manyhands.nodes.node import Node
 from manyhands.nodes.trace import NodeTrace
+from manyhands.strategies.subclasses import is_symmetric
 from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.cost import Cost
 from manyhands.tasks.rollouts import Actor
@@ -229,7 +230,7 @@ def _all_alike(experiment: Outline, profile: DeviceProfile) -> bool:
     uneven = cluster.computing_factors(spec.size, seed) or cluster.link_factors(spec.size, seed)
     random = cluster.jitter or cluster.cpus or profile.speed_spread
     return (
-        spec.strategy.symmetric
+        is_symmetric(spec.strategy)
         and not (uneven or random or experiment.faults or experiment.placement.divided)
         and cluster.collectives == "rounds"
         and len(set(experiment.split.sizes)) == 1

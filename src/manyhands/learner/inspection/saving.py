@@ -18,7 +18,7 @@ from manyhands.tasks.batches import leaves, tensors_in
 from manyhands.tasks.profile import FEW
 from manyhands.tasks.task import Task
 from manyhands.utils import seeds
-from manyhands.utils.config.own_code import in_one_line
+from manyhands.utils.config.own_code import in_one_line, is_yours
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.tensors import CALLED, MARKS, evaluation_mode, tensor_of
 
@@ -50,6 +50,7 @@ class SavingCheck:
             for path, value in now.items()
             if type(value) is type(start.get(path)) is int
             and value != start[path] == second.get(path, start[path])  # what differs in new models is an identifier
+            and is_yours(type(trained.get_submodule(path.rpartition(".")[0])).__module__)  # you cannot edit a library
         ]
         try:
             loaded.load_state_dict({key: value for key, value in trained.state_dict().items() if key in self._names})

@@ -50,6 +50,9 @@ class EnvironmentActing(rollouts.Acting):
             )
         return replace(self, algorithm=ALGORITHMS.parse(name))
 
+    def knows(self, name: object) -> bool:
+        return isinstance(name, str) and name.partition(":")[0] in ALGORITHMS
+
     def blank_samples(self, steps: int) -> Samples:
         count = max(1, steps * self.algorithm.passes // self.algorithm.length)
         inputs, targets = self.algorithm.empty(self.environment.shape)

@@ -11,7 +11,7 @@ from manyhands.strategies import STRATEGIES, Strategy
 from manyhands.strategies.cohort import Poisson, Weighted
 from manyhands.strategies.federated import Federated
 from manyhands.strategies.parameter_server import ParameterServer
-from manyhands.strategies.subclasses import overrides
+from manyhands.strategies.subclasses import is_symmetric, overrides
 from manyhands.tasks.partition import Partition
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Sites
@@ -65,7 +65,7 @@ def check_strategy(strategy: Strategy) -> None:
         raise UserError(f"{name} sends samples, but they never leave a site: use all-reduce")
     if strategy.servers > 1:
         raise UserError("--cluster sites has one server: use --strategy.servers 1")
-    if not (strategy.servers or strategy.symmetric):
+    if not (strategy.servers or is_symmetric(strategy)):
         own = "" if is_of_package(type(strategy)) else "; if yours has only collective operations, set symmetric = True"
         raise UserError(
             f"--cluster sites cannot send from worker to worker, which {name} needs: choose a strategy with a server, "

@@ -28,10 +28,10 @@ from manyhands.report.document import (
 )
 from manyhands.report.findings.answers import Answers
 from manyhands.report.findings.crashes import has_crash
+from manyhands.report.findings.doubts import doubts_about
 from manyhands.report.findings.exercises import answer_section, checks_and_code
 from manyhands.report.findings.films import films
 from manyhands.report.findings.first_table import first_table
-from manyhands.report.findings.leakage import doubts_from_leakage
 from manyhands.report.findings.play import playable
 from manyhands.report.findings.run_section import common, methods, provenance, run_section, stored_commands, unfinished
 from manyhands.report.findings.speed import speed_table
@@ -153,7 +153,7 @@ class _Comparison:
         if (
             networks.target is not None and self.lowest < OVERVIEW
         ):  # small views then omit the answers, which have these doubts
-            blocks += map(claim, doubts_from_leakage(self.contents.runs))
+            blocks += map(claim, doubts_about(self.contents.runs))
         blocks.append(table)
         if self.lowest is DETAIL:
             blocks.append(self._draw(naming_absent(networks.figures, labels_of(self.contents.rows))))

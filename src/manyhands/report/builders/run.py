@@ -4,7 +4,7 @@ from manyhands.report import numbers
 from manyhands.report.charts.axes import thinned
 from manyhands.report.charts.learning import ROUND, TIME, curves, in_rounds, tested, training
 from manyhands.report.document import Document, Figures, Sentence, Table, each_as
-from manyhands.report.findings.leakage import doubts_from_leakage
+from manyhands.report.findings.doubts import doubts_about
 from manyhands.report.results.series import collect_series
 from manyhands.runs.reading import RunView, kept_row
 
@@ -27,7 +27,7 @@ def run_sentence(run: RunView) -> str:
         return f"{who} has trained for {length}.{state}"
     whose = " on the clients’ own models" if run.has_own_models else ""
     result = f"{who} has a test {headline.name} of {numbers.measured(headline, score)}{whose} after {length}.{state}"
-    return " ".join([result, *doubts_from_leakage([run])])
+    return " ".join([result, *doubts_about([run])])
 
 
 def run_document(run: RunView) -> Document:

@@ -8,8 +8,8 @@ from manyhands.report import numbers
 from manyhands.report.cells import Label
 from manyhands.report.document import Sentence, Table
 from manyhands.report.findings.baselines import MissingBaseline, missing_baselines
+from manyhands.report.findings.doubts import doubts_about
 from manyhands.report.findings.headline import headline
-from manyhands.report.findings.leakage import doubts_from_leakage
 from manyhands.report.findings.notes import notes
 from manyhands.report.findings.run_section import methods
 from manyhands.report.findings.second_view import second_view
@@ -187,7 +187,7 @@ def find_answers(rows: Sequence[Row], about: str = "", unplaced: Sequence[Label]
     for task in dict.fromkeys(row.series.data_and_model for row in rows):
         own = [row for row in rows if row.series.data_and_model == task]
         ranking = rank(own)
-        doubts = doubts_from_leakage(run for row in own for run in row.series.runs)
+        doubts = doubts_about(run for row in own for run in row.series.runs)
         found.append(
             Answers(
                 task=task,

@@ -1,5 +1,6 @@
 """An author's own names for series, such as "FedSAM (ours)"."""
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -17,6 +18,7 @@ def labelled(series: Sequence[Series], labels: Mapping[str, str]) -> list[Series
     known = dict.fromkeys(name for one in series for name in (one.strategy, one.subject, one.family, one.label.bare))
     if not isinstance(labels, Mapping) or not all(isinstance(text, str) and text for text in labels.values()):
         raise UserError('labels takes a dictionary of names, as in labels={"fedavg": "FedAvg"}')
+    labels = {as_in_reports(name): label for name, label in labels.items()}
     if unknown := [name for name in labels if name not in known]:
         raise UserError(f"no series is called {unknown[0]!r}: choose from {', '.join(map(repr, known))}")
 
@@ -35,6 +37,13 @@ def labelled(series: Sequence[Series], labels: Mapping[str, str]) -> list[Series
     if len({one.label.bare for one in renamed}) < len({one.label.bare for one in series}):
         raise UserError("labels gives two series the same name: give each its own")
     return renamed
+
+
+def as_in_reports(name: str) -> str:
+    """Return your name for a series as reports write it: ``eden:2`` is ``eden``, which has two bits by default."""
+    if not isinstance(name, str):  # the caller refuses it
+        return name
+    return re.sub(r"\beden:2(?![\w,])", "eden", name)
 
 
 def relabelled(name: Label, labels: Mapping[str, str]) -> Label:

@@ -104,7 +104,7 @@ def has_effect(trials: Trials, probe: Probe) -> Verdict:
 
 def _parent_ignores(trials: Trials, parent: type, probe: Probe) -> bool:
     strategy = trials.specification.strategy
-    if parent not in strategy.family.values():  # it is only a base for others
+    if parent not in Strategy.family.values():  # it is only a base for others
         return False
     options = {option.name: getattr(strategy, option.name) for option in fields(parent)}
     return not _changes_result(trials, parent(**options), probe)

@@ -169,7 +169,8 @@ class Family(dict[str, type[T]]):
         return ", ".join(map(self.usage_of, self.values()))
 
     def usage_of(self, member: type[T]) -> str:
-        shown = member.shown or ",".join(_required(member)).upper()
+        is_option = any(field.name == "shown" for field in fields(member))
+        shown = ("" if is_option else member.shown) or ",".join(_required(member)).upper()
         return f"{member.name}:{shown}" if shown else member.name
 
     def parse(self, text: str) -> T:
