@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from manyhands.clusters.launch import last_words
 from manyhands.clusters.launch.place import Place
+from manyhands.clusters.launch.stalls.reporter import RankReporter
 from manyhands.utils.system.import_hooks import after_import
 from manyhands.utils.system.threads import wait_for_gloo_at_exit
 
@@ -44,18 +45,20 @@ def prepare() -> None:
     wait_for_gloo_at_exit()
     if place := Place.claim():
         last_words.record(place.folder, place.rank)
+        RankReporter.of_process(place)
     after_import("torch", _patch_torch)
     after_import("torch", partial(_watch_script, Place.read()))
 
 
 def _watch_script(place: Place | None) -> None:
-    """Protect the script's checkpoints. A process without a ``place`` is a helper that a rank has started."""
+    """Protect checkpoints, and count steps. A process without a ``place`` is a helper that a rank has started."""
     from manyhands.clusters.launch.script_files import FileRecorder, protect_saves
     from manyhands.clusters.launch.script_steps import StepCounter
 
     protect_saves(place and place.folder)
     if place:
-        FileRecorder(place, StepCounter()).install()
+        RankReporter.steps = steps = StepCounter()
+        FileRecorder(place, steps).install()
 
 
 def _patch_torch() -> None:

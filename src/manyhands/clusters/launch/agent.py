@@ -33,6 +33,7 @@ from manyhands.clusters.launch import last_words
 from manyhands.clusters.launch.descriptions import describe_hosts
 from manyhands.clusters.launch.place import HOST_SIZES, check_for_stop
 from manyhands.clusters.launch.settings import JOIN_TIMEOUT, LAST_CALL, HostSettings
+from manyhands.clusters.launch.stalls.state import forget_states
 from manyhands.clusters.launch.store import HEARTBEAT_LIFE, JOB, JobStore, LocalTimeBackend, PlacedNode, connect, serve
 from manyhands.clusters.launch.supervision import TimedFailure
 from manyhands.utils.errors import RunError
@@ -196,6 +197,7 @@ class HostAgent(LocalElasticAgent):
         if self._members and self._members != self.rounds.members:
             self._failures, self._attempts = 0, 2 * ATTEMPTS  # if all scripts fail, a newcomer gives up first
         self._members, self._started = self.rounds.members, time.monotonic()
+        forget_states(self._folder)
         script = self._settings.script
         if self._settings.is_alone:
             self._say(f"starting {script} in {self._settings.devices}")

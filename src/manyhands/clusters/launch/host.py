@@ -25,6 +25,7 @@ from manyhands.clusters.launch.agent import HostAgent, ScriptFailure
 from manyhands.clusters.launch.checks import HostChecks
 from manyhands.clusters.launch.settings import HostSettings
 from manyhands.clusters.launch.slow_link import SlowLinkWatch
+from manyhands.clusters.launch.stalls.watch import StallWatch
 from manyhands.clusters.launch.store import JobStore, Roster
 from manyhands.clusters.launch.supervision import EndedElsewhere
 from manyhands.utils.errors import RunError
@@ -75,6 +76,7 @@ class JobHost:
             self._next_arrivals = time.monotonic() + 2 * FIRST_PAUSE
         self._members: tuple[str, ...] = ()
         self._link_watch: SlowLinkWatch | None = None
+        self._stall_watch = StallWatch(settings, store, say)
         self._checks: HostChecks | None = None
         self._other_failures: list[tuple[str, str, str]] = []
         """the addresses, messages and causes that are yet to be shown"""
@@ -84,6 +86,10 @@ class JobHost:
 
         ``checks``: those that it has passed; None if it has only the store.
         """
+        with self._stall_watch:
+            self._take_part(checks)
+
+    def _take_part(self, checks: HostChecks | None) -> None:
         self._checks = checks
         scratch = self._settings.supervision.scratch if self._settings.supervision else None
         with TemporaryDirectory(prefix="manyhands-launch-", dir=scratch, ignore_cleanup_errors=True) as folder:
@@ -122,6 +128,7 @@ class JobHost:
             os.environ[launcher.REFUSAL_FILE] = str(self._agent.refusal_file)
         if not (self._settings.strategy or self._settings.is_alone):
             self._watch_link(folder / "uses-manyhands")
+        self._stall_watch.follow(arrival, folder)
         self._script = in_background(self._agent.run_script)
 
     def _watch_link(self, use_file: Path) -> None:

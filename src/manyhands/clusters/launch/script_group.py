@@ -15,6 +15,7 @@ from torch.distributed import distributed_c10d
 
 from manyhands.clusters.launch.addresses import endpoint
 from manyhands.clusters.launch.place import HOST_SIZES, OWN_PROCESSES, PLACE, Place
+from manyhands.clusters.launch.stalls.reporter import RankReporter
 from manyhands.clusters.processes.notices import notify
 from manyhands.utils.system import output
 
@@ -110,6 +111,7 @@ def _rendezvous(usual: Callable[..., Rendezvous], url: str, rank: int, world: in
         notify(f"unless this group is a private one: the script {reason}")  # with a file, it needs no store of ours
         return usual(url, rank, world, **options)
     del os.environ[PLACE]
+    RankReporter.of_process(place).note_rank(request.rank, request.world)
     if has_own_launcher:
         return usual(url, rank, world, **options)
     if request.world != place.world:

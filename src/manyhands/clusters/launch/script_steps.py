@@ -1,5 +1,6 @@
 """Counts the steps of a launched script, whichever optimizers it has."""
 
+import threading
 from collections.abc import Callable
 
 import torch
@@ -11,6 +12,8 @@ class StepCounter:
 
     def __init__(self) -> None:
         self.count = 0
+        self.thread: int | None = None
+        """the identity of the thread that has taken the first step"""
         self.on_first: Callable[[], None] = lambda: None
         """a function to call at the end of the first step"""
         self._optimizers: set[int] = set()
@@ -21,7 +24,7 @@ class StepCounter:
         if torch.compiler.is_compiling():  # a count would break the graph, or compile it again in each step
             return
         if not self.count:
-            self.count = 1
+            self.count, self.thread = 1, threading.get_ident()
             self.on_first()
         elif id(optimizer) in self._optimizers:
             self.count += 1

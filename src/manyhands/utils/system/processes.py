@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from multiprocessing import connection
 from multiprocessing.process import BaseProcess
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 if TYPE_CHECKING:
     from multiprocessing.context import ForkServerContext, SpawnContext  # Windows lacks the first
@@ -62,6 +62,19 @@ def is_computing(process: BaseProcess) -> bool:
         return psutil.Process(process.pid).status() in (psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP)
     except psutil.Error:
         return False
+
+
+def condition_of(pid: int) -> Literal["runs", "stopped", "ended"]:
+    """Tell whether a process has ended, or a signal or a debugger has stopped it."""
+    import psutil
+
+    try:
+        status = psutil.Process(pid).status()
+    except psutil.Error:
+        return "ended"
+    if status in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP):
+        return "stopped"
+    return "ended" if status == psutil.STATUS_ZOMBIE else "runs"
 
 
 def end_with_children(process: subprocess.Popen[bytes]) -> None:

@@ -1,6 +1,8 @@
 """Work that goes on in another thread."""
 
+import _thread
 import atexit
+import signal
 import sys
 import threading
 import time
@@ -44,6 +46,20 @@ def in_background(act: Callable[[], T]) -> Future[T]:
 
     threading.Thread(target=run, daemon=True).start()
     return outcome
+
+
+def start_unnoticed(work: Callable[[], None]) -> None:
+    """Start a thread in a user's program, which may join all threads that it finds, or wait for a blocked signal.
+
+    So `threading` does not list this one, and it takes no signals.
+    """
+
+    def run() -> None:
+        if sys.platform != "win32":
+            signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        work()
+
+    _thread.start_new_thread(run, ())
 
 
 @cache
