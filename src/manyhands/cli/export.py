@@ -50,7 +50,7 @@ def run(argv: Sequence[str]) -> int:
 
     from manyhands.runs.reading import find_runs
 
-    found = list(dict.fromkeys(run for path in options.runs for run in find_runs(path)))
+    found = list(dict.fromkeys(run for path in options.runs for run in find_runs(path, with_copied=True)))
     viewers = export(found, options.to, _place(options.runs[0]))
     if options.json:
         print(json.dumps({"runs": list(map(str, found)), "viewers": viewers}))

@@ -62,7 +62,7 @@ def find_folders(path: Path) -> tuple[list[Path], list[Path]]:
     """The folders of runs, and of benchmarks or predictions, at a path or below, without the latter's own runs."""
     sheets = _sheets(path)
     has_runs = (path / "study.json").exists() or any(path.rglob("run.json"))
-    runs = find_runs(path) if has_runs or not sheets else []
+    runs = find_runs(path, with_copied=True) if has_runs or not sheets else []
     return _outside_of(sheets, runs), sheets
 
 

@@ -15,15 +15,15 @@ from manyhands.report.document import Document, Table
 from manyhands.report.renderers.notebook import render_notebook
 from manyhands.report.renderers.text_tables import to_latex, to_markdown
 from manyhands.report.results.columns import shared_aim
-from manyhands.report.results.labels import as_in_reports, relabelled
+from manyhands.report.results.labels import as_in_reports, relabelled, setting_values
 from manyhands.report.results.quantities import (
+    LAST,
     OWN,
     OWN_WORDS,
-    QUANTITIES,
     SCORE,
     Quantity,
-    logged_quantity,
     mean_of_last,
+    offered_quantities,
 )
 from manyhands.report.results.ranking import ranked_by
 from manyhands.report.results.rows import Row, stop_at_target
@@ -31,11 +31,9 @@ from manyhands.report.results.series import written_options
 from manyhands.report.results.status import UNFINISHED_WORDS
 from manyhands.report.results.target import data_of, goal
 from manyhands.runs import reading
-from manyhands.runs.quantities import noted
 from manyhands.runs.statistics import Estimate, estimate
 from manyhands.utils.config.values import perhaps
 from manyhands.utils.errors import UserError
-from manyhands.utils.measures import Measure
 from manyhands.utils.system.packages import optional
 
 if TYPE_CHECKING:
@@ -46,6 +44,8 @@ ON_TEST_DATA = "†"
 ON_TEST_DATA_WORDS = f"{ON_TEST_DATA} The best round was chosen on the test data, so its result is optimistic."
 WITHOUT_BASELINE = ("partition", "faults", "cluster.slow", "network")
 """the settings that do not apply to one worker with all the data"""
+Setting = tuple[str, ...]
+"""the values that some columns are about, one for each name in ``by``"""
 
 
 class _Names(NamedTuple):
@@ -69,8 +69,7 @@ class _Entry(NamedTuple):
     """The place of a series in the table."""
 
     method: Cell
-    setting: str
-    """empty unless a setting has the columns"""
+    setting: Setting
     row: Row
 
 
@@ -88,7 +87,7 @@ class ResultsTable:
 
         The column ``NAME`` has the mean over the seeds, ``NAME_std`` their sample standard deviation, and ``seeds``
         their number. Unknown values are NaN, such as the rounds to a target that a seed has not reached. With ``by``,
-        the columns have the setting as their second level. If a method has not finished with all its seeds, there is
+        the columns have a further level for each setting. If a method has not finished with all its seeds, there is
         also a column ``status``.
         """
         pandas = optional("pandas", "to_frame() needs pandas", install="pandas")
@@ -104,10 +103,14 @@ class ResultsTable:
                 record["status"] = row.series.status or "finished"
             records.append(record)
         frame = pandas.DataFrame(records)
-        if self._rows[0].setting:
-            wide = frame.pivot(index="method", columns="setting").reindex(frame["method"].unique())
-            return wide.reindex(columns=frame["setting"].unique(), level="setting")
-        return frame.drop(columns="setting").set_index("method")
+        if not self._rows[0].setting:
+            return frame.drop(columns="setting").set_index("method")
+        depth = len(self._rows[0].setting)
+        levels = ["setting"] if depth == 1 else [f"setting_{number + 1}" for number in range(depth)]
+        quantities = frame.columns.drop(["method", "setting"])
+        frame[levels] = frame.pop("setting").tolist()
+        wide = frame.pivot(index="method", columns=levels).reindex(frame["method"].unique())
+        return wide[[(quantity, *setting) for quantity in quantities for setting in self._settings]]
 
     def to_markdown(self) -> str:
         """The table in GitHub's Markdown, with its title above and its explanation below."""
@@ -124,11 +127,19 @@ class ResultsTable:
     def _repr_html_(self) -> str:
         return render_notebook(Document(blocks=[self._written()]))
 
+    @property
+    def _settings(self) -> list[Setting]:
+        """The settings in the order of the columns. Those that begin with the same values stand together."""
+        settings = list(dict.fromkeys(entry.setting for entry in self._rows))
+        orders = [list(dict.fromkeys(values)) for values in zip(*settings, strict=True)]
+        return sorted(settings, key=lambda setting: list(map(list.index, orders, setting)))
+
     def _written(self) -> Table:
-        settings = dict.fromkeys(entry.setting for entry in self._rows)
+        settings = self._settings
         columns = [(setting, quantity) for setting in settings for quantity in self._columns]
         cells = [self._column(*column) for column in columns]
-        tasks = numbers.listed(list(dict.fromkeys(entry.row.series.data_and_model for entry in self._rows)))
+        task_names = dict.fromkeys(entry.row.series.data_and_model for entry in self._rows)
+        tasks = numbers.listed([self._names.labels.get(task, task) for task in task_names])
         subject = "Results"
         if len(self._columns) == 1 and any(settings):
             subject = self._names.labels.get(self._columns[0].key, self._columns[0].heading)
@@ -143,14 +154,16 @@ class ResultsTable:
             ],
         )
 
-    def _heading(self, setting: str, quantity: Quantity) -> Cell:
+    def _heading(self, setting: Setting, quantity: Quantity) -> Cell:
         labels = self._names.labels
-        parts = [labels.get(setting, setting)] if setting else []
-        if not setting or len(self._columns) > 1:
-            parts.append(labels.get(quantity.key, quantity.heading))
-        return self._names.cell(": ".join(parts), parts)
+        values = [labels.get(value, value) for value in setting]
+        if setting and len(self._columns) == 1:  # the title names the quantity
+            return self._names.cell(", ".join(values), values)
+        name = labels.get(quantity.key, quantity.heading)
+        text = f"{', '.join(values)}: {name}" if setting else name
+        return self._names.cell(text, [*values, name])
 
-    def _column(self, setting: str, quantity: Quantity) -> dict[str, Cell]:
+    def _column(self, setting: Setting, quantity: Quantity) -> dict[str, Cell]:
         rows = {entry.method: entry.row for entry in self._rows if entry.setting == setting}
         winners = _winners(quantity, list(rows.values())) if self._marks_best else []
         cells: dict[str, Cell] = {}
@@ -207,7 +220,7 @@ def results_table(
     names: Sequence[str],
     labels: Mapping[str, str],
     *,
-    by: str = "",
+    by: Sequence[str] | str = (),
     chosen: Sequence[str] = (),
     bold: bool = False,
     math: bool = False,
@@ -219,14 +232,18 @@ def results_table(
         raise UserError(f"labels needs a text for '{wrong[0]}', not {labels[wrong[0]]!r:.40}")
     labels = {as_in_reports(name): label for name, label in labels.items()}
     chosen = list(map(as_in_reports, chosen))
-    offered = _offered(rows)
+    by = [by] if isinstance(by, str) else by
+    by = list(dict.fromkeys(key.replace("-", "_") for key in by if key))
+    aim = shared_aim([row for row in rows if row.target is not None] or rows)
+    offered = offered_quantities([row.series for row in rows], *aim)
     quantities = [_quantity(name, offered, rows) for name in names or _usual_names(rows, by)]
-    is_retimed = by == "network" and any(row.series.timed_networks for row in rows)
+    is_retimed = "network" in by and any(row.series.timed_networks for row in rows)
     if is_retimed and (lacking := [quantity.key for quantity in quantities if quantity.needs_own_network]):
         raise UserError(f"{lacking[0]} is known only for the network of the training: choose a time, or omit by")
-    places = list(_places_by(by, rows)) if by else [(row.series.label, "", row) for row in rows]
+    places = list(_places_by(by, rows)) if by else [(row.series.label, (), row) for row in rows]
     methods = dict.fromkeys(name for label, _, row in places for name in (row.series.strategy, label.bare))
-    others = {*offered, *names, *(setting for _, setting, _ in places)}
+    others = {*offered, *names, *setting_values(row.series for row in rows)}
+    others.update(value for _, setting, _ in places for value in setting)
     for argument, given in (("labels", labels.keys() - others), ("rows", chosen)):
         if unknown := [name for name in given if name not in methods]:
             raise UserError(f"{argument} has '{unknown[0]}', but the methods are {', '.join(map(repr, methods))}")
@@ -250,32 +267,42 @@ def results_table(
 # ---- rows and settings
 
 
-def _places_by(key: str, rows: Sequence[Row]) -> Iterator[tuple[Label, str, Row]]:
-    """Yield the method and the value of this setting for each row. A row without one is in all columns."""
-    networks = dict(_on_each_network(rows)) if key == "network" else {}
+def _places_by(keys: Sequence[str], rows: Sequence[Row]) -> Iterator[tuple[Label, Setting, Row]]:
+    """Yield the method and the values of these settings for each row, once for each column that it is in."""
+    networks = dict(_on_each_network(rows)) if "network" in keys else {}
     rows = list(networks or rows)
     options = {row: written_options(row.series.runs[0]) for row in rows}
     for row, network in networks.items():
         options[row]["network"] = Option(network)
     known = dict.fromkeys(name for own in options.values() for name in own)
     varied = [name for name in known if len({own.get(name) for own in options.values()}) > 1 and name != "strategy"]
-    key = key.replace("-", "_")
-    if key not in known or key == "strategy":
+    if wrong := [key for key in keys if key not in known or key == "strategy"]:
         if any(row.series.timed_networks for row in rows):
             varied.append("network")
-        raise UserError(f"by takes a setting, not '{key}': these runs differ in {', '.join(varied) or 'none'}")
-    settings = {row: own.get(key, "none") for row, own in options.items()}
-    everywhere = [row for row in rows if row.series.is_baseline and key in WITHOUT_BASELINE]
-    everywhere += [row for row in rows if key.startswith("strategy.") and key not in options[row]]
-    values = dict.fromkeys(setting for row, setting in settings.items() if row not in everywhere) or {"none": None}
-    columns = {value: [row for row in rows if settings[row] == value or row in everywhere] for value in values}
+        raise UserError(f"by takes a setting, not '{wrong[0]}': these runs differ in {', '.join(varied) or 'none'}")
+    columns: dict[Setting, list[Row]] = {(): rows}
+    for key in keys:
+        columns = {
+            (*setting, value): part
+            for setting, column in columns.items()
+            for value, part in _divided(column, key, options).items()
+        }
     for row in rows:
         namesakes = [
             [one for one in column if one.series.strategy == row.series.strategy] for column in columns.values()
         ]
         telling = {name for name in known if any(len({options[one].get(name) for one in own}) > 1 for own in namesakes)}
         label = Label(*(part for part in row.series.label.parts if part.key in ("", *telling)))
-        yield from ((label, str(value), row) for value, column in columns.items() if row in column)
+        yield from ((label, setting, row) for setting, column in columns.items() if row in column)
+
+
+def _divided(rows: Sequence[Row], key: str, options: Mapping[Row, Mapping[str, Option]]) -> dict[str, list[Row]]:
+    """Return the rows for each value of a setting. A row to which the setting does not apply has all values."""
+    settings = {row: str(options[row].get(key, "none")) for row in rows}
+    everywhere = [row for row in rows if row.series.is_baseline and key in WITHOUT_BASELINE]
+    everywhere += [row for row in rows if key.startswith("strategy.") and key not in options[row]]
+    values = dict.fromkeys(setting for row, setting in settings.items() if row not in everywhere) or {"none": None}
+    return {value: [row for row in rows if settings[row] == value or row in everywhere] for value in values}
 
 
 def _on_each_network(rows: Sequence[Row]) -> Iterator[tuple[Row, str]]:
@@ -298,9 +325,9 @@ def _about_target(row: Row) -> str:
 # ---- columns
 
 
-def _usual_names(rows: Sequence[Row], by: str) -> list[str]:
+def _usual_names(rows: Sequence[Row], by: Sequence[str]) -> list[str]:
     """The first metric, what the report ranks by, and the rounds and epochs; until the target if there is one."""
-    if by == "network":  # which changes only the times
+    if "network" in by:  # which changes only the times
         return ["seconds_to_target" if all(row.target_leads for row in rows) else "seconds"]
     names = [row.series.headline.name for row in rows]
     names += [quantity.key for quantity in map(ranked_by, rows) if quantity is not SCORE]
@@ -314,26 +341,10 @@ def _usual_names(rows: Sequence[Row], by: str) -> list[str]:
     return list(dict.fromkeys(names))
 
 
-def _offered(rows: Sequence[Row]) -> dict[str, Quantity]:
-    """The columns that these rows can have, by name. A logged value keeps its name if a rarer quantity has it too."""
-    runs = [run for row in rows for run in row.series.runs]
-    metrics = [run.headline for run in runs]
-    metrics += [Measure.from_json(metric) for run in runs for metric in run.record.get("metrics") or ()]
-    scores = [replace(SCORE, heading="Test {metric}", metric=metric) for metric in metrics]
-    aim = shared_aim([row for row in rows if row.target is not None] or rows)
-    named = [quantity.named(*aim) for quantity in (*scores, *QUANTITIES) if quantity is not SCORE]
-    columns = {quantity.key: quantity for quantity in named}
-    common = {quantity.key for quantity in named if quantity.is_exported or quantity.tables or quantity.needs_target}
-    for name in dict.fromkeys(name for run in runs for row in run.history for name in noted(row, "logged")):
-        if name not in common:
-            columns[name] = logged_quantity(name)
-    return columns
-
-
 def _quantity(name: str, offered: Mapping[str, Quantity], rows: Sequence[Row]) -> Quantity:
     if name in offered:
         return offered[name]
-    if last := re.fullmatch(r"last_([1-9]\d{0,8})", name):
+    if last := LAST.fullmatch(name):
         return mean_of_last(int(last[1])).named(*shared_aim(rows))
     raise UserError(f"unknown column '{name}': choose from {', '.join(offered)}, last_N{perhaps(name, offered)}")
 

@@ -438,6 +438,8 @@ class StudyRecord(Formatted):
     series: NotRequired[list[SeriesRecord]]
     solutions: NotRequired[list[SolutionRecord]]
     runs: list[str]
+    marks_left_out: NotRequired[bool]
+    """whether each run in its folder that it leaves out has a mark; see `manyhands.studies.left_out`"""
 
 
 class HistoryRow(TypedDict):

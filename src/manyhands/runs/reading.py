@@ -33,7 +33,17 @@ from manyhands.runs.files import (
     read_part,
     workers_row,
 )
-from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, OPERATIONS, SITES, WORKERS, has_diverged, read_record
+from manyhands.runs.folder import (
+    CLIENTS,
+    EARLY,
+    EPISODE,
+    LEFT_OUT,
+    OPERATIONS,
+    SITES,
+    WORKERS,
+    has_diverged,
+    read_record,
+)
 from manyhands.runs.format import RunRecord, StudyRecord, clock_of, identity
 from manyhands.runs.guessing import POOR_RESULT, beats_frequencies, has_rare_class, tells_classes_apart
 from manyhands.runs.pace import RunPace, read_pace
@@ -51,6 +61,8 @@ OWN_MODELS = "the clients’ own models"
 """the fact ``tested`` of runs in which each client has a model of its own, tested on its own samples"""
 NOT_BEGUN, DAMAGED = "not begun", "damaged"
 """the statuses of planned runs without a readable ``run.json``"""
+_NAME_IN_STUDY = re.compile(r"-x\d+-seed\d+-[0-9a-f]{6}")
+"""the part that the folder of a run has in its name if a study has made it"""
 LEAST_GAIN = 1e-4
 """of a share, such as an accuracy. Reports write less as 0.00 %"""
 
@@ -350,6 +362,18 @@ class StudyView:
         """The folders of all its runs, whether or not they exist."""
         return [self.folder / name for name in self.record["runs"]]
 
+    @property
+    def copied(self) -> list[Path]:
+        """The runs that were copied into the folder from another study: this one has neither planned nor left them out.
+
+        A study of an earlier release has none, because it has not marked the runs that it leaves out.
+        """
+        if not self.record.get("marks_left_out"):
+            return []
+        others = {record.parent for record in self.folder.glob("*/run.json")} - set(self.planned)
+        of_studies = [run for run in sorted(others) if _NAME_IN_STUDY.search(run.name)]
+        return [run for run in of_studies if not run.with_name(run.name + LEFT_OUT).exists()]
+
 
 def condition(specification: Json) -> str:
     """The partition, the faults and the slow workers of a run, e.g. ``dirichlet:0.1, slow 0:4``."""
@@ -357,10 +381,10 @@ def condition(specification: Json) -> str:
     return ", ".join(filter(None, [specification.get("partition", "iid"), faults, slow and f"slow {slow}"]))
 
 
-def find_runs(path: Path) -> list[Path]:
+def find_runs(path: Path, *, with_copied: bool = False) -> list[Path]:
     """The run folders at ``path``: the folder itself, the runs of a study in their order, or all runs inside, sorted.
 
-    Raises UserError if there are none.
+    ``with_copied`` adds the runs that were `StudyView.copied` into a study. Raises UserError if there are none.
     """
     path = Path(path)
     if not path.is_dir():
@@ -368,7 +392,8 @@ def find_runs(path: Path) -> list[Path]:
     if (path / "run.json").exists():
         return [path]
     if (path / "study.json").exists():
-        runs = list(StudyView.read(path).folders)
+        study = StudyView.read(path)
+        runs = [*study.folders, *study.copied] if with_copied else list(study.folders)
     else:
         runs = sorted(record.parent for record in path.rglob("run.json"))
     if not runs:

@@ -1,7 +1,7 @@
 """Compare runs from Python: ``study = compare(…)``. The command ``manyhands compare`` does the same."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Unpack, overload
@@ -46,7 +46,11 @@ class Study:
 
     @classmethod
     def read(cls, folder: Path | str) -> "Study":
-        """Read the study or the runs in a folder, without training or writing anything."""
+        """Read the study or the runs in a folder, without training or writing anything.
+
+        It includes the runs that you have copied into the folder from another study, such as more seeds from another
+        machine.
+        """
         folder = Path(accept("folder", Path, folder))
         return cls(folder=folder, report=folder / "report.html", contents=Contents.read([folder]))
 
@@ -97,7 +101,7 @@ class Study:
         columns: Sequence[str] | str = (),
         *,
         labels: Mapping[str, str] | None = None,
-        by: str = "",
+        by: Sequence[str] | str = (),
         rows: Sequence[str] | str = (),
         bold: bool = False,
         math: bool = False,
@@ -110,17 +114,17 @@ class Study:
         ``last_5`` the mean of the last five evaluations. ``best`` is the result of the ``best_round``, which is marked
         if the test data have chosen it. If a seed has not finished, its row says so, and is never bold.
 
-        ``by`` gives each value of a setting its own columns, as in ``by="partition"``. ``rows`` chooses methods and
-        their order, and ``bold`` marks the winners. ``labels`` renames methods, columns and values, as in
-        ``{"fedavg": "FedAvg"}``. With ``math``, what your labels have between dollar signs stays LaTeX.
+        ``by`` gives each value of a setting its own columns, as in ``by="partition"``. With several settings, as in
+        ``by=["task", "partition"]``, each combination gets them. ``rows`` chooses methods and their order, and ``bold``
+        marks the winners. ``labels`` renames methods, columns and values, as in ``{"fedavg": "FedAvg"}``. With
+        ``math``, what your labels have between dollar signs stays LaTeX.
 
         Raises UserError for an unknown name, and lists all known ones.
         """
         names = [columns] if isinstance(columns, str) else accept("columns", tuple[str, ...], columns)
         chosen = [rows] if isinstance(rows, str) else accept("rows", tuple[str, ...], rows)
-        return results_table(
-            self.contents.rows, names, labels or {}, by=accept("by", str, by), chosen=chosen, bold=bold, math=math
-        )
+        by = by if isinstance(by, str) else accept("by", tuple[str, ...], by)
+        return results_table(self.contents.rows, names, labels or {}, by=by, chosen=chosen, bold=bold, math=math)
 
     @overload
     def figure(
@@ -215,6 +219,7 @@ def run_and_report(
 ) -> Study:
     """Compute what is missing of a study, and write its report, which shows the ``command`` that repeats it."""
     from manyhands.studies.networks import parse_network
+    from manyhands.studies.pooled import with_pooled_length
     from manyhands.studies.progress import watching
     from manyhands.studies.retime import add_networks, retime_for
     from manyhands.studies.study import StudyTasks, run_study
@@ -239,7 +244,9 @@ def run_and_report(
             when_idle=preload,
         )
 
-    run(tune(study, out, run, terminal.tell, partial(tasks.prepare, out=out)), out)
+    prepare = partial(tasks.prepare, out=out)
+    study = replace(study, specifications=with_pooled_length(study.specifications, prepare))
+    run(tune(study, out, run, terminal.tell, prepare), out)
     if networks:
         with terminal.bar("computing the times on other networks", None, ""):
             add_networks(reading.find_runs(out), networks, task=task, data_dir=data_dir)

@@ -1,12 +1,30 @@
-"""Names the options in which the stored runs that a study leaves out differ from its own runs."""
+"""The stored runs that a study leaves out: their marks, and the options in which they differ from its own runs."""
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from pathlib import Path
 
+from manyhands.runs.folder import LEFT_OUT, disk_errors
 from manyhands.utils.config.json_files import Json
 
 MOST_OPTIONS = 8
 MOST_VALUES = 3
+
+
+def mark_left_out(study: Path, planned: Collection[str]) -> None:
+    """Put an empty file beside each run in the study's folder that is not ``planned``, and remove those of the others.
+
+    Reports tell such runs by it from runs that were copied into the folder. ``study.json`` cannot list them, because
+    the copy of another machine's folder replaces that file.
+    """
+    with disk_errors(study):
+        for record in study.glob("*/run.json"):
+            name = record.parent.name
+            mark = study / f"{name}{LEFT_OUT}"
+            if name in planned:
+                mark.unlink(missing_ok=True)
+            elif not (name.startswith(".") or mark.exists()):  # a hidden folder is still being written
+                mark.touch()
 
 
 def other_options(stored: Sequence[Json], planned: Sequence[Json]) -> str:

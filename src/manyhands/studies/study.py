@@ -20,7 +20,7 @@ from manyhands.runs.migrations import NewerFormatError, stamped
 from manyhands.runs.shorter import copy_state
 from manyhands.studies.grid import StudyPlan, factors, labels
 from manyhands.studies.jobs import count_jobs, side_by_side
-from manyhands.studies.left_out import other_options
+from manyhands.studies.left_out import mark_left_out, other_options
 from manyhands.tasks.labels import LabelScore
 from manyhands.tasks.names import is_fine_tuning, plain_name
 from manyhands.tasks.partition import Iid, Partition
@@ -246,6 +246,7 @@ def _write_record(folder: RunFolder, study: StudyPlan, command: str, runs: "Sequ
         "trials": study.trials,
         "planned": len(runs),
         "runs": [run.folder.path.name for run in runs],
+        "marks_left_out": True,
         "series": [
             {
                 "specification": series[0].planned.content,
@@ -260,6 +261,7 @@ def _write_record(folder: RunFolder, study: StudyPlan, command: str, runs: "Sequ
     with disk_errors(folder.path):
         folder.path.mkdir(parents=True, exist_ok=True)
     try:
+        mark_left_out(folder.path, record["runs"])
         folder.write_json("study.json", stamped(record))
     except (UserError, RunError):
         if new:

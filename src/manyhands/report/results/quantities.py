@@ -4,6 +4,7 @@ To add one, add an entry to `QUANTITIES`. `Study.table` then offers it, and JSON
 also a column in every view of a report. A terminal leaves out the columns that do not fit into 80 characters.
 """
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -30,12 +31,15 @@ Question = Literal["training", "target", "federated training", "federated target
 """what a table is about: the whole training, or the way to a target; and whether all methods are federated"""
 SCREEN, OVERVIEW = Priority.SCREEN, Priority.OVERVIEW
 OWN = "*"
-OWN_WORDS = f"{OWN} Clients’ own models, each tested on its own samples: not comparable."
+OWN_WORDS = f"{OWN} Each client tests its own model on its own part of the test set."
 MEASURED = (
     "A number lies between two evaluations that fix it to about 20\u00a0%. They follow in brackets if one is more "
     "than 10\u00a0% away, and outside the ± interval. If they are further apart, the table has only these two."
 )
-_ALGORITHMIC = "These are algorithmic bytes, without protocol headers and retransmission. 1 MB = 10⁶ bytes."
+_SENT = (
+    "Workers receive as much, unless a column says otherwise. These are algorithmic bytes, without protocol headers "
+    "and retransmission. 1 MB = 10⁶ bytes."
+)
 _SELECTS_NOTHING = (
     "It is never the best of several evaluations: tests select nothing. With several seeds: mean ± 95 % interval, "
     "t(0.975; n − 1) · s / √n for n seeds with standard deviation s. An interval that rounds to zero is not shown. "
@@ -202,6 +206,15 @@ def _count_in_rounds(series: Sequence[Series]) -> bool:
     return are_federated or any(one.runs[0].specification.get("rounds") for one in series)
 
 
+def _receive_other_amounts(series: Sequence[Series]) -> bool:
+    """Whether a column of the received bytes would not just repeat that of the sent ones."""
+
+    def written(run: RunView, direction: Literal["sent", "received"]) -> str:
+        return numbers.size(reading.bytes_per_worker(run, direction))
+
+    return any(written(run, "sent") != written(run, "received") for one in series for run in one.runs)
+
+
 def _in_communication(run: RunView) -> float | None:
     if run.pace:  # the ledger of a script does not see all waits
         return run.pace.waiting
@@ -330,7 +343,7 @@ QUANTITIES = (
         old_heading="Bytes per worker to {goal}",
         short="sent/worker\nto {goal}",
         unit="B",
-        meaning="Mean of the bytes that each worker sent until it reached {goal}. " + _ALGORITHMIC,
+        meaning="Mean of the bytes that each worker sent until it reached {goal}. " + _SENT,
         better="less",
         read=_to_target(bytes_crossing),
         tables={"target": SCREEN, "federated target": SCREEN},
@@ -345,6 +358,7 @@ QUANTITIES = (
         better="less",
         read=_to_target(partial(bytes_crossing, direction="received")),
         tables={"target": OVERVIEW, "federated target": SCREEN},
+        applies=_receive_other_amounts,
         needs_target=True,
     ),
     Quantity(
@@ -477,7 +491,7 @@ QUANTITIES = (
         old_heading="Bytes per worker",
         short="sent per\nworker",
         unit="B",
-        meaning=f"Mean of the bytes that each worker sent. {_ALGORITHMIC}",
+        meaning=f"Mean of the bytes that each worker sent. {_SENT}",
         better="less",
         read=_of_run(reading.bytes_per_worker),
         tables={"training": OVERVIEW, "federated training": SCREEN},
@@ -491,6 +505,7 @@ QUANTITIES = (
         better="less",
         read=_of_run(partial(reading.bytes_per_worker, direction="received")),
         tables={"training": OVERVIEW, "federated training": SCREEN},
+        applies=_receive_other_amounts,
     ),
     Quantity(
         key="total_bytes_to_target",
@@ -541,6 +556,25 @@ QUANTITIES = (
 )
 BY_KEY = {key: quantity for quantity in QUANTITIES for key in (quantity.key, *quantity.old_keys)}
 SCORE, SCORE_AT_TARGET = BY_KEY["{metric}"], BY_KEY["{metric}_at_target"]
+RELATIVE_THROUGHPUT = "Throughput against one worker"
+"""the heading of the speedup for the same samples, in a report whose speedup is that to a target"""
+LAST = re.compile(r"last_([1-9]\d{0,8})")
+"""the keys of `mean_of_last`"""
+
+
+def offered_quantities(series: Sequence[Series], metric: Measure, target: float | None) -> dict[str, Quantity]:
+    """Return the columns that these series can have, by name. A logged value wins its name from a rarer quantity."""
+    runs = [run for one in series for run in one.runs]
+    metrics = [run.headline for run in runs]
+    metrics += [Measure.from_json(stored) for run in runs for stored in run.record.get("metrics") or ()]
+    scores = [replace(SCORE, heading="Test {metric}", metric=measure) for measure in metrics]
+    named = [quantity.named(metric, target) for quantity in (*scores, *QUANTITIES) if quantity is not SCORE]
+    columns = {quantity.key: quantity for quantity in named}
+    common = {quantity.key for quantity in named if quantity.is_exported or quantity.tables or quantity.needs_target}
+    for name in dict.fromkeys(name for run in runs for row in run.history for name in noted(row, "logged")):
+        if name not in common:
+            columns[name] = logged_quantity(name)
+    return columns
 
 
 def logged_quantity(name: str) -> Quantity:
