@@ -77,7 +77,8 @@ def test_a_figure_by_round_says_who_has_no_rounds(fake: ModuleType, tmp_path: Pa
         [logging_run(fake, tmp_path / "run", rounds=True), fake.write_run(tmp_path / "1", "single")]
     )
     assert line_of(contents, "accuracy_by_round")["x"] == [0, 2, 4, 6, 8]
-    assert "Not shown, without rounds: single." in one_figure(contents, "accuracy_by_round").caption
+    assert "The flat line of single is the final result" in one_figure(contents, "accuracy_by_round").caption
+    assert "Not shown, without rounds: single." in one_figure(contents, "train_loss_by_round").caption
     assert {"accuracy_by_round", "drift_by_round"} <= {one.key for one in contents.sections["Learning"]}
 
 

@@ -72,7 +72,7 @@ def test_runs_that_learn_the_same_share_a_chart_and_say_so(fake, tmp_path):
     for name in ("history.jsonl", "clients.jsonl"):
         (second / name).write_bytes((first / name).read_bytes())
     figures = by_key(tmp_path)
-    assert "The lines of fedavg and fedprox coincide." in figures["accuracy_by_epoch"].caption
+    assert "The lines of fedavg and fedprox coincide." in figures["accuracy_by_round"].caption
     assert figures["clients_accuracy"].title == "Test accuracy of each client: fedavg, fedprox"
 
 

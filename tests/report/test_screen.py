@@ -73,7 +73,7 @@ def test_own_models_are_marked_and_names_control_nothing(fake, tmp_path):
     fake.write_json(file, fake.read_json(file) | {"facts": {"tested": OWN_MODELS}})
     text = "\n".join(shown(tmp_path))
     assert text.count("%*") == 1
-    assert "* Clients’ own models" in text
+    assert "* Each client tests its own model" in text
     assert "[red]a? b (stopped)" in text
 
 

@@ -165,7 +165,8 @@ def test_each_question_has_the_other_as_its_second_view(run, tmp_path):
     (fixed,), (timed,) = (Contents.read([tmp_path], target).answers for target in (None, 0.9))
     assert (fixed.target_leads, timed.target_leads) == (False, True)
     assert fixed.second_view.header[2] == list(ranking(timed))[1] == "Time to 90\u00a0%"
-    assert timed.second_view.header[2:5] == list(ranking(fixed))[1:4]
+    assert list(ranking(fixed))[1:4] == ["Training time", "Speedup", "Scaling efficiency"]
+    assert timed.second_view.header[2:5] == ["Training time", "Throughput against one worker", "Scaling efficiency"]
     assert fixed.to_json()["order"] == ["fedavg", "gossip"]
     assert fixed.to_json()["ranking"] == timed.to_json()["ranking"] == ["gossip", "fedavg"]
 

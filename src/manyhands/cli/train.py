@@ -258,6 +258,15 @@ def _saved_nothing(specification: Mapping[str, Any]) -> str:
     return f"{line}: try --strategy.compression {compression}{separator}reduce=slices"
 
 
+def _length(row: Mapping[str, Any], specification: Mapping[str, Any]) -> str:
+    """Say how far a run was at a row: in rounds if it has any, and in epochs unless it was given rounds."""
+    epochs = "1 epoch" if row["epoch"] == 1 else f"{row['epoch']:.4g} epochs"
+    if row.get("round") is None:
+        return epochs
+    rounds = "1 round" if row["round"] == 1 else f"{row['round']:,} rounds"
+    return rounds if specification.get("rounds") else f"{rounds} ({epochs})"
+
+
 def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
     from manyhands.report.findings.summary import guarantee
     from manyhands.report.numbers import measured, network, network_of, timed
@@ -286,17 +295,18 @@ def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
         found: dict[str, str] = {headline.name: measured(headline, row[headline.key])}
         found |= {} if row["test_loss"] is None else {"loss": f"{row['test_loss']:.4f}"}
         told = ", ".join(f"{name} {value}" for name, value in found.items())
-        epochs = f"{row['epoch']:.4g} epoch{'s' * (row['epoch'] != 1)}"
         link = network_of(record["specification"]["cluster"])
         at = "" if link in ("", network(Simulated.bandwidth)) else f" at {link}"
-        print(f"test {told} after {epochs}, {timed(row['seconds'], clock)}{at}")
+        print(f"test {told} after {_length(row, record['specification'])}, {timed(row['seconds'], clock)}{at}")
         if others := [metric for metric in FOR_RARE_CLASSES if metric != headline and metric.key in row]:
             others += [ACCURACY] if headline.key != ACCURACY.key and ACCURACY.key in row else []
             print("test " + ", ".join(f"{metric.name} {measured(metric, row[metric.key])}" for metric in others))
             if is_table(task := record["specification"]["task"]) and "weights=" not in task:
                 print("to predict a rare class more often, add weights=balanced to the task")
         if headline.validation_key in row:
-            best = f"; the run has saved these weights, the best in {last['epoch']:.4g} epochs" * ("kept" in record)
+            best = ""
+            if "kept" in record:
+                best = f"; the run has saved these weights, the best in {_length(last, record['specification'])}"
             print(f"validation {headline.name} {measured(headline, row[headline.validation_key])}{best}")
         if record["specification"]["cluster"]["name"] == Sites.name and (without := _untested(run, last)):
             print(f"the last evaluation lacks the test samples of {', '.join(without)}")

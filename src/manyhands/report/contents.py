@@ -18,12 +18,14 @@ from manyhands.report.cells import Label
 from manyhands.report.charts import asked_figures, divided, placed, run_figures, study_figures, times_figures
 from manyhands.report.charts.coursework import coursework_figures
 from manyhands.report.charts.deciding import on_the_way
-from manyhands.report.charts.learning import timing_words, whole_curves
+from manyhands.report.charts.joining import joining_figures
+from manyhands.report.charts.learning import federated_curves, timing_words, whole_curves
 from manyhands.report.charts.networks import ByNetwork
 from manyhands.report.charts.sweeps import Sweep
 from manyhands.report.document import Figure, Section, Table
 from manyhands.report.findings.answers import Answers, comparison_tables, find_answers
 from manyhands.report.findings.crashes import crash_tables
+from manyhands.report.findings.joining import joining_table
 from manyhands.report.findings.ledger import ledger_tables
 from manyhands.report.findings.overheads import overhead_tables
 from manyhands.report.findings.roles import role_tables
@@ -39,6 +41,7 @@ from manyhands.report.folders import (
     skipped_runs,
     studies_at,
 )
+from manyhands.report.results.joining import find_joinings
 from manyhands.report.results.labels import labelled
 from manyhands.report.results.rows import Row, by_condition, labels_of, summary_rows
 from manyhands.report.results.series import Bands, prefixes
@@ -56,8 +59,8 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
-class SweepPart:
-    """A sweep as a report shows it. The title of the table names the task and the condition if there are several."""
+class TableWithFigures:
+    """A table of a task with its figures. Its title names the task and the condition if there are several."""
 
     task: str
     table: Table
@@ -180,7 +183,7 @@ class Contents:
         return [replace(row, series=one) for row, one in zip(rows, series, strict=True)]
 
     @cached_property
-    def sweeps(self) -> list[SweepPart]:
+    def sweeps(self) -> list[TableWithFigures]:
         """For each task and condition whose runs vary a number, such as the workers."""
         parts = []
         for prefix, where, rows in divided(self.rows):
@@ -188,7 +191,7 @@ class Contents:
                 table = replace(sweep.table, key=f"{prefix}sweep", title=": ".join(filter(None, [sweep.title, where])))
                 table = with_empty_rows(table, labels_of(rows))
                 figures = placed(naming_absent(sweep.figures, labels_of(rows)), prefix, where)
-                parts.append(SweepPart(task=sweep.rows[0].series.task, table=table, figures=figures))
+                parts.append(TableWithFigures(task=sweep.rows[0].series.task, table=table, figures=figures))
         return parts
 
     @cached_property
@@ -202,9 +205,28 @@ class Contents:
 
     @cached_property
     def first_figures(self) -> list[Figure]:
-        """For each of the `answers`, the chart of the way to the target. It leads only if the target was given."""
-        keyed = zip(self.answers, self.first_keys, strict=True)
-        return [figure for answers, key in keyed for figure in first_by_time(answers, key)]
+        """For each of the `answers`, the chart of the way to the target: by round if federated, and else by time."""
+        figures = []
+        for answers, key in zip(self.answers, self.first_keys, strict=True):
+            is_federated = answers.shown[0].is_federated
+            figures += first_curves(answers, key)[:1] if is_federated else first_by_time(answers, key)
+        return figures
+
+    @cached_property
+    def joinings(self) -> list[TableWithFigures]:
+        """What the clients gain by joining, for each series of ``alone`` that a method can be compared with."""
+        found = [
+            (answers.task, joining)
+            for answers in self.answers
+            for joining in find_joinings([row.series for row in answers.shown])
+        ]
+        names = [joining.alone.label for _, joining in found]
+        parts = []
+        for (task, joining), prefix in zip(found, prefixes(names), strict=True):
+            where = ", ".join(joining.alone.label.parts[1:]) if prefix else ""
+            table = joining_table(joining, f"{prefix}joining", where)
+            parts.append(TableWithFigures(task=task, table=table, figures=joining_figures(joining, prefix, where)))
+        return parts
 
     @property
     def first_keys(self) -> list[str]:
@@ -361,7 +383,8 @@ class Contents:
     def _compared(self) -> list[Figure]:
         """The figures that compare runs. A sweep shows some of those of the sections again."""
         figures = {one.key: one for one in chain(self.times_figures, *self.sections.values())}
-        return [*figures.values(), *(one for part in self.sweeps for one in part.figures if one.key not in figures)]
+        parts = [*self.sweeps, *self.joinings]
+        return [*figures.values(), *(one for part in parts for one in part.figures if one.key not in figures)]
 
     @cached_property
     def files(self) -> list[list[Figure]]:
@@ -391,7 +414,7 @@ class Contents:
         if not self.runs:
             return []
         tables = [summary_table(self.rows), *self.second_views, *(part.table for part in self.sweeps)]
-        tables += [*self.comparisons, *self.crashes]
+        tables += [*self.comparisons, *self.crashes, *(part.table for part in self.joinings)]
         tables += filter(None, [self.networks_table, self.tuning])
         names = prefixes([f"{one.task} {one.clock}" for one in self.times])
         tables += [one.as_table(f"{name}time_to_accuracy") for one, name in zip(self.times, names, strict=True)]
@@ -411,10 +434,13 @@ class Contents:
 
 def first_curves(answers: Answers, key: str) -> list[Figure]:
     rows = _charted(answers)
-    if rows[0].target_leads:
-        return []
-    figures = naming_absent(whole_curves([row.series for row in rows]), labels_of(rows))
-    return [replace(one, key=f"{key}_{one.key}") for one in figures]
+    if rows[0].is_federated:
+        figures = federated_curves(rows)
+    elif rows[0].target_leads:
+        figures = []
+    else:
+        figures = whole_curves([row.series for row in rows])
+    return [replace(one, key=f"{key}_{one.key}") for one in naming_absent(figures, labels_of(rows))]
 
 
 def first_by_time(answers: Answers, key: str) -> list[Figure]:

@@ -46,6 +46,7 @@ NAMES = (
     "sizes",
     "sample_images",
     "fairness",
+    "gain_by_joining",
     "worst_decile_by_round",
     "personalisation_gain_by_round",
     "clients_accuracy",

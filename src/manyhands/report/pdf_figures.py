@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import product
 from textwrap import wrap
 
 from manyhands.report.cells import Label
@@ -11,7 +10,19 @@ from manyhands.report.charts.adjusting import on_one_scale
 from manyhands.report.charts.coursework import class_results
 from manyhands.report.charts.deciding import on_the_way
 from manyhands.report.charts.failures import or_note
-from manyhands.report.charts.learning import BYTES, curves, in_rounds, judged, logged, progress, training, whole_curves
+from manyhands.report.charts.learning import (
+    BYTES,
+    ROUND,
+    curves,
+    federated_curves,
+    given_target,
+    in_rounds,
+    judged,
+    logged,
+    progress,
+    training,
+    whole_curves,
+)
 from manyhands.report.charts.partition import partition_figures
 from manyhands.report.charts.sweeps import Sweep
 from manyhands.report.charts.time import speedup_figures, time_figures, training_time_figures
@@ -39,8 +50,11 @@ def usual_figures(contents: Contents) -> list[Figure]:
     if len(groups) == 1:
         kinds = [_learning, _time, _scaling, _of_workers, _partition]
     figures = []
-    for kind, (prefix, where, rows) in product(kinds, groups):
-        figures += placed(naming_absent(kind(rows), labels_of(rows)), prefix, where)
+    for kind in kinds:
+        for prefix, where, rows in groups:
+            figures += placed(naming_absent(kind(rows), labels_of(rows)), prefix, where)
+        if kind is _learning:
+            figures += [figure for part in contents.joinings for figure in part.figures]
     if contents.networks:
         figures += naming_absent(contents.networks.figures, labels_of(contents.rows))
     figures += class_results(contents.rows)
@@ -55,9 +69,12 @@ def each_once(figures: Sequence[Figure]) -> list[Figure]:
 
 def _learning(rows: Sequence[Row]) -> list[Figure]:
     series = [row.series for row in rows]
-    x = progress(series)
+    x = ROUND if rows[0].is_federated else progress(series)
     losses = curves(series, training(series)[1], x)
     own_values = [figure for y in logged(series) for figure in curves(series, y, x)]
+    if rows[0].is_federated:
+        by_bytes = curves(series, judged(series), BYTES, given_target(rows)) if _has_rivals(rows) else []
+        return [*federated_curves(rows), *by_bytes, *own_values]
     if rows[0].target_leads:
         score, target = judged(series), rows[0].target
         by_bytes = curves(series, score, BYTES, target) if _has_rivals(rows) else []
@@ -76,7 +93,7 @@ def _time(rows: Sequence[Row]) -> list[Figure]:
 
 def _scaling(rows: Sequence[Row]) -> list[Figure]:
     """What more workers gain, and what the other options of a sweep change."""
-    gains = {figure.key: figure for figure in speedup_figures(rows)}
+    gains = {} if rows[0].is_federated else {figure.key: figure for figure in speedup_figures(rows)}
     sweep = Sweep.of(rows)
     if rows[0].target_leads and "speedup" in gains:
         keys = ["speedup"]

@@ -335,8 +335,9 @@ def _figure(content: Json) -> Figure:
         key="winner_by_bandwidth",
         title=f"{'Hours' if in_hours else 'Time'} {content.get('work') or f'to {_goal(content)}'}, by bandwidth",
         caption="Lower is faster. The dotted line is your network; the latency is the same everywhere. The strip at "
-        "the top has the colour of the recommendation. The simpler way keeps it if a lead is small, uncertain, or only "
-        "of seconds. The band is the range of your recommendation.",
+        "the top shows which line is recommended at each bandwidth. That is not always the lowest line: a simpler "
+        "setup is preferred if the faster one saves little time, or if the saving is uncertain. The band shows the "
+        "range of times for the setup that is recommended for your network.",
         chart=replace(
             chart, spec=chart.spec | {"layer": [*behind, *chart.spec["layer"], *above], "datasets": datasets}
         ),

@@ -88,7 +88,7 @@ class _Comparison:
             (ESSENTIAL, self._answers),
             (OVERVIEW, self._problems),
             (OVERVIEW, self._summary),
-            (PAPER, self._exercise),
+            (SCREEN, self._exercise),
             (PAPER, self._roles),
             (SCREEN, self._crashes),
             (OVERVIEW, self._scripts),
@@ -124,6 +124,9 @@ class _Comparison:
         """A terminal has room for one table: the one that answers the user's question."""
         if self.contents.leading_networks:
             return "networks"
+        methods = [row for row in self.contents.rows if not row.series.is_baseline]
+        if self.contents.joinings and len(methods) == 2:  # one method and alone: there is nothing to rank
+            return "joining"
         return "crashes" if len(self.contents.crashes) == len(self.contents.answers) == 1 else "ranking"
 
     def _placed(self, table: Table, kind: str) -> Table:
@@ -164,6 +167,9 @@ class _Comparison:
         is_answered = networks and networks.target is not None
         for answers, key in zip(self.contents.answers, self.contents.first_keys, strict=True):
             blocks = list(self._answer(answers))
+            if self.lowest is DETAIL:
+                blocks.append(self._first_curves(answers, key))
+            blocks += self._gains(answers)
             if self.lowest >= PAPER:
                 blocks += self._below_answer(answers, key)
             priority = OVERVIEW if is_answered else ESSENTIAL
@@ -183,11 +189,19 @@ class _Comparison:
         for missing in answers.missing_baselines:
             yield Command(missing.command, missing.words)
 
+    def _first_curves(self, answers: Answers, key: str) -> Figures:
+        curves = first_curves(answers, key)
+        self._curves.update(figure.chart.numbers for figure in curves)
+        return self._draw(curves)
+
+    def _gains(self, answers: Answers) -> Iterator[Block]:
+        for part in self.contents.joinings:
+            if part.task == answers.task:
+                yield self._placed(part.table, "joining")
+                yield self._draw(part.figures)
+
     def _below_answer(self, answers: Answers, key: str) -> Iterator[Block]:
         if self.lowest is DETAIL:
-            curves = first_curves(answers, key)
-            self._curves.update(figure.chart.numbers for figure in curves)
-            yield self._draw(curves)
             yield self._draw(first_by_time(answers, key), self._timelines(answers))
         if table := answers.second_view:
             yield Section(

@@ -47,7 +47,7 @@ def _in_units(*units: tuple[float, str]) -> str:
 
 _TICKS = {
     "": "format(datum.value, abs(datum.value) < 1 || abs(datum.value) >= 1e9 ? '~g' : ',')",
-    "share": "format(datum.value, '.1~%')",
+    "share": "format(datum.value, '.4~%')",
     "×": "format(datum.value, '~g') + '×'",
     "s": _in_units((1, "s"), (1e-3, "ms"), (1e-6, "µs")),  # ticks are round in seconds, not in minutes
     "B": _in_units((1e9, "GB"), (1e6, "MB"), (1e3, "kB"), (1, "B")),

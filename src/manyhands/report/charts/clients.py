@@ -23,6 +23,7 @@ from manyhands.report.results.clients import (
     has_tenths,
     in_words,
     own_accuracies,
+    own_names,
     telling,
 )
 from manyhands.report.results.series import Series
@@ -98,8 +99,8 @@ def client_run_figures(run: RunView, key: str) -> list[Figure]:
 
 
 def _by_round(run: RunView, key: str, y: Axis, field: str) -> Figure:
-    chart, caption = per_worker(run.clients, field, y, ROUND, each="client")
-    end = run.at_clients
+    chart, caption = per_worker(run.clients, field, y, ROUND, each="client", names=own_names(run))
+    end, names = run.at_clients, dict(enumerate(own_names(run)))
     if len(end[field]) <= MOST_LINES:
         trained, tested = _sizes(run)
         chart = replace(
@@ -107,7 +108,7 @@ def _by_round(run: RunView, key: str, y: Axis, field: str) -> Figure:
             header=("Client", "Training samples", "Test samples", "Accuracy at the end", "Loss at the end"),
             rows=[
                 [
-                    str(rank),
+                    names.get(rank, str(rank)),
                     numbers.exact(trained.get(rank)),
                     numbers.exact(tested.get(rank)),
                     numbers.percent(accuracy, 1),

@@ -23,7 +23,7 @@ from manyhands.report.results.rows import Row
 from manyhands.report.results.series import Bands, Series, in_text, prefixes
 from manyhands.report.results.target import data_of, goal
 from manyhands.runs.quantities import noted, quantities
-from manyhands.runs.reading import RunView
+from manyhands.runs.reading import RunView, final
 from manyhands.runs.statistics import estimate
 from manyhands.utils import measures
 
@@ -202,6 +202,17 @@ def whole_curves(series: Sequence[Series]) -> list[Figure]:
     return [*losses, *curves(series, score, x)]
 
 
+def federated_curves(rows: Sequence[Row]) -> list[Figure]:
+    """The quality of the model by round: first the headline, and then the test loss.
+
+    The training loss would mislead, because clients that drift towards their own data have the lowest.
+    """
+    series = [row.series for row in rows]
+    score, *test_loss = tested(series)
+    axes = [judged(series) if rows[0].target_leads else score, *test_loss]
+    return [figure for y in axes for figure in curves(series, y, ROUND, given_target(rows))]
+
+
 def asked_curves(series: Sequence[Series], name: str, target: float | None = None) -> list[Figure]:
     """The figures that a name or key such as ``drift_by_step`` can mean: any recorded quantity, by any scale."""
     plain = "_" + name.replace("_by_simulated_time", "_by_time").replace("_by_real_time", "_by_time")
@@ -269,16 +280,22 @@ def curves(series: Sequence[Series], y: Axis, x: Axis, target: float | None = No
         chart, note = lines(whole, x, y), ""
         end = _end(whole) if x is TIME else None
         shown = [_cut(line, end) for line in whole] if end else whole
+        pooled = _pooled_levels(series, y, whole) if x is ROUND else {}
+        if pooled:
+            shown = [*shown, *pooled.values()]
+            names = numbers.listed([in_text(one.label) for one in pooled])
+            note = f" The flat line of {names} is the final result of training on the pooled data."
         target_remark = ""
         if target is not None and y.key in ((headline := series[0].headline).key, headline.validation_key):
             shown.append(_level(target, shown))
             data = data_of(series)
             other = "" if y.key.startswith(f"{data}_") else f", the target on {data} data"
-            note = target_remark = f" Thin horizontal line: {goal(target, headline)}{other}."
+            target_remark = f" Thin horizontal line: {goal(target, headline)}{other}."
+            note += target_remark
         if end:
             longer = [f"{line.name} (until {x.write(last)})" for line in whole if (last := line.points[-1].x) > end]
             note += f" Not shown to the end: {', '.join(longer)}."
-        absent = [one for one in lines_of if one not in drawn and _has(one, y)]
+        absent = [one for one in lines_of if one not in drawn and one not in pooled and _has(one, y)]
         said = [y.about or x.about, spread_words(list(drawn), "Bands"), _ragged(list(drawn)), _absent(absent, scale)]
         said += [timing_words(list(drawn))] if y.unit == "s" else []
         said += coinciding(lines(shown[: len(whole)], x, y) if end else chart)
@@ -341,6 +358,20 @@ def _absent(series: Sequence[Series], scale: str) -> str:
 def _ragged(series: Sequence[Series]) -> str:
     uneven = any(len({len(run.history) for run in one.runs}) > 1 for one in series)
     return "A line ends where its first seed stops." if uneven else ""
+
+
+def _pooled_levels(series: Sequence[Series], y: Axis, drawn: Sequence[Line]) -> dict[Series, Line]:
+    """Return a flat line at the final test result of each baseline, which has no rounds, as long as the other lines."""
+    if not y.key.startswith("test_"):
+        return {}
+    places = [point.x for line in drawn for point in line.points]
+    levels = {}
+    for one in series:
+        stops_at_target = one.runs[0].specification.get("until") is not None  # then its last result says nothing
+        if one.is_baseline and not stops_at_target and (result := one.estimate(partial(final, quantity=y.key))):
+            points = [Point(place, result.mean) for place in (min(places), max(places))]
+            levels[one] = Line(name=one.label, points=points, colour=one.colour, dash=one.dash + 1)
+    return levels
 
 
 def _level(target: float, drawn: Sequence[Line]) -> Line:

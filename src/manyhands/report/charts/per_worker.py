@@ -86,9 +86,19 @@ def _losses_of_clients(run: RunView) -> list[Json]:
 
 
 def per_worker(
-    rows: Sequence[Json], key: str, y: Axis, x: Axis, *, each: str, beside: Sequence[Line] = ()
+    rows: Sequence[Json],
+    key: str,
+    y: Axis,
+    x: Axis,
+    *,
+    each: str,
+    beside: Sequence[Line] = (),
+    names: Sequence[str] = (),
 ) -> tuple[Chart, str]:
-    """The chart, and a caption that explains its lines. Each row has a list of numbers under ``key``."""
+    """The chart, and a caption that explains its lines. Each row has a list of numbers under ``key``.
+
+    ``names`` are those of the lines by rank, if they have any besides their numbers.
+    """
     count = len(rows[-1][key])
     rows = thinned([row for row in rows if len(row[key]) == count], MOST_VALUES // min(count, MOST_LINES))
     places, values = [row["completed"] for row in rows], [row[key] for row in rows]
@@ -105,7 +115,8 @@ def per_worker(
         ranked = [rank for rank in range(count) if values[-1][rank] is not None]
         ranked.sort(key=lambda rank: values[-1][rank], reverse=y.unit != "share")  # the worst first
         curves = {rank: [Point(place, own[rank]) for place, own in zip(places, values, strict=True)] for rank in ranked}
-        drawn, caption = _named_lines(curves, each)
+        names = names if len(names) == count else [f"{each} {rank}" for rank in range(count)]
+        drawn, caption = _named_lines(curves, each, names)
         means = [Point(place, sum(own) / len(own) if own else None) for place, own in zip(places, known, strict=True)]
         drawn.append(Line(name="mean", points=means, colour=INK))
     low, high = (y.write(end(known[-1], default=None)) for end in (min, max))
@@ -119,9 +130,9 @@ def per_worker(
     return chart, caption
 
 
-def _named_lines(curves: dict[int, list[Point]], each: str) -> tuple[list[Line], str]:
+def _named_lines(curves: dict[int, list[Point]], each: str, names: Sequence[str]) -> tuple[list[Line], str]:
     """The lines and their caption. ``curves`` are by rank, the worst first."""
-    named = {rank: Line(name=f"{each} {rank}", points=points) for rank, points in curves.items()}
+    named = {rank: Line(name=names[rank], points=points) for rank, points in curves.items()}
     caption = f"One line for each {each}, and their mean."
     if len(named) <= MOST_NAMED:
         return [

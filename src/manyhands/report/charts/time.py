@@ -12,7 +12,7 @@ from manyhands.report.charts.figure import ACTING, ACTIVITIES, Bin, Line, Point,
 from manyhands.report.charts.learning import TIME, timing_words
 from manyhands.report.colours import INK
 from manyhands.report.document import Chart, Figure
-from manyhands.report.results.quantities import BY_KEY
+from manyhands.report.results.quantities import BY_KEY, RELATIVE_THROUGHPUT
 from manyhands.report.results.rows import Row
 from manyhands.report.results.series import Series, styles
 from manyhands.report.results.target import data_of, goal
@@ -131,6 +131,8 @@ def speedup_figures(rows: Sequence[Row]) -> list[Figure]:
     figures = []
     for key, caption in captions.items():
         title = BY_KEY[key].named(headline, rows[0].target).heading
+        if key == "throughput" and rows[0].target_leads:
+            title = RELATIVE_THROUGHPUT
         known = {row: row.estimate(key) for row in rows if row.series.finished and not row.series.is_baseline}
         if chart := _gain({row: value for row, value in known.items() if value}, key, title):
             seeds = (

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Sequence
 
 from manyhands.report import numbers
-from manyhands.report.document import Block, Command, Facts, Section, Sentence, each_as
+from manyhands.report.document import Block, Command, Facts, Priority, Section, Sentence, each_as
 from manyhands.report.findings.roles import RoleTraffic, traffic_by_role
 from manyhands.report.results.rows import Row
 from manyhands.report.results.series import UNDISTURBED, in_text
@@ -27,7 +27,7 @@ def answer_section(solution: SolutionRecord, rows: Sequence[Row]) -> Section:
     finished = [row for row in rows if row.series.strategy == name and row.series.finished]
     finished.sort(key=lambda row: row.series.workers)
     points = list(answer(finished)) or ["No finished run answers this question."]
-    return Section(title=question, blocks=[Sentence(verdict), *each_as("point", points)])
+    return Section(title=question, blocks=[Sentence(verdict), *each_as("point", points, Priority.SCREEN)])
 
 
 def checks_and_code(solution: SolutionRecord) -> Iterator[Block]:

@@ -1,13 +1,16 @@
-"""The sentences that open a comparison of federated methods. They compete with each other, and not with one worker."""
+"""The sentences that open a federated report. Its methods compete with each other, and not with one worker."""
 
 from collections.abc import Sequence
 
 from manyhands.report import numbers
 from manyhands.report.document import Sentence
+from manyhands.report.findings.joining import about_joining
 from manyhands.report.findings.training_headline import ALIKE, after_other_work
 from manyhands.report.findings.wording import claim, remark
 from manyhands.report.results import length
+from manyhands.report.results.clients import named_results, own_names
 from manyhands.report.results.differences import may_be_chance
+from manyhands.report.results.joining import Joining, find_joinings
 from manyhands.report.results.noise import judge
 from manyhands.report.results.quantities import BY_KEY
 from manyhands.report.results.ranking import Ranking, conditions_of, is_ranked
@@ -15,25 +18,57 @@ from manyhands.report.results.rows import Row, stop_at_target
 from manyhands.report.results.series import in_text
 from manyhands.report.results.target import Needed
 
+MOST_NAMED = 5
+"""clients whose results a sentence lists"""
+
 
 def about_federated(ranking: Ranking, rows: Sequence[Row]) -> list[Sentence]:
-    """The winner, with rounds, traffic and time; then pooled training, and the winners under other conditions.
+    """The winner and its clients, with rounds, traffic and time; then pooled training, and other conditions.
 
     ``rows``: those of the ranking that have learned something.
     """
-    first = rows[0].series
-    clients = numbers.count(first.workers, "client") if len({row.series.workers for row in rows}) == 1 else ""
-    setting = " and ".join(filter(None, [clients, conditions_of(first.runs[0])]))
-    said = [claim(f"With {setting}, {_winner(rows)}.", *rows[:2])]
+    said = [claim(f"With {_setting(rows)}, {_winner(rows)}.", *rows[:2])]
+    joinings = find_joinings([row.series for row in ranking.shown])
+    said.append(_at_the_clients(rows, joinings))
     if not rows[0].target_leads and (rounds := _fewest_rounds(rows)):
         said.append(remark(f"On the way, {rounds}."))
     said += [remark(_traffic(rows)), _soonest(rows, ranking.network)]
     pooled = [row for row in ranking.unranked if row.series.is_baseline and row.series.finished]
     said += [_reference(row, rows[0]) for row in pooled[:1]]
+    compared = {joining.alone for joining in joinings}
     for reason, group in ranking.apart:
-        if is_ranked(group):
+        if is_ranked(group) and not all(row.series in compared for row in group):
             said.append(remark(f"With {reason}, {_winner(group)}.", *group[:2]))
     return said
+
+
+def _setting(rows: Sequence[Row]) -> str:
+    """Such as ``10 clients and iid data``."""
+    run = rows[0].series.runs[0]
+    clients = numbers.count(run.workers, "site" if run.sites else "client")
+    if len({row.series.workers for row in rows}) > 1:
+        return conditions_of(run) or "several numbers of clients"
+    if own_names(run) and not (run.faults or run.stragglers):  # nothing has divided their data
+        return clients
+    return " and ".join(filter(None, [clients, conditions_of(run)]))
+
+
+def _at_the_clients(rows: Sequence[Row], joinings: Sequence[Joining]) -> Sentence:
+    """Say what the clients gain from the best method, or without ``alone``, its result at clients that have names."""
+    for row in rows:
+        for joining in joinings:
+            if row.series in joining.gains:
+                return claim(about_joining(joining, row.series), row)
+    results = named_results(rows[0].series)
+    if results is None:
+        return remark("")
+    measure, by_name = results
+    written = {name: f"{numbers.measured(measure, value)} at {name}" for name, value in by_name.items()}
+    subject = f"The {measure.name} of {_name(rows[0])}"
+    if len(written) <= MOST_NAMED:
+        return remark(f"{subject} is {numbers.listed(list(written.values()))}.")
+    lowest, highest = (written[pick(by_name, key=by_name.__getitem__)] for pick in (min, max))
+    return remark(f"{subject} ranges from {lowest} to {highest}.")
 
 
 def _winner(rows: Sequence[Row]) -> str:

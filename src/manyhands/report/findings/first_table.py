@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 
 from manyhands.report import numbers
+from manyhands.report.cells import Label
 from manyhands.report.document import RowMarks, Table
 from manyhands.report.findings.answers import Answers
 from manyhands.report.results import length
@@ -12,9 +13,10 @@ from manyhands.report.results.columns import STRATEGY, WORKERS, first_columns, t
 from manyhands.report.results.quantities import OWN_WORDS
 from manyhands.report.results.ranking import is_ranked
 from manyhands.report.results.rows import FALLS_WORDS, ONE_WORKER, Row
-from manyhands.report.results.series import CONDITION_KEYS, Series
+from manyhands.report.results.series import CONDITION_KEYS, Series, written_options
 from manyhands.report.results.settings import settings
 from manyhands.runs.reading import final
+from manyhands.trainer.specification import with_defaults
 
 UNEQUAL_WORDS = "The runs differ in length, so the speedup compares their throughput."
 
@@ -23,7 +25,8 @@ def first_table(answers: Answers, *, with_workers: bool) -> Table:
     """The rows that compete, and below them the others, in groups."""
     grouped = list(_grouped(answers))
     rows = [row for _, _, row in grouped]
-    names = [STRATEGY, WORKERS] if with_workers else [STRATEGY]
+    strategy = STRATEGY._replace(text=lambda row: _name(row.series))
+    names = [strategy, WORKERS] if with_workers else [strategy]
     title = ", ".join(filter(None, [answers.task, answers.circumstances]))
     counts = Counter(text for row in rows for text in row.series.details)
     usual = {text for text, count in counts.items() if count > len(rows) / 2}
@@ -46,6 +49,16 @@ def first_table(answers: Answers, *, with_workers: bool) -> Table:
         caption=", ".join(filter(None, [answers.task, answers.setting])),
         is_ranking=True,
     )
+
+
+def _name(series: Series) -> Label:
+    """Add a period that is not the default, because the strategy's bare name would stand for another method."""
+    run, variant = series.runs[0], series.variant
+    period = run.specification["strategy"].get("period")
+    default = with_defaults({"strategy": {"name": run.strategy}})["strategy"].get("period", period)
+    if period in (None, default) or any(part.key == "strategy.period" for part in variant.parts):
+        return variant
+    return Label(*variant.parts, written_options(run)["strategy.period"], status=variant.status)
 
 
 def _grouped(answers: Answers) -> Iterator[tuple[str, int, Row]]:
@@ -84,10 +97,11 @@ def _details(series: Series, usual: Collection[str], *, with_seeds: bool) -> lis
     details = settings(series)
     details += [option for option in series.details if option not in usual and option.key not in CONDITION_KEYS]
     if len(series.planned) == 1 and not series.finished and (epoch := final(series.runs[0], "epoch")):
-        details.append(f"last evaluated at epoch {epoch:.3g}")
+        rounds = final(series.runs[0], "round")
+        details.append(f"last evaluated in round {rounds:,.0f}" if rounds else f"last evaluated at epoch {epoch:.3g}")
     if with_seeds and series.finished:
         details.append(numbers.count(len(series.runs), "seed"))
-    return [text for text in dict.fromkeys(details) if text not in series.variant.parts]
+    return [text for text in dict.fromkeys(details) if text not in _name(series).parts]
 
 
 def _footnote(row: Row) -> str:

@@ -30,7 +30,8 @@ def second_view(rows: Sequence[Row], by_target: Ranking) -> Table | None:
     if rows[0].target_leads:
         columns = training_columns(rows)
         return _table("The whole training", _about_the_end(rows), rows, [*columns, *scores_at_target(rows)])
-    verdict = "" if rows[0].is_federated else in_one_text(headline(by_target))
+    is_federated = rows[0].is_federated
+    verdict = "" if is_federated else in_one_text(headline(by_target))
     rows = by_target.shown
     said = [
         "You gave no target, so the report chose one that at least half of the strategies reached; --target sets "
@@ -39,11 +40,13 @@ def second_view(rows: Sequence[Row], by_target: Ranking) -> Table | None:
         *about_times_to_target(rows),
     ]
     title = f"Time to {aim(target, rows[0].series.headline)}"
-    return _table(title, said, rows, target_columns(rows))
+    return _table(title, said, rows, target_columns(rows, is_federated=is_federated))
 
 
 def _about_the_end(rows: Sequence[Row]) -> list[str]:
-    said = ["The speedup here is for the same number of samples, and says nothing about the target."]
+    said = []
+    if not rows[0].is_federated:
+        said.append("A higher throughput need not reach the target sooner, because a strategy may need more samples.")
     if stop_at_target(rows):
         said.append("A run finishes the epoch or round in which it reaches the target, so some train for longer.")
     if any(judged_on(run) == "validation" for row in rows for run in row.series.runs):

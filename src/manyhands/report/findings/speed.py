@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from manyhands.report import numbers
 from manyhands.report.document import Table
 from manyhands.report.results import length
+from manyhands.report.results.quantities import BY_KEY
 from manyhands.report.results.series import Series
 from manyhands.report.results.settings import learning_rate
 from manyhands.runs.files import finite
@@ -19,9 +20,12 @@ def speed_table(series: Sequence[Series]) -> Table:
         "Batch per worker": lambda one: _batch(one.runs[0]),
         "Optimizer": lambda one: _optimizer(one.runs[0]),
         "Learning rate": lambda one: learning_rate(one.runs[0]),
+        "Rounds": lambda one: numbers.general(BY_KEY["rounds"].estimate(one)),
         "Epochs": lambda one: numbers.general(one.estimate(length.epochs)),
         "Timing": lambda one: one.timing,
     }
+    if not any(one.has_rounds for one in series):
+        del columns["Rounds"]
     words = (
         "The learning rate is the one that the optimizer used: after --lr-scaling, and before any warm-up or schedule."
     )

@@ -15,7 +15,8 @@ from manyhands.runs.targets import judged_on
 
 def why_not_compared(runs: Sequence[RunView], rows: Sequence[Row], answers: Sequence[Answers]) -> list[str]:
     """A sentence for each reason that the tables do not show."""
-    speedups = dict.fromkeys(sentence for of_task in answers for sentence in _without_speedup(of_task))
+    about_speed = [of_task for of_task in answers if not of_task.shown[0].is_federated]
+    speedups = dict.fromkeys(sentence for of_task in about_speed for sentence in _without_speedup(of_task))
     return [*_other_tasks(runs), *_repeated(runs, rows), *speedups]
 
 

@@ -2,15 +2,17 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from statistics import fmean
 from typing import Any
 
 from manyhands.report import numbers
 from manyhands.report.document import Table
-from manyhands.report.results.series import Series
+from manyhands.report.results.series import Series, short
 from manyhands.runs.files import finite
-from manyhands.runs.reading import RunView, final
+from manyhands.runs.reading import RunView, final, kept_row
 from manyhands.runs.statistics import Estimate, best_decile, spread, worst_decile, worst_decile_by_chance
 from manyhands.utils.config.json_files import Json
+from manyhands.utils.measures import ACCURACY, LOSS, Measure
 
 TESTED = "Each client is tested on its own test samples."
 MOST_COLUMNS = 8  # workers in a table that has a column for each
@@ -68,6 +70,55 @@ def has_tenths(runs: Iterable[RunView]) -> bool:
 def accuracies(run: RunView) -> list[float]:
     """The final accuracy at each client that has test samples."""
     return [value for value in run.at_clients.get("accuracy", []) if value is not None]
+
+
+def measure_of_clients(run: RunView) -> Measure:
+    """Return the accuracy, or the loss if the task has no classes. A run records no other metric for each client."""
+    return ACCURACY if accuracies(run) else LOSS
+
+
+def mean_results(runs: Sequence[RunView], measure: Measure) -> dict[int, float]:
+    """Return the mean of the runs' final results by rank, for each client that all of them have tested."""
+    by_run = [_final_results(run, measure) for run in runs]
+    means = {}
+    for rank, values in enumerate(zip(*by_run, strict=False)):
+        known = [value for value in values if value is not None]
+        if len(known) == len(values):
+            means[rank] = fmean(known)
+    return means
+
+
+def named_results(series: Series) -> tuple[Measure, dict[str, float]] | None:
+    """Return a measure, and its final value at each client by name; None unless clients with names were tested."""
+    measure = measure_of_clients(series.runs[0])
+    means = mean_results(series.runs, measure)
+    by_name = {name: means[rank] for rank, name in enumerate(own_names(series.runs[0])) if rank in means}
+    return (measure, by_name) if by_name else None
+
+
+def _final_results(run: RunView, measure: Measure) -> list[float | None]:
+    """Return the accuracy, or else the loss, of the saved model at each client; None where it was not tested."""
+    if not (run.history and run.clients):
+        return []
+    completed = kept_row(run.record, run.history).get("completed")
+    row = next((row for row in run.clients if row["completed"] == completed), run.at_clients)
+    return list(row["accuracy" if measure == ACCURACY else "loss"])
+
+
+def own_names(run: RunView) -> list[str]:
+    """Return the names of a run's sites, or of the datasets of which each client has one; otherwise nothing."""
+    partition = run.partition or {}
+    names = partition.get("clients")
+    has_one_each = isinstance(names, list) and len(names) == len(partition["counts"])
+    if not (has_one_each and (run.sites or run.partition_text.partition("+")[0] == "groups")):
+        return []
+    return [short(str(name)) for name in partition["clients"]]
+
+
+def client_names(run: RunView) -> list[str]:
+    """Return the `own_names` of the clients, or else names such as ``client 3``."""
+    clients = len(run.partition["counts"]) if run.partition else run.workers
+    return own_names(run) or [f"client {rank}" for rank in range(clients)]
 
 
 def telling(run: RunView) -> list[float]:

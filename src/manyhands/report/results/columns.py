@@ -6,7 +6,15 @@ from typing import NamedTuple
 
 from manyhands.report import numbers
 from manyhands.report.document import Column, Priority, Table
-from manyhands.report.results.quantities import QUANTITIES, SCORE, SCORE_AT_TARGET, Quantity, Question
+from manyhands.report.results.quantities import (
+    BY_KEY,
+    QUANTITIES,
+    RELATIVE_THROUGHPUT,
+    SCORE,
+    SCORE_AT_TARGET,
+    Quantity,
+    Question,
+)
 from manyhands.report.results.rows import Row, stop_at_target
 from manyhands.runs.guessing import FOR_RARE_CLASSES
 from manyhands.utils.measures import Measure
@@ -67,12 +75,18 @@ def first_columns(rows: Sequence[Row]) -> list[RowColumn]:
 
 
 def training_columns(rows: Sequence[Row]) -> list[RowColumn]:
-    return _columns("training", rows)
+    """The columns of the whole training, for a report that leads with a target and so has another speedup."""
+    if all(row.is_federated for row in rows):
+        return _columns("federated training", rows, lambda quantity: not quantity.needs_target)
+    speedup = BY_KEY["speedup_per_epoch"].heading
+    columns = _columns("training", rows)
+    return [column._replace(heading=RELATIVE_THROUGHPUT) if column.heading == speedup else column for column in columns]
 
 
-def target_columns(rows: Sequence[Row]) -> list[RowColumn]:
+def target_columns(rows: Sequence[Row], *, is_federated: bool = False) -> list[RowColumn]:
     """Only what the rows have needed for their target. The rounds have a table of their own."""
-    return _columns("target", rows, lambda quantity: quantity.needs_target and quantity.key != "rounds_to_target")
+    question: Question = "federated target" if is_federated else "target"
+    return _columns(question, rows, lambda quantity: quantity.needs_target and quantity.key != "rounds_to_target")
 
 
 def scores_at_target(rows: Sequence[Row]) -> list[RowColumn]:

@@ -6,6 +6,7 @@ from math import inf
 
 from manyhands.report import numbers
 from manyhands.report.cells import Label
+from manyhands.report.results.clients import own_names
 from manyhands.report.results.quantities import BY_KEY, SCORE
 from manyhands.report.results.series import Series, collect_series, conditions, styled
 from manyhands.report.results.target import Needed, aim, common_target, data_of, missed
@@ -35,7 +36,7 @@ class Row:
     epoch_speedup: Estimate | None
     """T₁ / Tₙ for the same number of samples, which reports call the speedup"""
     is_federated: bool = False
-    """whether the rows of its task compare federated methods, see `_compares_federated`"""
+    """whether the runs of its task ask a federated question, see `_compares_federated`"""
     other_clock: bool = False
     """whether it is in a table of times on another clock"""
 
@@ -117,18 +118,22 @@ def summary_rows(runs: Sequence[RunView], target: float | None = None) -> list[R
 
 
 def _compares_federated(series: Sequence[Series]) -> bool:
-    """Whether all methods are federated, unless the question is how one of them scales.
+    """Decide whether the runs of a task ask a federated question. The headline, the unit and the charts follow this.
 
-    That is so if it has several numbers of workers, or trains for as many epochs as one worker, in a single variant.
+    They do if all methods have rounds, unless the question is how a single method scales: if it runs with several
+    numbers of workers, or races one worker for a number of epochs on parts of one dataset.
     """
     methods = [one for one in series if not one.is_baseline and one.runs[0].history]
-    if len(series) < 2 or not methods or not all(one.has_rounds for one in methods):
+    if not methods or not all(one.has_rounds for one in methods):
         return False
     if len({one.strategy for one in methods}) > 1:
         return True
     if len({one.workers for one in methods}) > 1:
         return False
-    return len({one.variant for one in methods}) > 1 or bool(methods[0].runs[0].specification.get("rounds"))
+    if len({one.variant for one in methods}) > 1 or not any(one.is_baseline for one in series):
+        return True
+    first = methods[0].runs[0]
+    return bool(first.specification.get("rounds") or first.sites or own_names(first))
 
 
 def _row(series: Series, target: float | None, *, target_leads: bool) -> Row:
