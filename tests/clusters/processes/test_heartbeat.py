@@ -4,8 +4,12 @@ import threading
 from collections.abc import Callable
 
 import pytest
+import torch
 
+from emulated_gpu import Event, emulated_gpu
+from manyhands.clusters.processes import heartbeat
 from manyhands.clusters.processes.heartbeat import USERS_WAIT, Beat, Monitor, beat_of, period, waiting
+from manyhands.utils.system import device
 
 WORKS, FOR_0, FOR_1 = Beat(), Beat(7, "waits for node 0"), Beat(3, "waits for node 1")
 IN_GROUP = Beat(5, "waits for the other nodes", (0, 1))
@@ -107,3 +111,22 @@ def test_a_node_does_not_wait_while_any_of_its_threads_receives_tensors() -> Non
         thread.join()
         assert beat_of(node).text == "waits for node 1"
     assert seen == [WORKS] == [beat_of(node)]
+
+
+def test_a_beat_does_not_disturb_the_recording_of_a_cuda_graph(monkeypatch):
+    modes, queried_in = [0], []
+
+    def exchange_mode(pointer):
+        modes[0], pointer._obj.value = pointer._obj.value, modes[0]
+
+    monkeypatch.setattr(device, "_capture_mode_function", lambda: exchange_mode)
+    monkeypatch.setattr(heartbeat, "_queued", heartbeat._Queued())
+    with emulated_gpu() as gpu:
+        monkeypatch.setattr(Event, "query", lambda _: queried_in.append(modes[0]))
+        heartbeat._queued.add(IN_GROUP, 1000)
+        assert heartbeat._queued.oldest()  # the script may have begun a recording that nobody has seen
+        assert (queried_in, modes) == ([1], [0])  # CU_STREAM_CAPTURE_MODE_THREAD_LOCAL, and then the default again
+        gpu.graph = torch.cuda.CUDAGraph()
+        assert device.is_recording(gpu.device)
+        assert not heartbeat._queued.oldest()
+        assert queried_in == [1]

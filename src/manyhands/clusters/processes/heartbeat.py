@@ -29,7 +29,7 @@ import torch.distributed as dist
 
 from manyhands.clusters.processes.notices import notify
 from manyhands.nodes.where import runs_at
-from manyhands.utils.system.device import is_recording, synchronize
+from manyhands.utils.system.device import beside_recordings, is_recording, recordings_seen, synchronize
 from manyhands.utils.system.threads import alongside
 
 FOREVER = timedelta(days=21)
@@ -121,9 +121,14 @@ class _QueuedOperation(NamedTuple):
     """bytes"""
     end: torch.cuda.Event
     device: torch.device
+    recordings: int
+    """those that had been seen when it began"""
 
     def has_ended(self) -> bool:
-        with torch.cuda.device(self.device):  # another thread begins with GPU 0, and might make a context there
+        if self.recordings != recordings_seen():  # torch.cuda.graph has waited for the GPU, and may still record
+            return True
+        # Another thread begins with GPU 0, and might make a context there.
+        with beside_recordings(), torch.cuda.device(self.device):
             return bool(self.end.query())  # type: ignore[no-untyped-call]
 
 
@@ -142,7 +147,7 @@ class _Queued:
         end = torch.cuda.Event(enable_timing=False)  # type: ignore[no-untyped-call]
         end.record(stream)
         with self._lock:
-            self._operations.append(_QueuedOperation(beat, size, end, stream.device))
+            self._operations.append(_QueuedOperation(beat, size, end, stream.device, recordings_seen()))
             self._size += size
 
     def oldest(self) -> _QueuedOperation | None:

@@ -24,6 +24,8 @@ CUDA_BUILD = "cu130"
 OLDER_CUDA_BUILD = "cu126"
 """the build for a driver older than 580, which cannot start CUDA 13"""
 _OMP_PAUSE_SOFT = 1
+_CAPTURE_MODE_THREAD_LOCAL = 1
+_recordings_seen = 0
 _LESS_MEMORY = "try a smaller --batch-size with --accumulate, --recompute full, or --strategy zero on several GPUs"
 _DEBUG_MODES = {"autotuned": "default", "repeatable": "warn", "strict": "error"}
 """torch's mode for each --gpu-algorithms. Fused attention is deterministic only in "error" (attention_backward.cu)."""
@@ -151,7 +153,37 @@ def allows_threads(device: torch.device) -> bool:
 
 def is_recording(device: torch.device) -> bool:
     """Whether this thread records a CUDA graph. Its work then runs only later, so nothing can wait for it."""
-    return device.type == "cuda" and torch.cuda.is_current_stream_capturing()
+    global _recordings_seen
+    is_capturing = device.type == "cuda" and torch.cuda.is_current_stream_capturing()
+    _recordings_seen += is_capturing
+    return is_capturing
+
+
+def recordings_seen() -> int:
+    """Return a number that grows whenever `is_recording` finds a recording, in any thread."""
+    return _recordings_seen
+
+
+@contextmanager
+def beside_recordings() -> Iterator[None]:
+    """Let this thread query CUDA events, although another one may be recording a graph.
+
+    By default, CUDA fails the recording then. See ``cuThreadExchangeStreamCaptureMode`` in ``cuda.h``.
+    """
+    exchange_mode, mode = _capture_mode_function(), ctypes.c_int(_CAPTURE_MODE_THREAD_LOCAL)
+    exchange_mode(ctypes.byref(mode))
+    try:
+        yield
+    finally:
+        exchange_mode(ctypes.byref(mode))
+
+
+@cache
+def _capture_mode_function() -> Callable[[Any], object]:
+    """Return the function of NVIDIA's driver, which torch does not offer in Python; without one, it does nothing."""
+    with suppress(OSError, AttributeError):
+        return ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode
+    return lambda mode: None
 
 
 def synchronize(device: torch.device, until: torch.cuda.Event | torch.cuda.Stream | None = None) -> bool:
