@@ -34,7 +34,7 @@ from manyhands.utils.system.device import read_device
 
 START = 45.0
 """seconds for a new process to import torch and to find the GPU"""
-FALLBACK = re.compile("manyhands: warning: (.*(?:, which is slower|with uncompressed gradients): .*)")
+FALLBACK = re.compile("manyhands: warning: (.*(?:, which is slower|train different models): .*)")
 """the line of a run in which a tuned path has stepped aside; its results are still right"""
 Result = dict[str, Any]
 

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from manyhands.own_loop import digests
-from manyhands.own_loop.digests import digest, sketch
+from manyhands.clusters.processes import digests
+from manyhands.clusters.processes.digests import digest, sketch
 
 
 @pytest.fixture(autouse=True)

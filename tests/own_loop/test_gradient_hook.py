@@ -271,11 +271,10 @@ def test_large_features_do_not_hide_the_gradients_of_small_ones(ranks):
     assert_same_bits(ours, ranks[1]["unlike"][0])
 
 
-def test_no_pass_waits_for_buffers_until_they_have_differed(ranks):
+def test_buffers_travel_only_once_they_have_differed(ranks):
     (first, said, state), (second, _, other_state) = (rank["late buffer"] for rank in ranks)
-    assert first == [[0, 0]] * 5 + [[1, 0], [1, 0], [2, 0], [2, 2]]
-    assert second == [[0, 0]] * 5 + [[1, 0], [1, 0], [1, 0], [2, 2]]
-    assert said.count("different buffers in the last pass") == 1
+    assert first == second == [[0, 0]] * 5 + [[1, 0], [1, 0], [2, 2], [2, 2]]
+    assert "buffers" not in said
     assert_same_bits(state, other_state)
 
 

@@ -1,4 +1,4 @@
-"""Faults in a script's coded means and weights. The training ends with one model, and one line says what happened."""
+"""Faults in a script's coded means and weights. Wrong means become exact, and weights that differ are named."""
 
 import os
 from contextlib import contextmanager
@@ -19,6 +19,7 @@ from emulated_nccl import own_gpus
 from hosts import LivingHosts, on_hosts, own_rank
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.own_loop import choosing
+from manyhands.own_loop.drop_in.training import DropInTraining
 from manyhands.own_loop.link import WorkersLink
 from manyhands.updates import eden_codes
 from manyhands.utils.system.plain import PLAIN
@@ -33,7 +34,7 @@ def hosts(tmp_path_factory):
         yield living
 
 
-def train(way, strategy, before_step=lambda step, model, optimizer: None):
+def train(way, strategy, before_step=lambda step, model, optimizer: None, steps=STEPS):
     """Return the last weights. ``way``: DDP, wrapper or distribute."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 16))
@@ -41,12 +42,12 @@ def train(way, strategy, before_step=lambda step, model, optimizer: None):
     slow = WorkersLink(1e6, 0, 1)
     patch.object(choosing, "measure_link", lambda *_: slow).start()
     if way == "distribute":
-        net = (run := manyhands.distribute(model, optimizer, strategy=strategy, steps=STEPS)).model
+        net = (run := manyhands.distribute(model, optimizer, strategy=strategy, steps=steps)).model
     elif way == "wrapper":
         net = manyhands.DistributedDataParallel(model, strategy=strategy)
     else:
         net = nn.parallel.DistributedDataParallel(model)
-    for step in range(1, STEPS + 1):
+    for step in range(1, steps + 1):
         before_step(step, model, optimizer)
         torch.manual_seed(2 * step + own_rank())
         optimizer.zero_grad()
@@ -55,6 +56,8 @@ def train(way, strategy, before_step=lambda step, model, optimizer: None):
     weights = deepcopy(model.state_dict())
     if run:
         run.finish()
+    for training in DropInTraining.running.copy():  # as at the end of a script
+        training.end()
     return weights
 
 
@@ -74,12 +77,12 @@ def one_line_with(words, lines):
 # ---- the mean
 
 
-def spoil_decoding(ranks, is_on=lambda: True):
+def spoil_decoding(ranks):
     decode_mean = eden_codes.decode_mean
 
     def with_wrong_sign(messages, layout, out):
         decode_mean(messages, layout, out)
-        for tensor in layout.tensors if own_rank() in ranks and is_on() else ():
+        for tensor in layout.tensors if own_rank() in ranks else ():
             out[tensor.numbers] *= -1
 
     patch.object(eden_codes, "decode_mean", with_wrong_sign).start()
@@ -122,46 +125,80 @@ def test_after_a_wrong_first_message_all_get_the_weights_of_ddp(way, strategy, f
         assert_close(weights, expected, rtol=0, atol=0)
 
 
-def train_with_later_fault(first_step):
-    steps = []
-    spoil_decoding([1], is_on=lambda: len(steps) >= first_step)
+def train_with_other_bits(way, strategy, first_step=1, steps=STEPS):
+    """From this step on, the second rank decodes like a device that rounds differently."""
+    decode_mean, begun = eden_codes.decode_mean, []
+
+    def with_other_rounding(messages, layout, out):
+        decode_mean(messages, layout, out)
+        for tensor in layout.tensors if own_rank() and len(begun) >= first_step else ():
+            out[tensor.numbers] *= 1 + 2**-22
+
+    patch.object(eden_codes, "decode_mean", with_other_rounding).start()
+    gradients = []
+
+    def before_step(step, model, optimizer):
+        begun.append(step)
+        gradients.append(model[0].weight.grad)
+
     with listening() as lines:
-        return train("wrapper", EDEN, lambda step, *_: steps.append(step)), lines
+        return train(way, strategy, before_step, steps), train("DDP", None), gradients, lines
 
 
 @pytest.mark.fails_a_trial
-@pytest.mark.parametrize(("first_step", "words"), [(2, "travel uncompressed"), (4, "in step 6, '0.weight' differs")])
-def test_a_later_fault_at_one_rank_leaves_one_model(first_step, words, hosts, tmp_path):
-    (first, lines), (second, _) = hosts.call(tmp_path, train_with_later_fault, first_step)
+@pytest.mark.parametrize(("way", "strategy"), [("wrapper", EDEN), ("wrapper", "auto"), ("distribute", EDEN)])
+def test_a_device_with_other_bits_is_caught_in_the_first_step(way, strategy, hosts, tmp_path):
+    for weights, expected, _, lines in hosts.call(tmp_path, train_with_other_bits, way, strategy):
+        assert_close(weights, expected, rtol=0, atol=0)
+        assert "decoded different means" in one_line_with("travel uncompressed from now on", lines)
+
+
+@pytest.mark.fails_a_trial
+@pytest.mark.parametrize("step", [2, 24, 48])
+def test_a_later_wrong_mean_becomes_exact_before_the_script_gets_it(step, hosts, tmp_path):
+    ranks = hosts.call(tmp_path, train_with_other_bits, "wrapper", EDEN, step, step + 1)
+    (first, _, gradients, lines), (second, *_) = ranks
     assert_close(first, second, rtol=0, atol=0)
-    assert one_line_with(words, lines)
+    assert gradients[step].any()
+    assert one_line_with("travel uncompressed", lines)
 
 
 # ---- the weights
 
 
-def train_with_a_change(way, size):
-    def change(step, model, optimizer):
+def train_with_a_change(way, strategy, change):
+    def before_step(step, model, optimizer):
         if step == 8 and own_rank() == 1:
-            model[2].weight.data[3, 5] += size
-            optimizer.state[model[0].bias]["exp_avg"] += size
+            if change == "rate":
+                optimizer.param_groups[0]["lr"] = 0.02
+            else:
+                model[2].weight.data[3, 5] += change
 
     with listening() as lines:
-        return train(way, EDEN, change), lines
+        return train(way, strategy, before_step), train("DDP", None, before_step), lines
 
 
-@pytest.mark.fails_a_trial
-@pytest.mark.parametrize(("way", "size"), [("wrapper", 1e-3), ("distribute", 1e-3)])
-def test_ranks_that_drift_apart_get_one_model_and_one_optimizer(way, size, hosts, tmp_path):
-    (first, lines), (second, _) = hosts.call(tmp_path, train_with_a_change, way, size)
-    assert_close(first, second, rtol=0, atol=0)
-    assert "differs between ranks 0 and 1" in one_line_with("all ranks go on with the weights", lines)
+@pytest.mark.parametrize("way", ["wrapper", "distribute"])
+@pytest.mark.parametrize("strategy", [EDEN, "all-reduce"])
+def test_ranks_that_drift_apart_are_named_twice_and_keep_their_weights(way, strategy, hosts, tmp_path):
+    (first, _, lines), (second, *_) = hosts.call(tmp_path, train_with_a_change, way, strategy, 1e-3)
+    assert (second["2.weight"] - first["2.weight"])[3, 5] == pytest.approx(1e-3, abs=1e-6)
+    assert "in step 12, '2.weight' differed between ranks 0 and 1" in one_line_with("ranks train different", lines)
+    assert "'2.weight' differed" in one_line_with("may have trained different", lines)
+    assert not [line for line in lines if "uncompressed" in line]
+
+
+@pytest.mark.parametrize("way", ["wrapper", "distribute"])
+def test_a_setting_that_differs_is_named_with_both_values(way, hosts, tmp_path):
+    for weights, of_ddp, lines in hosts.call(tmp_path, train_with_a_change, way, "all-reduce", "rate"):
+        assert_close(weights, of_ddp, rtol=0, atol=0)
+        assert "`lr` of Adam is 0.01 at rank 0, but 0.02 at rank 1" in one_line_with("ranks train different", lines)
 
 
 def test_rounding_is_no_drift(hosts, tmp_path):
-    (first, lines), (second, _) = hosts.call(tmp_path, train_with_a_change, "wrapper", 2e-8)
+    (first, _, lines), (second, *_) = hosts.call(tmp_path, train_with_a_change, "wrapper", EDEN, 2e-8)
     assert not first["2.weight"].equal(second["2.weight"])
-    assert not [line for line in lines if "uncompressed" in line]
+    assert not [line for line in lines if "different" in line]
 
 
 # ---- the variable

@@ -7,10 +7,12 @@ import threading
 from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 import torch.distributed as dist
+from torch import nn
 from torch.testing import assert_close
 
 import emulated_gpu
@@ -147,3 +149,60 @@ def test_an_unchanged_script_waits_never_with_eden_and_once_in_a_step_with_strea
     )
     assert [waits for _, waits in on_gpu] == [0, 0, 4]
     assert_close([weights for weights, _ in on_gpu], [weights for weights, _ in on_cpu])
+
+
+def overlaps_of_groups(way, is_ordered_by_nccl):
+    """Return how often an operation began while one of another group had not been waited for, and the weights."""
+    gpu, unfinished, overlaps = take_gpu(), {}, []
+    os.environ["NCCL_LAUNCH_ORDER_IMPLICIT"] = str(int(is_ordered_by_nccl))
+    torch.cuda.nccl.version = lambda: (2, 28, 9)
+    dist.init_process_group("nccl")
+
+    def watched(operation):
+        def start(*arguments, **named):
+            groups = [value for value in (*arguments, *named.values()) if isinstance(value, dist.ProcessGroup)]
+            group = groups[0] if groups else dist.group.WORLD
+            if dist.get_backend(group) != "nccl":
+                return operation(*arguments, **named)
+            overlaps.extend(other for other in unfinished if other is not group)
+            if not (work := operation(*arguments, **named)):
+                return None
+            unfinished[group] = work
+
+            def wait():
+                if unfinished.get(group) is work:  # a group's operations share one stream
+                    del unfinished[group]
+                work.wait()
+
+            return SimpleNamespace(wait=wait, get_future=work.get_future)
+
+        return start
+
+    for name in ("all_reduce", "all_gather", "all_to_all_single", "broadcast"):
+        setattr(dist, name, watched(getattr(dist, name)))
+    torch.manual_seed(own_rank())
+    model = nn.Sequential(nn.Linear(256, 256), nn.BatchNorm1d(256), nn.Linear(256, 256)).to(gpu.device)
+    optimizer, coded = torch.optim.SGD(model.parameters(), 0.1), "all-reduce:compression=eden:2"
+    if way == "wrapper":
+        net, run = DistributedDataParallel(model, strategy=coded, bucket_cap_mb=0.1), None
+    else:
+        net = (run := distribute(model, optimizer, strategy=coded, steps=4, ranks_per_worker="host")).model
+    for _ in range(4):
+        optimizer.zero_grad()
+        net(torch.randn(4, 256).to(gpu.device)).square().mean().backward()
+        optimizer.step()
+    result = len(overlaps), model[0].weight.detach().cpu()
+    if run:
+        run.finish()
+    return result
+
+
+@pytest.mark.parametrize("way", ["wrapper", "distribute"])
+def test_groups_of_nccl_take_turns_unless_it_orders_them_itself(way, tmp_path_factory):
+    in_turns, ordered = (
+        [rank.result for rank in on_hosts(tmp_path_factory.mktemp("hosts"), overlaps_of_groups, way, flag, per_host=2)]
+        for flag in (False, True)
+    )
+    assert [overlaps for overlaps, _ in in_turns] == [0] * 4
+    assert ordered[0][0] > 0
+    assert_close(in_turns[0][1], ordered[0][1], rtol=0, atol=0)

@@ -14,9 +14,15 @@ FIRST_LOOKS, LONGEST_INTERVAL = (3, 6, 12, 24, 48, 96, 192), 384
 """steps. From step 6 on, the timing of steps waits for a GPU in the same ones"""
 
 
+def next_look(step: int) -> int:
+    """Return the first step after this one in which a repeated check is due. The intervals double, up to a limit."""
+    regular = (step // LONGEST_INTERVAL + 1) * LONGEST_INTERVAL
+    return next((look for look in FIRST_LOOKS if look > step), regular)
+
+
 def is_look(step: int) -> bool:
-    """Whether a repeated check is due in this step, from 1. The intervals double, up to a limit."""
-    return step in FIRST_LOOKS or step % LONGEST_INTERVAL == 0
+    """Whether a repeated check is due in this step, from 1."""
+    return step == next_look(step - 1)
 
 
 def _warn(line: str) -> None:
@@ -80,8 +86,4 @@ BACKEND = SelfCheck(
 CODED_MEAN = SelfCheck(
     consequence="the gradients travel uncompressed from now on, which is slower",
     remedy=f"Install the same PyTorch and manyhands on all hosts; if that does not help, {_REPORT}",
-)
-EQUAL_WEIGHTS = SelfCheck(
-    consequence="all ranks go on with the weights and the optimizer of rank 0, and with uncompressed gradients",
-    remedy=f"Let your script change the weights in the same way at all ranks; if it does, {_REPORT}",
 )

@@ -19,7 +19,7 @@ class Hints:
     give_epochs: str = "let it loop over node.batches()"
     announce_forward: str
     accumulate: str
-    """so that only the last pass of a step exchanges its gradient"""
+    """so that only the last pass of a step exchanges its gradient; empty if the script cannot do that"""
     complete_gradient: str
     start_again: str
     """with other trainable parameters"""

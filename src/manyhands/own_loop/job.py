@@ -222,6 +222,11 @@ class ScriptJob:
         """Tell the others that this rank goes on with its step, in which its strategy may wait for them."""
         self._position = RankPosition(self._position.gatherings, self._position.steps, has_handed_over=1)
 
+    @property
+    def gatherings(self) -> int:
+        """The calls of `gather` so far."""
+        return self._position.gatherings
+
     def _progress(self) -> tuple[int, ...]:
         return *self._position, *self._pace
 
@@ -290,6 +295,23 @@ class ScriptJob:
         self.store.set(f"stay {self._round} {self.place.rank}", "")
         self._offers[self._position] += 1
         return self._offer(call, f"offer {self._round}", value)
+
+    def gather_within(self, seconds: float, topic: str, value: str) -> list[str] | None:
+        """Like `gather`, for a call that others may make much later. None at all ranks if one has stopped waiting.
+
+        Use each ``topic`` only once.
+        """
+        if not self._peers:
+            return [value]
+        deadline = time.monotonic() + seconds
+        keys = [f"{topic} {rank}" for rank in range(self.place.world)]
+        self.store.set(keys[self.place.rank], value)
+        while not (are_all_here := self.store.check(keys)) and time.monotonic() < deadline:
+            if self.store.check([topic]):
+                break
+            time.sleep(NAP / 10)
+        first_outcome = self.store.compare_set(topic, "", str(are_all_here))
+        return [self.store.get(key).decode() for key in keys] if first_outcome == b"True" else None
 
     def all_skip_step(self) -> bool:
         """Wait until all ranks have called this. False as soon as one goes on with its step."""

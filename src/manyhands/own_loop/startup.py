@@ -163,7 +163,7 @@ def _start(model: nn.Module, optimizer: Optimizer, options: RunOptions) -> tuple
     with job.explaining():
         may_compress = is_coded(node) or (worker.chooser and grid.workers > 1)
         if may_compress and all_stay_plain(job):
-            worker.guard.stay_exact(IS_PLAIN)
+            worker.stay_exact(IS_PLAIN)
     worker.overheads.add("start", time.perf_counter() - began)
     return worker, logger
 

@@ -21,10 +21,11 @@ from manyhands.own_loop.accounts import Overheads, Purpose, by_worker
 from manyhands.own_loop.checks import ENDLESS, not_optimized
 from manyhands.own_loop.choosing import StrategyChooser
 from manyhands.own_loop.clock import RunClock
+from manyhands.own_loop.equal_weights import ReplicaGuard
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.mean import WorkersMean
 from manyhands.own_loop.run_logger import RunLogger
-from manyhands.own_loop.safety import ReplicaGuard
+from manyhands.own_loop.safety import is_coded
 from manyhands.own_loop.steps import rewind
 from manyhands.own_loop.steps.ddp import GradientMean
 from manyhands.own_loop.steps.node import ScriptNode
@@ -40,6 +41,7 @@ from manyhands.own_loop.watchers.second_copies import OptimizerCopyWatcher, swap
 from manyhands.own_loop.watchers.step_times import StepTimer
 from manyhands.own_loop.watchers.watcher import RunWarnings, StepWatcher
 from manyhands.trainer.callback import Row
+from manyhands.updates.compression import Uncompressed
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError, UserError
 
@@ -54,6 +56,7 @@ class Worker:
     chooser_class = StrategyChooser
     gradient_mean_class = GradientMean
     load_watcher_class = LoadWatcher
+    replica_watcher_class = ReplicaWatcher
 
     def __init__(
         self,
@@ -103,7 +106,7 @@ class Worker:
         self.own_weights_watcher = OwnWeightsWatcher(node, self._loads.seems_loaded, warn, self.hooks)
         watchers: list[StepWatcher] = [
             self.own_weights_watcher,
-            ReplicaWatcher(job, node, optimizer, warn, self.hooks, may_skip=bool(self.scaler)),
+            self.replica_watcher_class(job, node, optimizer, warn, self.hooks, may_skip=bool(self.scaler)),
             *self._watchers_of_wrappers(),
             ScriptWatcher(job, node, overflows, warn),
             OptimizerCopyWatcher(node, optimizer, warn),
@@ -124,7 +127,9 @@ class Worker:
         )
         self.step.rebase([slice(0, len(node.part))])
         self._mean, self.overheads = WorkersMean(job, node, warn, intervals), Overheads(job, node)
-        self.guard = ReplicaGuard(job, self.step, self.overheads, warn)
+        self.guard = ReplicaGuard(job, node, warn)
+        self._stays_exact = False
+        """whether the run has given up eden for good"""
         self._mean_advice, self._planned_steps = MeanAdvice(node, warn, intervals), node.plan.steps
         self.clock = RunClock(node)
         node.on_extension = self._restart_clock
@@ -140,7 +145,7 @@ class Worker:
     def add_chooser(self, shares: Sequence[float]) -> None:
         """Let the first steps choose the strategy. See `StrategyChooser`."""
         with self.calling(), self.job.off_the_clock():
-            self.chooser = self.guard.chooser = self.chooser_class(
+            self.chooser = self.chooser_class(
                 self.job,
                 self.step,
                 self._mean,
@@ -149,6 +154,14 @@ class Worker:
                 shares,
                 OptimizerKind(self.optimizer, self.hooks),
             )
+
+    def stay_exact(self, reason: str) -> None:
+        """Give up eden and the choices of ``auto``. All ranks must call this together."""
+        self._stays_exact = True
+        if self.chooser:
+            self.chooser.stay_exact(reason)
+        else:
+            self.node.compressor.compression = Uncompressed()
 
     @property
     def done(self) -> int:
@@ -226,7 +239,11 @@ class Worker:
     def _after_step(self) -> None:
         if self.job.grace:
             self.job.grace.after_step()
-        self.guard.after_step()
+        if is_coded(self.node) and self.node.compressor.is_exact and not self._stays_exact:
+            self.warn.shown.append(f"a coded mean was wrong, so the means are exact from step {self.done:,} on")
+            self.stay_exact("a coded mean was wrong")
+        if not self.chooser or self.chooser.choice:  # auto may yet stream, if the ranks' optimizers differ
+            self.guard.after_step()
         if self.chooser:
             if self._step_timer and self.chooser.is_in_trial:
                 self._step_timer.restart_pace()
@@ -394,6 +411,7 @@ class Worker:
                 self._logger.close("finished", None, self.warn.shown)
             self.release().close()
         self.clock.close()
+        self.guard.remind()
         self.job.trainings.remove(self)
         self.job.close_if_idle()
 

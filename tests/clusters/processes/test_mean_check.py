@@ -48,8 +48,14 @@ def is_accepted(eden, workers, gradient, monkeypatch, fault=lambda mean, vectors
     for check, vector in zip(checks, [bucket, *vectors[1:]], strict=True):
         check.note(vector, range(len(shapes)), coder, factor=1)
     of_others = [sum(torch.cat([noted.sample, noted.norms]) for check in checks[1:] for noted in check._buckets)]
-    monkeypatch.setattr("torch.distributed.all_reduce", lambda own, group: of_others and own.add_(of_others.pop()))
+
+    def add_others(own, *_, group):
+        if of_others:
+            own.add_(of_others.pop())
+
+    monkeypatch.setattr("torch.distributed.all_reduce", add_others)
     bucket.copy_(fault(mean, vectors))
+    checks[0].note_mean(bucket)
     return checks[0].conclude()
 
 

@@ -23,6 +23,7 @@ PATHS = {
     "own_loop.checkpointer": "own_loop.checkpoints.checkpointer",
     "own_loop.compensated": "own_loop.steps.compensated",
     "own_loop.ddp": "own_loop.steps.ddp",
+    "own_loop.digests": "clusters.processes.digests",
     "own_loop.disks": "own_loop.checkpoints.disks",
     "own_loop.drop_in_start": "own_loop.drop_in.start",
     "own_loop.drop_in_training": "own_loop.drop_in.training",

@@ -73,8 +73,11 @@ class HostSettings:
             interfaces = {"GLOO_SOCKET_IFNAME": self.interface, **network.nccl_variables(self.interface)}
         else:
             interfaces = network.interface_variables(os.environ.get("GLOO_SOCKET_IFNAME") or self.interface)
+        has_two_groups = not self.is_alone and self.processes != 1  # one within the host, and one between hosts
+        order = {network.NCCL_ORDER: os.environ.get(network.NCCL_ORDER, "1")} if has_two_groups else {}
         return {
             **interfaces,
+            **order,
             "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",  # or all would keep connecting to the first rank 0
             "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": str(self.grace),
         }

@@ -13,7 +13,7 @@ from manyhands.clusters.processes.background_swap import copy_to_host
 from manyhands.clusters.processes.channel import Channel
 from manyhands.clusters.processes.heartbeat import show_progress
 from manyhands.clusters.processes.spare_threads import SpareThreads
-from manyhands.clusters.processes.wire import is_nccl
+from manyhands.clusters.processes.wire import is_nccl, must_take_turns
 from manyhands.updates.eden_coder import Part
 from manyhands.updates.eden_slices import SlicedPart
 from manyhands.utils.system.tensors import to_device
@@ -97,13 +97,24 @@ class CodeExchange:
         """for each parcel of the last pass: the lengths of its messages, and a channel for each trip"""
         self._started = 0
         self._threads = SpareThreads()
+        self._takes_turns = bool(groups.own_host and must_take_turns(groups.own_host))
+        """whether the operations within the host and those between hosts may not overlap"""
+        self._last_sum: dist.Work | None = None
+
+    def average_on_host(self, tensor: Tensor) -> Callable[[], object]:
+        """Begin to replace a tensor by its exact mean over the ranks of this host. Return what waits for that."""
+        assert self._own_host
+        summing = dist.all_reduce(tensor.div_(self._own_host.size()), group=self._own_host, async_op=True)
+        self._last_sum = summing if self._takes_turns else None
+        wait: Callable[[], object] = summing.wait
+        return wait
 
     def start(self, parcel: CodeParcel) -> Callable[[], object]:
         """Begin to replace a part by its mean, without a wait for other ranks. Return what completes that."""
         if not (between := self._between):
             return partial(self._complete, parcel, partial(parcel.empty, sum(parcel.lengths[-1])))
         if not sends_directly(between, parcel.vector.device):
-            return partial(self._complete, parcel, _start_collectives(between, parcel))
+            return partial(self._complete, parcel, self._start_in_turn(between, parcel))
         travel = partial(_send_directly, between.rank(), self._channels_for(between, parcel), parcel)
         if self.is_in_background:
             return self._threads.submit(lambda: parcel.decode(travel(parcel.encode()))).result
@@ -116,9 +127,19 @@ class CodeExchange:
 
         return partial(self._complete, parcel, self._threads.submit(travel_from_device).result)
 
+    def _start_in_turn(self, group: dist.ProcessGroup, parcel: CodeParcel) -> Arrival:
+        """Start the collectives between hosts. If groups must take turns, only the GPU's stream waits for that."""
+        if self._last_sum:
+            self._last_sum.wait()
+        arrival = _start_collectives(group, parcel)
+        if not self._takes_turns:
+            return arrival
+        messages = arrival()
+        return lambda: messages
+
     def end_pass(self) -> None:
         del self._channels[self._started :]
-        self._started = 0
+        self._started, self._last_sum = 0, None
 
     def _channels_for(self, group: dist.ProcessGroup, parcel: CodeParcel) -> list[Channel]:
         """Those of the last pass have their receives posted. Other bits or buckets need new ones."""

@@ -89,16 +89,17 @@ class CodedMean:
         if factor != 1:
             vector *= factor
             notes *= factor
-        if own_host := self._groups.own_host:  # its ranks average exactly
+        if self._groups.own_host:
             for tensor in filter(len, (vector, notes)):
-                summing = dist.all_reduce(tensor.div_(own_host.size()), group=own_host, async_op=True)
-                self._run_in_order(summing.wait, waits=True)
+                self._run_in_order(self._exchange.average_on_host(tensor), waits=True)
 
         code_kernels(vector)  # so that no two threads load them
         parts, seeds = coder.parts(numbers, strides), (coder.seed_of(step), coder.seed_of_means(step))
         for part in parts:
             parcel = CodeParcel(part, len(self._node.workers), vector, notes, *seeds, on_arrival)
             self._run_in_order(partial(self._send, parcel), waits=self._lacks_room(parcel.held_bytes))
+        if self._check.is_open:
+            self._after_exchanges(partial(self._check.note_mean, vector))
         self._after_exchanges(partial(self.accumulation.add_back, numbers, gradients, notes))
         return parts
 

@@ -1,7 +1,8 @@
-"""Compares a coded mean with the exact mean of a sample: in the first passes with a code, and then rarely.
+"""Checks a coded mean before the optimizer gets it: in the first passes with a code, and then at growing intervals.
 
-The errors of a right mean are small, and lean neither towards the exact mean nor towards a rank's own gradient. The
-limits are so wide that noise alone practically never exceeds them.
+All ranks must have the same bits, and a sample must fit its exact mean. The errors of a right mean are small, and lean
+neither towards the exact mean nor towards a rank's own gradient. The limits are so wide that noise alone practically
+never exceeds them.
 """
 
 from collections.abc import Sequence
@@ -14,9 +15,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from manyhands.clusters.processes.digests import digest
 from manyhands.clusters.processes.notices import notify_on_host
 from manyhands.learner.fallback import failure
-from manyhands.learner.safety_net import CODED_MEAN, LONGEST_INTERVAL
+from manyhands.learner.safety_net import CODED_MEAN, is_look
 from manyhands.updates.eden import VARIANCES
 from manyhands.updates.eden_coder import EdenCoder
 from manyhands.utils.system.tensors import to_device
@@ -48,8 +50,8 @@ class _Bucket(NamedTuple):
     """of this rank's gradient in the mean"""
     sample: Tensor
     norms: Tensor
-    kept: Tensor | None
-    """a copy in the host's memory, until a mean with this code has been right"""
+    kept: Tensor
+    """a copy in the host's memory, from which an exact mean can be made"""
 
 
 class MeanCheck:
@@ -61,6 +63,7 @@ class MeanCheck:
         self._passes = 0
         """with that code, without those that have overflowed while a check was due"""
         self._buckets: list[_Bucket] = []
+        self._digests: list[Tensor] = []
 
     @property
     def is_open(self) -> bool:
@@ -71,23 +74,28 @@ class MeanCheck:
         """Look at a vector with the tensors of these numbers, before the mean of their multiples replaces them."""
         if (code := (coder.bits, coder.slicing)) != self._code:
             self._code, self._passes = code, 0
-        if not numbers or not (self._passes + 1 in EARLY_PASSES or (self._passes + 1) % LONGEST_INTERVAL == 0):
+        if not (numbers and _is_due(self._passes + 1)):
             return
         sizes = [torch.Size(coder.shapes[number]).numel() for number in numbers]
         deviation = sqrt(VARIANCES[coder.bits] + VARIANCES[coder.slicing.bits_back if coder.slicing else coder.bits])
         noise = [0 if coder.is_exact(number) else deviation for number in numbers]
         places, share = to_device(_places(sizes), vector.device), factor / dist.get_world_size(self._group)
-        kept = None if self._passes else vector.to("cpu", copy=True)
+        kept = vector.to("cpu", copy=True)
         sample, norms = share * vector[places].float(), abs(share) * _norms(vector, sizes)
         self._buckets.append(_Bucket(vector, sizes, noise, places, share, sample, norms, kept))
+
+    def note_mean(self, vector: Tensor) -> None:
+        """Look at a mean as the coder has left it. Later arithmetic may round differently on another device."""
+        self._digests.append(digest(vector))
 
     def skip(self) -> None:
         """End a pass that is not checked."""
         self._passes += 1
 
     def conclude(self) -> bool:
-        """Return whether the means are right. Wrong ones become exact, or zeros if their gradients were not kept."""
+        """Return whether the means are right. Wrong ones become exact, at all ranks."""
         buckets, self._buckets = self._buckets, []
+        digests, self._digests = self._digests, []
         own = torch.cat([bucket.sample for bucket in buckets])
         sums = torch.cat([own, *(bucket.norms for bucket in buckets)])
         dist.all_reduce(sums, group=self._group)
@@ -96,21 +104,30 @@ class MeanCheck:
             return True  # an overflow, after which a scaler skips the step
         self._passes += 1
         trial = partial(_compare, buckets, own.cpu(), exact, norms)
-        if CODED_MEAN.passes(trial, agree=partial(self._agree, own.device), say=notify_on_host):
+        if CODED_MEAN.passes(trial, agree=partial(self._agree, digests), say=notify_on_host):
             return True
         for bucket in buckets:
-            if bucket.kept is None:
-                bucket.vector.zero_()
-            else:
-                dist.all_reduce(bucket.vector.copy_(bucket.kept).mul_(bucket.share), group=self._group)
+            dist.all_reduce(bucket.vector.copy_(bucket.kept).mul_(bucket.share), group=self._group)
         return False
 
-    def _agree(self, device: torch.device, fault: str) -> str:
-        objections = to_device(torch.tensor([bool(fault)], dtype=torch.int32, device="cpu"), device)
-        dist.all_reduce(objections, group=self._group)
-        if objections.item() and not fault:
+    def _agree(self, digests: Sequence[Tensor], fault: str) -> str:
+        """Return this rank's fault, or else that of another rank, or else whether their means differ."""
+        own = torch.stack([digests[0].new_full((), bool(fault)), *digests])
+        extremes = torch.stack([own, ~own])
+        dist.all_reduce(extremes, dist.ReduceOp.MAX, group=self._group)
+        highest, inverted_lowest = extremes.cpu()
+        if fault:
+            return fault
+        if highest[0]:
             return f"the coded mean is wrong at another rank. {CODED_MEAN.remedy}"
-        return fault
+        if not highest.equal(~inverted_lowest):
+            return f"the ranks have decoded different means from the same messages. {CODED_MEAN.remedy}"
+        return ""
+
+
+def _is_due(number: int) -> bool:
+    """Whether this pass, from 1, is checked. Those in which ``auto`` times its trial are not."""
+    return number in EARLY_PASSES or (number > EARLY_PASSES[-1] and is_look(number))
 
 
 def _places(sizes: Sequence[int]) -> Tensor:

@@ -1,6 +1,6 @@
 """DDP's buffers on a slow link. PyTorch would send all of them in every step, and wait for them."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from zlib import crc32
 
 import torch
@@ -8,18 +8,12 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from manyhands.clusters.processes.channel import BackgroundGather
+from manyhands.clusters.processes.digests import digest
 from manyhands.nodes.layout import NORMS
-from manyhands.own_loop.digests import digest
 from manyhands.utils.system.tensors import acts_as, bytes_of
 
 LARGE = 2**14
 """bytes. Comparing costs a round trip and a wait for the GPU, and batch statistics always differ"""
-CAREFUL_PASSES = 4
-"""the first ones, which wait for the comparison of the buffers"""
-DIFFERED = (
-    "the ranks had different buffers in the last pass, because eden does not send buffers that have been equal. "
-    "From now on, they get those of rank 0 before each pass, as with DDP. To avoid both, change buffers at all ranks"
-)
 
 
 def without_equal(tensors: Sequence[Tensor], group: dist.ProcessGroup) -> list[Tensor]:
@@ -36,42 +30,34 @@ def without_equal(tensors: Sequence[Tensor], group: dist.ProcessGroup) -> list[T
 
 
 class EqualBuffers:
-    """Spares a pass the wait for buffers that are equal at all ranks, as masks and tables of positions are.
+    """Sends only a checksum of buffers that are equal at all ranks, as masks and tables of positions are.
 
-    The ranks compare a checksum during the pass. Once it has differed, they go back to PyTorch's way for good.
+    That takes half a round trip. Once it has differed, the ranks go back to PyTorch's way for good.
     """
 
-    def __init__(self, everybody: dist.ProcessGroup, warn: Callable[[str], None]) -> None:
-        self._checksums, self._warn = BackgroundGather(everybody, 1), warn
+    def __init__(self, everybody: dist.ProcessGroup) -> None:
+        self._checksums = BackgroundGather(everybody, 1)
         self._passes, self.have_differed = 0, False
 
-    def may_differ(self, buffers: Sequence[Tensor]) -> bool:
+    def differ(self, buffers: Sequence[Tensor]) -> bool:
         """Return whether these must be sent before the coming pass. All ranks must call this together."""
-        self.finish()
         if self.have_differed or not buffers:
             return bool(buffers)
         digests = torch.stack([digest(buffer).to(buffers[0].device) for buffer in buffers])
         self._checksums.start([crc32(repr(digests.tolist()).encode())])
         self._passes += 1
-        if self._passes > CAREFUL_PASSES or self._are_equal():
+        if len({checksum for (checksum,) in self._checksums.result()}) == 1:
             return False
         self.have_differed = self._passes > 1  # before the first pass, rank 0 may have loaded a checkpoint
         return True
-
-    def finish(self) -> None:
-        """Read the checksums of the last pass. They have arrived if its gradients have."""
-        if not self._are_equal():
-            self.have_differed = True
-            self._warn(DIFFERED)
-
-    def _are_equal(self) -> bool:
-        return len({checksum for (checksum,) in self._checksums.result()}) <= 1
 
 
 class EarlyStatistics:
     """Sends rank 0's batch statistics as one message at the start of the backward pass, when the link is idle."""
 
-    def __init__(self, model: nn.Module, group: dist.ProcessGroup) -> None:
+    def __init__(self, model: nn.Module, group: dist.ProcessGroup, *, takes_turns: bool) -> None:
+        self._takes_turns = takes_turns
+        """whether the gradients use other groups, which may not overlap with this one"""
         self._norms = [layer for layer in model.modules() if acts_as(layer, NORMS)]
         self._group = group
         self._under_way: tuple[Tensor, dist.Work] | None = None
@@ -81,10 +67,18 @@ class EarlyStatistics:
         buffers = [buffer for layer in self._norms for buffer in layer.buffers(recurse=False)]
         return sorted(buffers, key=Tensor.element_size, reverse=True)
 
+    @property
+    def are_read(self) -> bool:
+        """Whether a pass normalises with them, because a layer is in evaluation mode."""
+        return any(not layer.training and list(layer.buffers(recurse=False)) for layer in self._norms)
+
     def start(self) -> None:
         if buffers := self.buffers():
             message = torch.cat(list(map(bytes_of, buffers)))
-            self._under_way = message, dist.broadcast(message, 0, self._group, async_op=True)
+            work = dist.broadcast(message, 0, self._group, async_op=True)
+            self._under_way = message, work
+            if self._takes_turns:
+                work.wait()
 
     def finish(self) -> None:
         """Rank 0 takes the message too, because an activation checkpoint may have changed its statistics since."""

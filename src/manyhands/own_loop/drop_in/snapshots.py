@@ -3,6 +3,7 @@
 Different weights alone are no sign of that, because each rank may initialise its model with a seed of its own.
 """
 
+from contextlib import ExitStack
 from math import sqrt, tanh
 
 import torch
@@ -10,7 +11,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from manyhands.own_loop.first_weights import take_first_weights
-from manyhands.own_loop.steps.weights import SharedWeights
+from manyhands.own_loop.watchers.probes import watch_loading
 from manyhands.own_loop.worker import Worker
 from manyhands.utils.system.tensors import trainable
 
@@ -18,6 +19,8 @@ SAMPLED = 256
 """numbers of the largest parameter"""
 CHANCE = 5
 """standard deviations by which independent weights may be correlated"""
+PATIENCE = 30.0
+"""seconds for which a rank waits for the others before its first pass. DDP lets it make that pass alone"""
 
 
 class SnapshotCheck:
@@ -27,32 +30,50 @@ class SnapshotCheck:
         largest = max(trainable(model), key=Tensor.numel).detach().flatten()
         self._sample = largest[:: max(1, len(largest) // SAMPLED)][:SAMPLED].to("cpu", torch.float32, copy=True)
         self.has_resumed = False
-        self._checksum = 0
+        self._has_loaded = False
+        """whether the script has called ``load_state_dict`` after it has made DDP"""
+        self._checksums = 0, 0
+        """those of the weights at the first pass, before any come from rank 0"""
+        self._watching = ExitStack()
+
+    def watch(self, worker: Worker) -> None:
+        """Notice if the script loads weights before its first pass."""
+        self._topic = f"first pass after {worker.job.gatherings}"  # a script may have several models
+        watch_loading(worker.weights, self._note_loading, worker.hooks.enter_context(self._watching))
+
+    def _note_loading(self) -> None:
+        self._has_loaded = True
 
     def note_optimizer(self, optimizer: Optimizer) -> None:
         """Look at an optimizer that has not stepped in this run."""
         states = [state for state in optimizer.state.values() if isinstance(state, dict) and state]
         self.has_resumed |= bool(states) and bool(states[0].get("step", True))
 
-    def note_weights(self, weights: SharedWeights) -> None:
-        """Look at the weights before the first pass, because a script may also load them after it has made DDP."""
-        self._checksum, _ = weights.checksums()
+    def share_loaded(self, worker: Worker) -> None:
+        """Before the first pass, give all ranks the weights that rank 0 has loaded since it has made DDP.
 
-    def compare(self, worker: Worker) -> None:
-        """Warn if the snapshots differ, and go on with rank 0's weights. All ranks must call this together."""
-        own = self._sample, self.has_resumed, self._checksum
-        samples, have_resumed, checksums = zip(
-            *worker.job.gather("its first step", own, may_take_long=True), strict=True
-        )
+        Other differences stay, because the script may undo them after the pass, as with weight noise.
+        """
+        self._watching.close()
+        self._checksums = worker.weights.checksums()
+        is_idle = worker.job.place.rank == 0 and not self._has_loaded
+        told = worker.job.gather_within(0 if is_idle else PATIENCE, self._topic, str(self._has_loaded))
+        if told and told[0] == "True":
+            with worker.overheads.counting("start"):
+                take_first_weights(worker.job, worker.weights.ranks, worker.weights.tensors())
+
+    def warn_if_different(self, worker: Worker) -> None:
+        """All ranks must call this together, after their first backward pass."""
+        own = self._sample, self.has_resumed, self._has_loaded, self._checksums
+        told = worker.job.gather("its first step", own, may_take_long=True)
+        samples, have_resumed, have_loaded, checksums = zip(*told, strict=True)
         others = [sample for sample in samples if not sample.equal(samples[0])]
         differed_at_first = any(any(have_resumed) or _are_related(samples[0], other) for other in others)
-        if differs_now := len(set(checksums)) > 1:
-            take_first_weights(worker.job, worker.weights.ranks, worker.weights.tensors())
-            worker.step.rebase([slice(0, len(worker.weights.part))])
-        if (differed_at_first or differs_now) and worker.job.place.local_rank == 0:
+        differed_later = any(have_loaded) and len(set(checksums)) > 1
+        if (differed_at_first or differed_later) and worker.job.place.local_rank == 0:
             worker.warn(
-                "the ranks have loaded different snapshots. All go on with the weights of rank 0, but they may end "
-                "after different steps: stop the job, copy the snapshot of rank 0 to all hosts, and start again"
+                "the ranks have loaded different snapshots, so they may end with different weights, or after different "
+                "steps: stop the job, copy the snapshot of rank 0 to all hosts, and start again"
             )
 
 

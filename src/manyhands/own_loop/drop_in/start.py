@@ -45,6 +45,7 @@ HINTS = replace(
     OWN_LOOP,
     give_shares="give launch the option --balance",
     use_mean="",
+    accumulate="run all but the last pass of a step under no_sync()",
     calls={"distribute()": "DistributedDataParallel()", "run.finish()": ""},
 )
 SPECIAL_ARGUMENTS = ("delay_all_reduce_named_params", "mixed_precision")
@@ -121,6 +122,7 @@ def start_training(
     model, group = arguments["module"], _group_in(arguments)
     checks.check_options(out, None, TIMEOUT, None)
     _watch_end()
+    _watch_updates()
     _end_replaced_trainings(model)
     job, snapshots = ScriptJob.join(TIMEOUT), SnapshotCheck(model)
     ranks_per_host = gcd(*job.gather(HINTS.call("distribute()"), job.place.local_world))
@@ -133,13 +135,16 @@ def start_training(
         inform_on_host(f"{name} has nothing to send, because all ranks are on one host: DDP trains the model")
         strategy = checks.read_strategy(ALL_REDUCE)
     first_tensors = [*model.parameters(), *_mark_buffers(model, arguments)]
+    hints = replace(HINTS, give_shares="") if balancer else HINTS
+    if arguments.get("static_graph"):  # PyTorch fails if such a model begins with a pass under no_sync()
+        hints = replace(hints, accumulate="")
     options = RunOptions(
         strategy=strategy,
         out=_free_folder(out),
         ranks_per_worker=ranks_per_host,
         weight=1.0,
         timeout=TIMEOUT,
-        hints=replace(HINTS, give_shares="") if balancer else HINTS,
+        hints=hints,
         worker_class=DropInWorker,
         first_tensors=first_tensors,
         allows_nccl=dist.get_backend(group) != "gloo",
@@ -148,11 +153,11 @@ def start_training(
     grid, gradient_bytes = worker.node.grid, sum(parameter.nbytes for parameter in trainable(model))
     training: DropInTraining
     if isinstance(strategy, AutoStrategy) and grid.workers > 1:
-        _watch_optimizers()
+        _prepare_for_streaming()
         training = AutoTraining(worker, logger, snapshots, share_buffers)
         _prepare_choice(training, arguments, gradient_bytes)
     elif _streams(strategy):
-        _watch_optimizers()
+        _prepare_for_streaming()
         training = StreamingTraining(worker, logger, snapshots, share_buffers)
         training.link = measure_link(worker.weights.ranks, worker.weights.device, gradient_bytes)
     else:
@@ -246,24 +251,26 @@ def _watch_end() -> None:
 
 
 @cache
-def _watch_optimizers() -> None:
-    """A DDP script does not name its optimizers. The hooks stay, because none can go during a step."""
-    register_optimizer_step_pre_hook(uncompiled(_before_optimizer))
+def _watch_updates() -> None:
+    """A DDP script does not name its optimizers. The hook stays, because none can go during a step."""
     register_optimizer_step_post_hook(uncompiled(_after_optimizer))
 
 
-def _streaming_trainings() -> list[StreamingTraining]:
-    return [training for training in DropInTraining.running if isinstance(training, StreamingTraining)]
+@cache
+def _prepare_for_streaming() -> None:
+    """Streaming SGD must also act before each update."""
+    register_optimizer_step_pre_hook(uncompiled(_before_optimizer))
 
 
 def _before_optimizer(optimizer: Optimizer, arguments: tuple[Any, ...], named: dict[str, Any]) -> Arguments:
-    for training in _streaming_trainings():
-        arguments, named = training.before_optimizer(optimizer, arguments, named) or (arguments, named)
+    for training in DropInTraining.running.copy():
+        if isinstance(training, StreamingTraining):
+            arguments, named = training.before_optimizer(optimizer, arguments, named) or (arguments, named)
     return arguments, named
 
 
 def _after_optimizer(optimizer: Optimizer, *_: object) -> None:
-    for training in _streaming_trainings():
+    for training in DropInTraining.running.copy():
         training.after_optimizer(optimizer)
 
 

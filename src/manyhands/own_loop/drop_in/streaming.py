@@ -289,7 +289,7 @@ class StreamingTraining(DropInTraining):
         return wrapped
 
     def after_optimizer(self, optimizer: Optimizer) -> None:
-        """The step post-hook, for any optimizer of the process."""
+        super().after_optimizer(optimizer)
         if (watcher := self._copy_watchers.pop(optimizer, None)) and not watcher.is_done:
             watcher.after_step(StepView(self._node.done, has_overflowed=False, has_exchanged=False))
             self._copy_watchers[optimizer] = watcher

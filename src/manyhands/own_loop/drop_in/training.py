@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from manyhands.clusters.processes.account import Timestamp
 from manyhands.clusters.processes.ddp import GradientHook, count_gathered, count_numbers, sparse_bytes
 from manyhands.clusters.processes.notices import inform_on_host
+from manyhands.clusters.processes.wire import must_take_turns
 from manyhands.nodes.collectives import NATIVE
 from manyhands.nodes.layout import NORMS
 from manyhands.own_loop.balance.balancer import Balancer
@@ -82,10 +83,13 @@ class DropInTraining(LoopHooks):
         """if the gradients may travel compressed"""
         self.statistics: EarlyStatistics | None = None
         """if they travel beside compressed gradients"""
+        self.reads_statistics = False
+        """whether the first pass has normalised with the batch statistics at any rank, as with frozen batch norm"""
         self._equal_buffers: EqualBuffers | None = None
         self.bucket_bytes: float | None = None
         """None if PyTorch's buckets suit"""
         self.balancer: Balancer | None = None
+        snapshots.watch(worker)
         worker.give_way = self._give_way
         self.running.append(self)
 
@@ -110,7 +114,8 @@ class DropInTraining(LoopHooks):
         return any(are_norms), not all(are_norms)
 
     def send_statistics_early(self, group: dist.ProcessGroup) -> None:
-        self.statistics = EarlyStatistics(self._weights.model, group)
+        takes_turns = self._node.grid.ranks_per_worker > 1 and must_take_turns(group)
+        self.statistics = EarlyStatistics(self._weights.model, group, takes_turns=takes_turns)
 
     @property
     def buffers_have_differed(self) -> bool:
@@ -118,13 +123,13 @@ class DropInTraining(LoopHooks):
 
     def awaited_buffers(self, buffers: Sequence[Tensor]) -> list[Tensor]:
         """Return those that a pass with compressed gradients may have to wait for. All ranks must call this."""
-        early = set(self.statistics.buffers() if self.statistics else ())
+        early = set(self.statistics.buffers() if self.statistics and not self.reads_statistics else ())
         others = [buffer for buffer in buffers if buffer not in early]
         if not self._equal_buffers:
             everybody = self._node.links.groups[range(self._node.grid.world)]
             assert everybody
-            self._equal_buffers = EqualBuffers(everybody, self.worker.warn.for_all)
-        return others if self._equal_buffers.may_differ(others) else []
+            self._equal_buffers = EqualBuffers(everybody)
+        return others if self._equal_buffers.differ(others) else []
 
     # ---- forward passes
 
@@ -161,8 +166,10 @@ class DropInTraining(LoopHooks):
         if not torch.is_grad_enabled():
             return True
         self._is_last, self._is_in_forward = is_synced, True
-        if not self._node.done:
-            self._snapshots.note_weights(self._weights)
+        self.worker.guard.before_forward()
+        if not self.worker.has_started:
+            with self.worker.calling():
+                self._snapshots.share_loaded(self.worker)
         if self.worker.is_paused:
             self.worker.unpause(is_forward=True)
         return False
@@ -202,24 +209,24 @@ class DropInTraining(LoopHooks):
             self._is_last = True if self._is_in_forward else None
             with self.worker.calling():
                 if not self._node.done:
-                    self._compare_snapshots()
+                    self._meet_after_first_pass()
                 if self.balancer:
                     if self._last_gradient:
                         self.balancer.clock.note_wait(self._node.timer, self._last_gradient)
                     self.balancer.after_backward(self.worker)
                 self._after_synced_pass()
 
-    def _compare_snapshots(self) -> None:
+    def _meet_after_first_pass(self) -> None:
         self._node.timer.lap("compute", "gradient")
-        self._snapshots.compare(self.worker)
+        self._snapshots.warn_if_different(self.worker)
+        if self.statistics:
+            self.reads_statistics = any(self.worker.job.gather("its first step", self.statistics.are_read))
         self._node.timer.lap("waiting", "for all")
 
     def _after_synced_pass(self) -> None:
         self._node.booked_collectives += count_collectives() - self._collectives_before_gradients
         if share_buffers := self._share_buffers():
             share_buffers()
-        if self._equal_buffers:
-            self._equal_buffers.finish()
         self._count_bytes()
         self._end_step()
 
@@ -260,6 +267,11 @@ class DropInTraining(LoopHooks):
         self._step.handle(StepEvent.OPTIMIZER_END)
         self._broadcast_bytes = 0
 
+    def after_optimizer(self, optimizer: Optimizer) -> None:
+        """The step post-hook, for any optimizer of the process."""
+        if self.worker.is_running:
+            self.worker.guard.after_update(optimizer)
+
     # ---- the end
 
     def step_aside(self, reason: str) -> None:
@@ -298,6 +310,7 @@ class DropInTraining(LoopHooks):
             links.drop()
         if node.done and node.grid.workers > 1:
             inform_on_host(self._summary())
+        worker.guard.remind()
 
     def _record(self, logger: RunLogger) -> None:
         node = self._node

@@ -113,7 +113,7 @@ class DistributedDataParallel(TorchDataParallel):
             self._training.call_uncompiled(self._step_aside_for_graph)
         if not (self._balancer and torch.is_grad_enabled()):
             return self._forward_in_run(inputs, kwargs)
-        self._balancer.before_forward(self, (inputs, kwargs))
+        self._balancer.before_forward(self, dict(enumerate(inputs)) | kwargs)
         outputs = self._forward_in_run(inputs, kwargs)
         self._balancer.after_forward(outputs)
         return outputs
@@ -150,6 +150,8 @@ class DistributedDataParallel(TorchDataParallel):
         PyTorch waits for the next training pass. It still does so for other buffers, which rank 0 may set until then.
         """
         training = self._training
+        if training and training.reads_statistics:  # then a pass needs those that rank 0 has just before it
+            self._has_other_buffers = True
         if training and training.statistics and training.compresses:
             with training.broadcasting(training.statistics.buffers()):
                 training.statistics.finish()

@@ -61,6 +61,7 @@ class LoopHooks:
         """Begin a forward pass of the training. ``is_last``: whether it is outside of ``no_sync``, for a plain pass."""
         self._is_last = is_last
         if not self.worker.is_averaged:
+            self.worker.guard.before_forward()
             if self.worker.is_paused:
                 self.worker.unpause_before_pass(is_forward=True)
             self._step.before_pass(is_forward=True)
@@ -200,12 +201,13 @@ class LoopHooks:
             self.worker.unpause(is_forward=False)
         self._step.handle(StepEvent.OPTIMIZER_STEP)
 
-    def _after_step(self, *_: object) -> None:
+    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         if self._awaits_closure:
             self._awaits_closure = False
             raise UserError("the optimizer has not called its closure: call it yourself, and then optimizer.step()")
         self._is_last = None
         self._step.handle(StepEvent.OPTIMIZER_END)
+        self.worker.guard.after_update(optimizer)
 
 
 def with_closure(

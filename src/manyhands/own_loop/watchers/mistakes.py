@@ -26,10 +26,7 @@ MASKS_GET_NOISE = (
     "a parameter has a gradient hook. If it masks single weights, eden adds noise to their zeros: use all-reduce, and "
     "register the hook before the first step or apply the mask after backward()"
 )
-ACCUMULATES = (
-    "the script accumulates gradients, and each backward pass sends them: to save that traffic, run all but the last "
-    "pass of a step under no_sync()"
-)
+ACCUMULATES = "the script accumulates gradients, and each backward pass sends them: to save that traffic, {}"
 
 
 class ReplicaWatcher(StepWatcher):
@@ -160,8 +157,9 @@ class ScriptWatcher(StepWatcher):
         if any(map(has_gradient_hooks, self._unmasked)):
             self._warn(MASKS_GET_NOISE)
         survivors = self._node.state.get(SURVIVORS)
-        if survivors is not None and survivors.float().mean() > 0.5:  # a few may just lack an optimizer
-            self._warn.for_all(ACCUMULATES)
+        accumulates = survivors is not None and survivors.float().mean() > 0.5  # a few may just lack an optimizer
+        if accumulates and (remedy := self._node.hints.accumulate):
+            self._warn.for_all(ACCUMULATES.format(remedy))
 
     def _adapt_to_collectives(self, count: int) -> None:
         """On a slow link, they would queue behind our messages. So these wait for the backward pass, which has few."""

@@ -10,6 +10,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 LOOPBACK = "127.0.0.1"
+NCCL_ORDER = "NCCL_LAUNCH_ORDER_IMPLICIT"
 _ZERO_WINDOW_TIMER = "04"
 """in /proc/net/tcp: the receiver has no room for more data"""
 
@@ -61,6 +62,11 @@ def is_tunnel(interface: str) -> bool:
     state = psutil.net_if_stats().get(interface)
     is_point_to_point = state is not None and "pointopoint" in state.flags.split(",")
     return is_point_to_point or Path("/sys/class/net/", interface, "tun_flags").exists()
+
+
+def nccl_orders_groups() -> bool:
+    """Whether NCCL runs the operations of several groups in the order of their calls. Otherwise, they can deadlock."""
+    return os.environ.get(NCCL_ORDER) == "1"
 
 
 def nccl_variables(interfaces: str) -> dict[str, str]:
