@@ -78,7 +78,7 @@ def script(habit, shares=(), strategy="all-reduce", new_model=new_model, total=T
     workers = {"num_workers": 1 + rank, "persistent_workers": True} if "workers" in habit else {}
     loader = DataLoader(SAMPLES, size, sampler=sampler, **workers)
     validation = DataLoader(SAMPLES, size, sampler=DistributedSampler(SAMPLES))
-    seen = []
+    seen, collected = [], 0
     for epoch in range(EPOCHS):
         model.eval()
         assert torch.cat(list(validation)).tolist() == list(validation.sampler)
@@ -92,7 +92,10 @@ def script(habit, shares=(), strategy="all-reduce", new_model=new_model, total=T
                 continue
             clock.work(indices)
             for part in indices.split(8) if habit == "cuts" else [indices]:
-                loss_of(model, part).backward()
+                (loss_of(model, part) * (len(part) / size if habit == "sums" else 1)).backward()
+            if habit == "collects samples" and (collected := collected + len(indices)) < 2 * size:
+                continue
+            collected = 0
             if habit == "counts samples":
                 optimizer.param_groups[0]["lr"] = len(indices) / 1000
             if habit == "gathers" or (habit == "gathers late" and epoch):
@@ -192,13 +195,46 @@ def test_where_it_cannot_apply_the_batches_stay(habit, reason, tmp_path):
 @slow
 @pytest.mark.parametrize(
     ("habit", "shares"),
-    [("gathers", (3, 1)), ("gathers late", ()), ("cuts", (3, 1)), ("counts samples", ())],
+    [("gathers", (3, 1)), ("gathers late", ()), ("cuts", (3, 1)), ("counts samples", ()), ("collects samples", ())],
 )
 def test_where_that_shows_too_late_the_script_stops_with_one_line(habit, shares, tmp_path):
     for rank in on_hosts(tmp_path, script, habit, shares, imported=IMPORTED):
         assert rank.status == 1
         assert "weight=" in rank.printed
         assert "Traceback" not in rank.printed
+
+
+@slow
+@pytest.mark.parametrize("shares", [(), (3, 1)])
+def test_a_summed_loss_is_named_and_loses_only_measured_shares(shares, tmp_path):
+    for rank, stated in zip(on_hosts(tmp_path, script, "sums", shares, imported=IMPORTED), (24, 8), strict=True):
+        assert len(rank.result[1][-1][-2]) == (stated if shares else 16)
+        assert rank.printed.count("like a sum") == 1
+
+
+class OfImages(nn.Module):
+    """Takes a tuple of samples, as a detector gets them from ``zip(*batch)``."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers = new_model()
+
+    def forward(self, images):
+        return self.layers(torch.stack(images))
+
+
+def with_images_in_a_tuple():
+    def loss_of_tuple(model, indices):
+        inputs = DATA[indices].float()
+        return (model(tuple(inputs)) - inputs[:, :1]).square().mean()
+
+    with patch.dict(globals(), loss_of=loss_of_tuple):
+        return script("plain", new_model=OfImages)
+
+
+@slow
+def test_a_model_that_takes_a_tuple_of_samples_is_balanced(tmp_path):
+    check(on_hosts(tmp_path, with_images_in_a_tuple, imported=IMPORTED), (24, 8), alone())
 
 
 @slow

@@ -9,12 +9,13 @@ from weakref import WeakKeyDictionary
 from zlib import crc32
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from manyhands.own_loop.balance.collectives import Collective
 from manyhands.own_loop.balance.epoch import LOCK, CutBatch, Epoch
 from manyhands.own_loop.balance.gauges import Gauge, Lengths, gauges_for, lengths_of
 from manyhands.own_loop.balance.loaders import Loaders
+from manyhands.own_loop.balance.reduction import OutputGradients
 from manyhands.own_loop.balance.script_line import script_line
 from manyhands.own_loop.balance.sums import check_before_pass, follow
 from manyhands.own_loop.steps.hooks import with_gradients
@@ -51,6 +52,7 @@ class BatchAccount:
         self.reads_ahead = False
         """whether the script has had a later batch at a pass. Skipping a batch of the same size looks the same"""
         self.trained_sizes: set[int] = set()
+        self.output_gradients = OutputGradients()
         self._thread = threading.current_thread()
         self._most_requests = 0
         """between two claims"""
@@ -131,9 +133,14 @@ class BatchAccount:
         forward = self.forward
         forward.has_returned = True
         for output in with_gradients(outputs):
-            output.register_hook(lambda _: self._reach(forward))  # type: ignore[no-untyped-call]
+            output.register_hook(partial(self._reach_output, forward))  # type: ignore[no-untyped-call]
 
     # ---- backward passes
+
+    def _reach_output(self, forward: Forward, gradient: Tensor | None) -> None:
+        self._reach(forward)
+        if forward.batch:
+            self.output_gradients.note(gradient, forward.batch.sizes)
 
     def _reach(self, forward: Forward) -> None:
         if not self._reached:
@@ -152,6 +159,7 @@ class BatchAccount:
     def _end_pass(self) -> None:
         forwards, self._reached = self._reached, []
         has_gradient, self._has_gradient = self._has_gradient, False
+        self.output_gradients.end_pass(self.batch.size if self.batch and has_gradient else 0)
         if not has_gradient:  # as in torch.autograd.grad
             return
         for forward in forwards:

@@ -19,6 +19,7 @@ from manyhands.own_loop.balance.account import BatchAccount
 from manyhands.own_loop.balance.collectives import Collective, Collectives
 from manyhands.own_loop.balance.epoch import LOCK, Epoch, Shares, Sizes
 from manyhands.own_loop.balance.loaders import LoaderCallbacks, Loaders
+from manyhands.own_loop.balance.reduction import Measured, is_summed
 from manyhands.own_loop.balance.script_line import script_line
 from manyhands.own_loop.balance.skips import SkipCheck
 from manyhands.own_loop.balance.speeds import Measurement, ShareSearch
@@ -41,6 +42,8 @@ STREAMING_VOTES = 16
 LEAST_FOR_BATCH_NORM = 16
 NOTABLE = 0.2
 """the change of a rank's batch that is worth another line"""
+EARLY_STEPS = 100
+"""steps after the first unequal batches. Until then, little is lost if the job stops"""
 
 
 class _Report(NamedTuple):
@@ -60,6 +63,7 @@ class _Report(NamedTuple):
     """of its optimizers"""
     proven_size: int = 0
     """of the smallest batch that it has trained on, if it reads ahead"""
+    output_gradients: Sequence[Measured] = ()
 
 
 class Balancer(LoaderCallbacks):
@@ -92,6 +96,8 @@ class Balancer(LoaderCallbacks):
         self._last_new_batch = 0, 0
         """the step, and the account's number"""
         self._settled_at: int | None = None
+        self._divided_at = 0
+        """the step in which the ranks first chose unequal batches"""
         self._shown: Sizes = ()
         loaders.callbacks, Collectives.around = self, self._around_collective
         Collectives.patch()
@@ -265,6 +271,8 @@ class Balancer(LoaderCallbacks):
         if batch and batch.is_full:  # streaming SGD, auto and the status line need the share of this host
             host_size = sum(batch.sizes[rank] for rank in node.grid.row)
             node.weighting.factor = node.grid.workers * host_size / sum(batch.sizes)
+        if worker.guard.cause and self._has_divided:
+            self._heed_difference(worker)
         if self._is_off or worker is not self._leader:
             return
         self._steps, self._training_modes = self._steps + 1, self._modes()
@@ -275,6 +283,14 @@ class Balancer(LoaderCallbacks):
         if self._account.new_batches > self._last_new_batch[1]:
             self._last_new_batch = self._steps, self._account.new_batches
         self._vote(worker)
+
+    def _heed_difference(self, worker: Worker) -> None:
+        """Ranks with unequal batches have updated their weights differently. Only a new start makes one model again."""
+        if worker.node.done <= self._divided_at + EARLY_STEPS:
+            raise UserError(
+                f"with --balance, {worker.guard.cause}, perhaps because each counts its own samples: {BY_HAND}"
+            )
+        self._object_to("its ranks update their weights differently")
 
     def _vote(self, leader: Worker) -> None:
         """Read the last step's votes, meet if they or the schedule call for it, and vote again."""
@@ -343,6 +359,7 @@ class Balancer(LoaderCallbacks):
             in_loader=len(epoch.issued) - epoch.delivered,
             rates=tuple(sorted({f"{float(group.get('lr') or 0):.4g}" for group in groups})),
             proven_size=min(self._account.trained_sizes) if self._account.reads_ahead else 0,
+            output_gradients=self._account.output_gradients.read(),
         )
 
     def _has_unweighted_parameters(self, optimizer: Optimizer) -> bool:
@@ -359,8 +376,8 @@ class Balancer(LoaderCallbacks):
             return
         if len({report.rates for report in reports}) > 1:
             objection = "its ranks have different learning rates"
-            if self._has_divided:
-                raise UserError(f"with --balance, {objection}, perhaps because each counts its own samples: {BY_HAND}")
+        elif not objection and is_summed([report.output_gradients for report in reports]):
+            objection = "its loss grows with the size of the batch, like a sum and unlike a mean"
         if can_change and len({report.order for report in reports}) > 1:
             self.give_up("the loaders of its ranks have different seeds, lengths or batch sizes")
         elif not is_consistent:
@@ -401,6 +418,7 @@ class Balancer(LoaderCallbacks):
         if self._search.has_undone:
             inform_on_host(f"step {self._steps:,}: --balance undoes its last change, which has saved no time")
         if sizes != now.sizes:
+            self._divided_at = self._divided_at or self._steps
             self._shares, self._has_divided = sizes if min(sizes) < max(sizes) else (), True
             self._skips.expect(() if proven_size else sizes)
         elif proven_size and not self._has_told_limit and (best := self._search.better_sizes(now, least)) != sizes:

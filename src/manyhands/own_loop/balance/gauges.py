@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-Lengths = tuple[int, int, int]
-"""the first tensor's two first dimensions, and the length of the first list; 0 for what is missing"""
+Lengths = tuple[int, int, int, int]
+"""the first tensor's two first dimensions, and the lengths of the first list and tuple; 0 for what is missing"""
 
 
 def lengths_of(inputs: object) -> Lengths:
@@ -15,7 +15,9 @@ def lengths_of(inputs: object) -> Lengths:
     shapes = (part.size() for part in _parts(inputs) if isinstance(part, Tensor) and part.dim() and not part.is_nested)
     shape: Sequence[int] = next(shapes, [])
     rows, columns = [*shape, 0, 0][:2]
-    return rows, columns, next((len(part) for part in _parts(inputs) if isinstance(part, list)), 0)
+    in_list = next((len(part) for part in _parts(inputs) if isinstance(part, list)), 0)
+    in_tuple = next((len(part) for part in _parts(inputs) if type(part) is tuple), 0)  # a named one has fields
+    return rows, columns, in_list, in_tuple
 
 
 def _parts(value: object) -> Iterator[object]:
@@ -41,5 +43,5 @@ class Gauge(NamedTuple):
 
 def gauges_for(lengths: Lengths, size: int) -> list[Gauge]:
     """Return all ways in which these lengths show this size. The rows may hold several views of each sample."""
-    gauges = Gauge(0, max(1, lengths[0] // size)), Gauge(1, 1), Gauge(2, 1)
+    gauges = Gauge(0, max(1, lengths[0] // size)), Gauge(1, 1), Gauge(2, 1), Gauge(3, 1)
     return [gauge for gauge in gauges if gauge.shows(lengths, size)]
