@@ -17,6 +17,7 @@ def clients(**changes: Any) -> Clients:
             "loss_sums": np.array([1.0, 50.0, 0.0, 10.0]),
             "right": np.array([9, 10, 0, 5]),
             "samples": np.array([10, 20, 0, 5]),
+            "classified": np.array([10, 20, 0, 5]),
             "trained": {},
             "own": {},
             **changes,

@@ -58,6 +58,7 @@ def of_classes(targets: Tensor, loss: Any, *last: nn.Module, **fields: Any) -> F
 
 
 COLUMN, LOGIT, SIGMOID = YES.float()[:, None], network(1), network(1, nn.Sigmoid())
+TWO = {"classes": 2}
 FORMS = {
     "logit": Form(LOGIT, COLUMN, nn.BCEWithLogitsLoss()),
     "flat logit": Form(network(1, nn.Flatten(0)), YES.float(), nn.BCEWithLogitsLoss(pos_weight=torch.tensor(2.0))),
@@ -66,24 +67,29 @@ FORMS = {
     "sigmoid in the loss": Form(LOGIT, COLUMN, lambda out, y: F.binary_cross_entropy(out.sigmoid(), y)),
     "integers for a logit": Form(LOGIT, YES, squeezed),
     "booleans": Form(LOGIT, YES.bool(), squeezed),
-    "soft yes": Form(LOGIT, 0.1 + 0.8 * COLUMN, nn.BCEWithLogitsLoss()),
+    "soft yes": Form(LOGIT, 0.1 + 0.8 * COLUMN, nn.BCEWithLogitsLoss(), fields=TWO),
     "signs": Form(LOGIT, 2 * COLUMN - 1, nn.SoftMarginLoss()),
-    "hinge": Form(LOGIT, 2 * COLUMN - 1, lambda out, y: (1 - out * y).relu().mean()),
-    "focal": Form(LOGIT, COLUMN, focal),
-    "own likelihood": Form(SIGMOID, COLUMN, likelihood, threshold=0.5),
+    "hinge": Form(LOGIT, 2 * COLUMN - 1, lambda out, y: (1 - out * y).relu().mean(), fields=TWO),
+    "focal": Form(LOGIT, COLUMN, focal, fields=TWO),
+    "own likelihood": Form(SIGMOID, COLUMN, likelihood, threshold=0.5, fields=TWO),
     "clamped likelihood": Form(
-        network(1, nn.Hardsigmoid()), COLUMN, lambda out, y: likelihood(out.clamp(1e-6, 1 - 1e-6), y), threshold=0.5
+        network(1, nn.Hardsigmoid()),
+        COLUMN,
+        lambda out, y: likelihood(out.clamp(1e-6, 1 - 1e-6), y),
+        threshold=0.5,
+        fields=TWO,
     ),
     "temperature": Form(LOGIT, COLUMN, lambda out, y: F.binary_cross_entropy_with_logits(out / 2, y)),
+    "own squared error": Form(LOGIT, COLUMN, lambda out, y: (out - y).square().mean(), threshold=0.5, fields=TWO),
     "stated": Form(LOGIT, COLUMN, nn.MSELoss(), threshold=0.5, fields={"classes": ("well", "ill")}),
     "bytes": of_classes(CLASS.to(torch.uint8), None),
     "column": of_classes(CLASS.int()[:, None], None),
     "column in the loss": of_classes(CLASS[:, None], lambda out, y: F.cross_entropy(out, y.squeeze(1))),
     "real numbers": of_classes(CLASS.float(), lambda out, y: F.cross_entropy(out, y.long())),
     "one-hot": of_classes(ONE_HOT, nn.CrossEntropyLoss()),
-    "soft": of_classes(0.7 * ONE_HOT + 0.1, nn.CrossEntropyLoss()),
-    "divergence": of_classes(0.7 * ONE_HOT + 0.1, nn.KLDivLoss(reduction="batchmean"), nn.LogSoftmax(1)),
-    "own soft loss": of_classes(ONE_HOT, lambda out, y: -(y * out.log_softmax(1)).sum(1).mean()),
+    "soft": of_classes(0.7 * ONE_HOT + 0.1, nn.CrossEntropyLoss(), classes=3),
+    "divergence": of_classes(ONE_HOT, nn.KLDivLoss(reduction="batchmean"), nn.LogSoftmax(1)),
+    "own soft loss": of_classes(ONE_HOT, lambda out, y: -(y * out.log_softmax(1)).sum(1).mean(), classes=3),
     "stated one-hot": of_classes(ONE_HOT, nn.MSELoss(), classes=3),
 }
 MULTI_LABEL = Form(network(3), SEVERAL.float(), nn.BCEWithLogitsLoss(), SEVERAL)
@@ -183,7 +189,7 @@ def test_several_labels_get_their_own_scores(way: str, tmp_path: Path) -> None:
     "form",
     [
         Form(LOGIT, YES.float(), squeezed),
-        Form(LOGIT, 0.1 + 0.8 * YES, squeezed),
+        Form(LOGIT, 0.1 + 0.8 * YES, squeezed, fields=TWO),
         Form(network(1, nn.Flatten(0)), 2.0 * YES - 1, nn.SoftMarginLoss()),
         FORMS["real numbers"],
     ],
@@ -192,7 +198,7 @@ def test_a_saved_model_gives_its_outputs_and_their_classes_for_a_table(form: For
     import pandas
 
     frame = pandas.DataFrame(X.numpy(), columns=list("abcde")).assign(label=form.targets.numpy())
-    task = Task(model=form.model, train=frame[:SPLIT], test=frame[SPLIT:], loss=form.loss)
+    task = Task(model=form.model, train=frame[:SPLIT], test=frame[SPLIT:], loss=form.loss, **form.fields)
     run = lab.train(specify(), task=task, out=tmp_path, quiet=True)
     predictions = mh.load_model(run, task=task).predict(frame[SPLIT:])
     outputs, predicted = predictions_of(run, form)

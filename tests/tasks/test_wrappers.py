@@ -44,7 +44,9 @@ def test_a_wrapped_model_and_its_optimizer_give_the_plain_weights(wrap: Any, tmp
     )
     expected = weights(plain, tmp_path / "plain")
     torch.testing.assert_close(weights(wrapped, tmp_path / "wrapped"), expected)
-    torch.testing.assert_close(dict(mh.load_model(tmp_path / "wrapped", task=wrapped).module.state_dict()), expected)
+    loaded = mh.load_model(tmp_path / "wrapped", task=wrapped).module.state_dict()
+    assert loaded.keys() == wrap(model).state_dict().keys()
+    torch.testing.assert_close(list(loaded.values()), [expected[name] for name in model.state_dict()])
     assert model._compiled_call_impl is None
 
 

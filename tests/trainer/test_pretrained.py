@@ -104,11 +104,14 @@ WRONG: dict[str, tuple[Callable[[Path], object], str]] = {
     "text": (lambda file: file.write_text("version https://example.org\n"), "no (file of )?weights"),
     "cut": (cut(FILES["weights.pth"]), "is damaged"),
     "cut safetensors": (cut(FILES["weights.safetensors"]), "is damaged"),
-    "whole model": (lambda file: torch.save(model(), file), r"more than tensors.*model\.state_dict\(\)"),
+    "whole model": (lambda file: torch.save(model(), file), r"more than tensors.*Sequential.*model\.state_dict\(\)"),
     "one tensor": (lambda file: torch.save(torch.ones(3), file), "has no state_dict"),
-    "two models": (lambda file: torch.save({"model": STATE, "ema": STATE}, file), "such as 'model' and 'ema'"),
-    "other names": (lambda file: torch.save(prefixed("net."), file), "it lacks '0.weight'"),
-    "more": (lambda file: torch.save(STATE | prefixed("head."), file), "the model lacks 'head.0.bias'"),
+    "two models": (
+        lambda file: torch.save({"model": STATE, "ema": STATE | {"0.bias": torch.ones(2)}}, file),
+        "such as 'model' and 'ema'",
+    ),
+    "other names": (lambda file: torch.save(prefixed("1"), file), "it lacks '0.weight'"),
+    "more": (lambda file: torch.save(STATE | {"head.bias": torch.ones(5)}, file), "the model lacks 'head.bias'"),
     "shape": (lambda file: torch.save(STATE | {"0.bias": torch.ones(3)}, file), r"\[3\] instead of \[2\]"),
     "meta": (lambda file: torch.save(model().to("meta").state_dict(), file), "has no plain values"),
 }

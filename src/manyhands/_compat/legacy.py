@@ -103,17 +103,31 @@ class Legacy:
             task = _with_first_tests(task, specification.test_samples)
         if self._began_before(revisions.TEST_LOADERS) and task.collate and not at_sites:
             task = _with_one_collate(task)
-        if self._began_before(revisions.UNWRAPPED):
-            task = replace(task, unwraps=False)
-        if self._began_before(revisions.CODED_LABELS):
-            task = replace(task, codes_labels=False)
-        elif isinstance(task.metrics, Guess) and primary_metric_of(self.record) == LOSS:  # its target was a loss
-            task = replace(task, metrics=(LOSS,))
+        task = self.restore_scores_and_wrappers(task)
         options = self.record["specification"]
         if self._began_before(revisions.AUGMENTED_OBJECTS) and options.get("augment") and not task.augmentation:
             task = replace(task, augment_option="ignored")
         if any(options.get(key) not in (None, 0, "last") for key in ("until", "patience", "keep")):
             task = _with_stored_primary_metric(task, self.record)
+        return task
+
+    @property
+    def has_labels_or_wrappers(self) -> bool:
+        """Whether the run has a coding of its labels, or has saved its model without wrappers."""
+        return not (self._began_before(revisions.CODED_LABELS) and self._began_before(revisions.UNWRAPPED))
+
+    def restore_scores_and_wrappers(self, task: Task) -> Task:
+        """Return the task that is scored as the stored run is, and whose model has its wrappers where that has them."""
+        task = replace(
+            task,
+            unwraps=task.unwraps and not self._began_before(revisions.UNWRAPPED),
+            shows_wrappers=not self._began_before(revisions.SEEN_WRAPPERS),
+            codes_labels=task.codes_labels and not self._began_before(revisions.CODED_LABELS),
+            scores_pairs=not self._began_before(revisions.SCORED_PAIRS),
+        )
+        has_open_metric = task.codes_labels and isinstance(task.metrics, Guess) and task.study_target is None
+        if has_open_metric and primary_metric_of(self.record) == LOSS:  # its target was a loss
+            return replace(task, metrics=(LOSS,))
         return task
 
     def restore(self, experiment: Experiment) -> Experiment:

@@ -390,6 +390,10 @@ def _own_strategy(specification: Specification, task: "Task", model: "nn.Module"
     return not is_of_package(type(specification.strategy))
 
 
+def _scores_pairs(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    return task.scores_pairs and not {"labels", "pairs"}.isdisjoint(task.corrected)
+
+
 def _eden(specification: Specification, task: "Task", model: "nn.Module") -> bool:
     return specification.strategy.compression.name == "eden"
 
@@ -450,6 +454,10 @@ SLICES = 43
 """a run that began before this revision goes on gathering, because slices would add the noise of a second rounding"""
 UNWRAPPED = 44
 """a run that began before this revision keeps the wrappers of its model, because its files have their names"""
+SCORED_PAIRS = 48
+"""a run that began before this revision keeps its classes and what it scores, so that its rows can be compared"""
+SEEN_WRAPPERS = 49
+"""a run that began before this revision goes on without its wrappers, because its code has trained it that way"""
 
 REVISIONS: dict[int, Revision] = {
     1: Revision("only averages statistics, such as those of batch norm", _changed_statistics),
@@ -503,6 +511,8 @@ REVISIONS: dict[int, Revision] = {
     45: Revision("measures the local steps of your own strategies, and checks their training options", _own_strategy),
     46: Revision("takes the mean gradient as SCAFFOLD's variate, with any optimizer", _took_variates_from_distance),
     47: Revision("includes the task's scheduler in node.lr", _hid_scheduler),
+    SCORED_PAIRS: Revision("scores the outputs and labels that torch's loss has got", _scores_pairs),
+    SEEN_WRAPPERS: Revision("gives your code the model with its wrappers", _corrects("kept wrappers")),
 }
 
 

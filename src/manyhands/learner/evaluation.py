@@ -44,16 +44,23 @@ class ByClient:
     """int64: correctly classified samples"""
     samples: np.ndarray
     """int64: test samples"""
+    classified: np.ndarray
+    """int64: test samples with a class that the loss does not ignore"""
 
     @classmethod
     def count(
-        cls, owners: np.ndarray, losses: np.ndarray, weights: np.ndarray, right: np.ndarray, clients: int
+        cls, owners: np.ndarray, losses: np.ndarray, weights: np.ndarray, classes: np.ndarray, clients: int
     ) -> Self:
-        """Add up samples: ``owners`` int64 [n] are their clients, ``right`` says if each is correctly classified."""
+        """Add up samples. ``owners`` [n] are their clients, and ``classes`` [2, n] the true and the predicted classes.
+
+        A true class of -1 does not count.
+        """
+        true, predicted = classes
         return cls(
             loss_sums=np.bincount(owners, weights=losses * weights, minlength=clients),
             loss_weights=np.bincount(owners, weights=weights, minlength=clients),
-            right=np.bincount(owners[right], minlength=clients),
+            right=np.bincount(owners[(true >= 0) & (true == predicted)], minlength=clients),
+            classified=np.bincount(owners[true >= 0], minlength=clients),
             samples=np.bincount(owners, minlength=clients),
         )
 
@@ -66,6 +73,7 @@ class ByClient:
         sums["loss_weights"][places] = [0.0 if one.loss_sum is None else one.weight for one in found.values()]
         sums["right"][places] = [one.right for one in found.values()]
         sums["samples"][places] = [one.samples for one in found.values()]
+        sums["classified"][places] = [one.confusion.sum() for one in found.values()]
         return cls(**sums)
 
     @classmethod
@@ -85,6 +93,7 @@ class ByClient:
     @classmethod
     def from_state(cls, state: Mapping[str, Sequence[float]]) -> Self:
         """Restore the sums from the plain values that ``state`` returns."""
+        state = {"classified": state["samples"], **state}
         return cls(**{key: np.array(state[key], dtype=kind) for key, kind in _SUMS.items()})
 
 
@@ -93,6 +102,7 @@ _SUMS: dict[str, type[np.generic]] = {
     "loss_weights": np.float64,
     "right": np.int64,
     "samples": np.int64,
+    "classified": np.int64,
 }
 
 
@@ -308,6 +318,7 @@ def evaluate(
     device = next((parameter.device for parameter in module.parameters()), torch.device("cpu"))
     step = EvaluationStep(task, OwnLoss(task.loss if task.loss is not None else partial(_cross_entropy, task)))
     per_batch = bool(task.test_step or (task.traits and not task.traits.per_sample))
+    looks = per_batch or bool(task.traits and task.traits.scored_call)
     known = bool(task.traits and task.traits.known and not task.test_step)
 
     def run(batches: list[np.ndarray], sums: _Sums) -> Evaluation:
@@ -327,7 +338,7 @@ def evaluate(
                 data = *map(precision.layout, data[:-1]), data[-1]
             with blaming(f"the evaluation of {task.name} fails", RunError):
                 with precision.autocast(device):
-                    outcome = step(module, data, look=per_batch)
+                    outcome = step(module, data, look=looks)
                 if not known and any(part.requires_grad for part in tensors_in(outcome)):  # views of parameters do
                     outcome = map_tensors(Tensor.detach, outcome)
                 sums.add(outcome, len(places))
@@ -394,24 +405,36 @@ class _Sums:
         """of each sample: an equal share of the weight of its batch"""
         self._classes: list[Tensor] = []
         """[2, b] each: the true classes and the predicted ones"""
+        self._knows_places = True
+        """false if a loss has got only some samples of a batch, and so we do not know which of them are wrong"""
 
     def add(self, outcome: StepOutput, count: int) -> None:
         if has_loss(outcome):
             self._add_loss(outcome, count)
         if self._classifies:
-            outputs, coding = logits_of(outcome.outputs), self._task.coding
-            if coding.is_binary and count == 1:
-                outputs = outputs.reshape(-1)  # squeeze() leaves a single sample no dimension
-            if outputs.shape[:1] != (count,) or not coding.fits(outputs):
-                raise UserError(
-                    f"the model must return [b, {coding.outputs}], one number per class, not {list(outputs.shape)}"
-                )
-            true = coding.classes_of(torch.atleast_1d(outcome.targets))  # type: ignore[no-untyped-call]
-            self._classes.append(torch.stack([true, coding.predicted(outputs)]))
+            self._classes.append(self._classes_in(outcome, count))
         for metric, total in self._means.items():
             self._means[metric] = total + to_float64(per_sample(metric.of, outcome.outputs, outcome.targets).sum())
         if self._metric_states:
             self._metric_states.add(outcome.outputs, outcome.targets, count)
+
+    def _classes_in(self, outcome: StepOutput, count: int) -> Tensor:
+        """Return the true and the predicted classes of a batch, [2, count]."""
+        call = self._task.traits.scored_call if self._task.traits else None
+        if call and call.number < len(outcome.pairs):  # a loss may skip a batch without labels
+            classes = torch.stack(outcome.pairs[call.number].classes(call.coding))
+            if (missing := count - classes.shape[1]) >= 0:
+                self._knows_places &= not missing
+                return F.pad(classes, (0, missing), value=-1)
+        outputs, coding = logits_of(outcome.outputs), self._task.coding
+        if coding.is_binary and count == 1:
+            outputs = outputs.reshape(-1)  # squeeze() leaves a single sample no dimension
+        if outputs.shape[:1] != (count,) or not coding.fits(outputs):
+            raise UserError(
+                f"the model must return [b, {coding.outputs}], one number per class, not {list(outputs.shape)}"
+            )
+        true = coding.classes_of(torch.atleast_1d(outcome.targets))  # type: ignore[no-untyped-call]
+        return torch.stack([true, coding.predicted(outputs)])
 
     def _add_loss(self, outcome: StepOutput, count: int) -> None:
         if outcome.each is not None and len(outcome.each) != count:  # collate has made several samples of an item
@@ -441,8 +464,13 @@ class _Sums:
         if owners is not None:
             losses = torch.cat(self._losses).cpu().numpy() if self._losses else np.zeros(count)
             weights = np.array(self._weights) if self._losses else np.zeros(count)
-            by_client = ByClient.count(owners[places], losses, weights, known & (true == guesses), clients)
+            by_client = ByClient.count(
+                owners[places], losses, weights, np.stack([np.where(known, true, -1), guesses]), clients
+            )
         wrong = known & (true != guesses)
+        mistakes = None
+        if first is not None and classes:
+            mistakes = np.stack([first + places, true, guesses], axis=1)[wrong & self._knows_places]
         pairs = np.bincount((true * len(classes) + guesses)[known], minlength=len(classes) ** 2)
         return Evaluation(
             samples=count,
@@ -453,5 +481,5 @@ class _Sums:
             classes=classes,
             confusion=pairs.reshape(len(classes), len(classes)),
             by_client=by_client,
-            mistakes=None if first is None or not classes else np.stack([first + places, true, guesses], axis=1)[wrong],
+            mistakes=mistakes,
         )

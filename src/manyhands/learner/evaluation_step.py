@@ -96,7 +96,7 @@ class EvaluationStep(TaskStep):
         if self.task.test_step is None or calls is None:
             return super()._weighed(outcome, calls)
         weight, summed = (None, True) if self.task.traits and self.task.traits.test_sums else calls.weight(outcome.loss)
-        return outcome._replace(weight=weight, summed=summed, over_classes=calls.over_classes)
+        return outcome._replace(weight=weight, summed=summed, over_classes=calls.over_classes, pairs=(*calls.pairs,))
 
     def example(self, samples: int) -> Any:
         """A batch that it takes, with at most so many samples."""

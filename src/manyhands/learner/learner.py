@@ -492,9 +492,11 @@ class Learner:
             )
 
     def named_tensors(self, weights: Tensor) -> dict[str, Tensor]:
-        """The module's named tensors, with these weights and the initial counters. Most are views of the weights."""
+        """The tensors that a run saves, with these weights and the initial counters. Most are views of the weights."""
         self.bind(weights)
-        return {name: self._counters.get(name, tensor) for name, tensor in self.module.state_dict().items()}
+        prefix = self.task.name_in_model("")
+        named = self.module.state_dict().items()
+        return {name.removeprefix(prefix): self._counters.get(name, tensor) for name, tensor in named}
 
     def state_dict(self, weights: Tensor) -> dict[str, Tensor]:
         """Contiguous copies of the `named_tensors` on the CPU."""
@@ -504,7 +506,7 @@ class Learner:
     def flatten(self, state: dict[str, Tensor]) -> Tensor:
         """The vector of weights from named tensors; raises KeyError or RuntimeError if they do not fit the module."""
         self.bind(self.initial_weights.clone())
-        self.module.load_state_dict(state)
+        self.task.saved_part(self.module).load_state_dict(state)
         return self.state.read()
 
 

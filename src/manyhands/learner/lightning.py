@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
+from manyhands.tasks.wrappers import inner_model
 from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.tensors import training_mode
@@ -27,11 +28,12 @@ _PACKAGES = ("lightning", "pytorch_lightning", "lightning_fabric")
 
 
 def is_lightning(module: nn.Module) -> bool:
-    return hasattr(module, "training_step") and hasattr(module, "configure_optimizers")
+    return all(hasattr(inner_model(module), name) for name in ("training_step", "configure_optimizers"))
 
 
-def as_lightning(task: Task, module: Any) -> tuple[Task, nn.Module]:
+def as_lightning(task: Task, model: nn.Module) -> tuple[Task, nn.Module]:
     """The task with the step, optimizer and scheduler of its model, unless it has its own; and that model, set up."""
+    module: Any = inner_model(model)
     name = type(module).__name__
     if not (getattr(module, "automatic_optimization", True) or task.update):
         raise UserError(
@@ -39,7 +41,7 @@ def as_lightning(task: Task, module: Any) -> tuple[Task, nn.Module]:
             "and its optimizers as optimizer="
         )
     try:
-        module = _set_up(module)
+        _set_up(module)
     except Exception as error:
         raise UserError(f"setup of {name} fails without a Trainer: {in_one_line(error)}") from error
     changes: dict[str, Any] = {"notes": task.notes}
@@ -69,7 +71,7 @@ def as_lightning(task: Task, module: Any) -> tuple[Task, nn.Module]:
         changes["notes"] += (
             f"unlike a Trainer, the run puts '{changed[0]}' of {name} into training mode, because it is not frozen",
         )
-    return replace(task, **changes).with_model(_set_up), module
+    return replace(task, **changes).with_model(_set_up), model
 
 
 def _is_own(module: nn.Module, method: str) -> bool:
@@ -113,6 +115,7 @@ class TrainerStandIn:
 
 def trainer_of(module: nn.Module) -> TrainerStandIn | None:
     """None unless the model is a LightningModule."""
+    module = inner_model(module)
     if not isinstance(trainer := getattr(vars(module).get("log"), "__self__", None), TrainerStandIn):
         return None
     vars(module)["_trainer"] = trainer  # Lightning leaves it out of a copy
@@ -126,16 +129,18 @@ def planned(module: nn.Module, epochs: int, steps: int) -> nn.Module:
     return module
 
 
-def _set_up(module: Any) -> nn.Module:
+def _set_up(model: nn.Module) -> nn.Module:
+    module: Any = inner_model(model)
     module._trainer = trainer = TrainerStandIn()
     module.log, module.log_dict = trainer.log, trainer.log_dict
     module.setup("fit")
     module.configure_model()
-    return module  # type: ignore[no-any-return]
+    return model
 
 
-def step(module: Any, batch: Any) -> Any:
+def step(model: nn.Module, batch: Any) -> Any:
     """In evaluation mode, ``validation_step`` or ``test_step`` if it returns or logs a loss; else ``training_step``."""
+    module: Any = inner_model(model)
     trainer = trainer_of(module)
     assert trainer
     if not module.training:
@@ -155,7 +160,7 @@ def _call(method: Callable[..., Any], batch: Any, number: int) -> Any:
 
 
 def configure_optimizers(module: Any) -> torch.optim.Optimizer:
-    optimizer, scheduler, _ = _configured(module)
+    optimizer, scheduler, _ = _configured(inner_model(module))
     optimizer.configured_scheduler = scheduler
     return optimizer  # type: ignore[no-any-return]
 

@@ -46,8 +46,9 @@ class Lora(Value):
         """
         from manyhands.learner.adapters import adapt
 
+        names = task.name_in_model(self.layers)
         return task.with_model(
-            partial(adapt, rank=self.rank, scale=self.scale, names=self.layers, exact=self.exact and not exact)
+            partial(adapt, rank=self.rank, scale=self.scale, names=names, exact=self.exact and not exact)
         )
 
 

@@ -7,10 +7,12 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from manyhands.learner.torch_losses import CLASS, TORCH_LOSSES
+from manyhands.learner.torch_losses import CLASS, TORCH_LOSSES, Values
+from manyhands.tasks.labels import LabelCoding
 
 _LOSSES = {function for function, loss in TORCH_LOSSES.items() if loss.is_weighed}
 _OVER_CLASSES = {function for function in _LOSSES if TORCH_LOSSES[function].decides == CLASS}
+_DECIDING = {function for function, loss in TORCH_LOSSES.items() if loss.decides}
 _SUMS, _MEANS = {torch.sum, Tensor.sum}, {torch.mean, Tensor.mean}
 _DIVISIONS = {torch.div, Tensor.div, Tensor.__truediv__}
 _REDUCTIONS = _SUMS | _MEANS | _DIVISIONS
@@ -27,6 +29,68 @@ class _Call(NamedTuple):
         return self.function in _SUMS or self.arguments.get("reduction") == "sum"
 
 
+class LossPair(NamedTuple):
+    """The outputs and targets that one of torch's losses for classes has got."""
+
+    outputs: Tensor
+    targets: Tensor
+    decides: str
+    """as in `TorchLoss`"""
+    takes: Values
+    """what the loss takes as outputs"""
+    no: float
+    """the target that says no, if each output is a decision"""
+    ignored: int
+    """the class that the loss ignores"""
+    weights: Tensor | None
+    """the weight of each decision. A label with a weight of 0 is unknown"""
+
+    @classmethod
+    def of(cls, function: Callable[..., Any], arguments: dict[str, Any]) -> "LossPair":
+        loss, targets = TORCH_LOSSES[function], arguments["target"]
+        return cls(
+            outputs=arguments["input"],
+            targets=targets.exp() if arguments.get("log_target") else targets,
+            decides=loss.decides,
+            takes=loss.outputs,
+            no=-1.0 if loss.targets == Values.SIGNS else 0.0,
+            ignored=arguments.get("ignore_index", -100),
+            weights=None if loss.decides == CLASS else arguments.get("weight"),
+        )
+
+    @property
+    def width(self) -> int:
+        """The number of outputs for a sample; 0 unless they are [b] or [b, outputs]."""
+        if self.outputs.dim() == 2:
+            return self.outputs.shape[1]
+        return int(self.outputs.dim() == 1 and self.decides != CLASS)
+
+    def classes(self, coding: LabelCoding) -> tuple[Tensor, Tensor]:
+        """Return the true and the predicted classes, as `LabelCoding` does. An ignored target has the class -1."""
+        outputs, targets = self._in_rows(coding)
+        true = coding.classes_of(targets)
+        if not targets.is_floating_point():
+            true = true.masked_fill(true == self.ignored, -1)
+        if self.weights is not None and coding.threshold is not None:
+            true = true.masked_fill((self.weights == 0).expand_as(self.targets).reshape(true.shape), -1)
+        return true, coding.predicted(outputs)
+
+    def has_hard_labels(self, coding: LabelCoding) -> bool:
+        """Whether all targets that count are exactly labels of this ``coding``."""
+        _, targets = self._in_rows(coding)
+        if not targets.is_floating_point():  # torch refuses an unknown class
+            return True
+        if self.weights is not None:
+            targets = targets.masked_fill((self.weights == 0).expand_as(self.targets).reshape(targets.shape), coding.no)
+        return coding.are_hard(targets)
+
+    def _in_rows(self, coding: LabelCoding) -> tuple[Tensor, Tensor]:
+        """Return both with a row for each sample. ``squeeze`` leaves a single sample without one."""
+        outputs = self.outputs.reshape(-1, coding.outputs)
+        has_a_target_for_each_output = self.targets.numel() == outputs.numel()
+        return outputs, self.targets.reshape(outputs.shape if has_a_target_for_each_output else -1)
+
+
 class LossCalls(TorchFunctionMode):
     """Notes the calls of torch's losses inside a ``with`` block, and other operations that give a scalar."""
 
@@ -35,13 +99,17 @@ class LossCalls(TorchFunctionMode):
         self._losses: list[_Call] = []
         self._scalars: dict[int, _Call] = {}
         """by the id of the result"""
+        self.pairs: list[LossPair] = []
+        """of the losses for classes, in the order of their calls"""
 
     def __torch_function__(
         self, function: Callable[..., Any], types: Any, arguments: Any = (), options: Any = None
     ) -> Any:
         result = function(*arguments, **(options or {}))
+        if function in _DECIDING:
+            self.pairs.append(LossPair.of(function, _by_name(arguments, options)))
         if function in _LOSSES or (function in _REDUCTIONS and arguments and not result.dim()):
-            call = _Call(function, dict(zip(("input", "target"), arguments, strict=False)) | (options or {}), result)
+            call = _Call(function, _by_name(arguments, options), result)
             self._scalars[id(result)] = call
             if function in _LOSSES:
                 self._losses.append(call)
@@ -89,6 +157,10 @@ class LossCalls(TorchFunctionMode):
             return None, False
         weights = {_denominator(call) for call in self._losses}
         return weights.pop() if len(weights) == 1 else None, False
+
+
+def _by_name(arguments: Any, options: Any) -> dict[str, Any]:
+    return dict(zip(("input", "target"), arguments, strict=False)) | (options or {})
 
 
 def _denominator(call: _Call) -> float:

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.learner.loss import OwnLoss
-from manyhands.learner.loss_calls import LossCalls
+from manyhands.learner.loss_calls import LossCalls, LossPair
 from manyhands.learner.precision import Precision
 from manyhands.learner.torch_optimizer import optimizer_for
 from manyhands.tasks.batches import TARGETS, map_tensors, target_key, targets_of, tensors_in
@@ -58,6 +58,8 @@ class StepOutput(NamedTuple):
     """whether the loss has a cross-entropy in it"""
     stated: bool = False
     """whether the task's step has returned the weight itself"""
+    pairs: tuple[LossPair, ...] = ()
+    """what torch's losses for classes have got, in the order of their calls"""
 
 
 class TaskStep:
@@ -168,7 +170,7 @@ class TaskStep:
             return outcome
         weight, summed = (None, True) if self._loss_is_sum else calls.weight(outcome.loss)
         summed = summed and self.task.reduction != "mean"
-        return outcome._replace(weight=weight, summed=summed, over_classes=calls.over_classes)
+        return outcome._replace(weight=weight, summed=summed, over_classes=calls.over_classes, pairs=(*calls.pairs,))
 
     @property
     def _takes_weight(self) -> bool:
@@ -207,7 +209,7 @@ class TaskStep:
         with self._redirected_to(tensors_in(compared) if self._names_a_device else ()), calls or nullcontext():
             values = loss_function(compared, targets)
         if values.dim():
-            return StepOutput(values.mean(), outputs, targets, each=values)
+            return StepOutput(values.mean(), outputs, targets, each=values, pairs=(*calls.pairs,) if calls else ())
         return self._weighed(StepOutput(values, outputs, targets), calls)
 
     def arguments(self, model: nn.Module, batch: Any) -> tuple[tuple[Any, ...], dict[str, Any], Any]:
@@ -264,7 +266,7 @@ class _Forward(NamedTuple):
 
     @staticmethod
     def of(model: nn.Module) -> "_Forward":
-        model = inner_model(model)  # stored runs keep their wrappers, which pass everything on
+        model = inner_model(model)  # wrappers pass everything on
         if "base_model" in model._modules and hasattr(model, "get_base_model"):  # and so does peft
             model = model.get_base_model()  # type: ignore[operator]
         if isinstance(model, torch.jit.ScriptModule):

@@ -51,6 +51,7 @@ from manyhands.report.results.time_to_accuracy import RoundsTable, Times, rounds
 from manyhands.runs import commands
 from manyhands.runs.format import SolutionRecord
 from manyhands.runs.reading import RunView, StudyView
+from manyhands.runs.targets import with_headline_for
 from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import shell
@@ -137,6 +138,7 @@ class Contents:
         sheets = _read_all(sheet_folders, _named_sheet, problems)
         if not runs and not sheets:
             raise UserError(problems[0] if problems else "no run to report: name the folder of a run or a study")
+        runs = with_headline_for(target, runs)
         for run in runs:
             run.headline.check_target(target, "--target")
         with_runs = [path for path, (own, _) in zip(paths, found, strict=True) if own]

@@ -319,6 +319,7 @@ class RunRecord(Formatted):
     kernels: NotRequired[KernelsRecord]
     model: NotRequired[dict[str, Any]]
     late_statistics: NotRequired[list[str]]
+    has_default_metrics: NotRequired[bool]
     evaluations: NotRequired[EvaluationsRecord]
     source: NotRequired[SourceRecord]
     corrections: NotRequired[list[str]]

@@ -7,6 +7,7 @@ import torch
 
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.classes import are_names
+from manyhands.tasks.labels import LabelCoding
 from manyhands.tasks.names import names_data
 from manyhands.tasks.schema import SCHEMA, Schema
 from manyhands.tasks.task import Samples, Task
@@ -57,7 +58,7 @@ class ModelDescription(TypedDict):
 
 def describe(task: Task) -> ModelDescription:
     description = ModelDescription(task=task.name, named=names_data(task.name), classes=list(task.classes))
-    if task.classes and task.traits and (coding := task.traits.coding):
+    if coding := _coding_of(task):
         description["coding"] = CodingRecord(outputs=coding.outputs, threshold=coding.threshold, no=coding.no)
     samples = task.train if isinstance(task.train, Samples) else None
     if task.encoding:
@@ -72,13 +73,17 @@ def describe(task: Task) -> ModelDescription:
     return description
 
 
+def _coding_of(task: Task) -> LabelCoding | None:
+    """Return how the outputs predict the labels in the data; None if that is plain, or if the loss converts them."""
+    return task.traits.coding if task.classes and task.traits and "pairs" not in task.corrected else None
+
+
 def save_description(task: Task, folder: RunFolder) -> None:
     """Write the schema and the description, if the model depends on what is in the user's data."""
     if task.schema:
         folder.write_bytes(SCHEMA, task.schema.to_text().encode())
     has_class_names = are_names(task.classes) and not isinstance(task.train, Samples)  # their order may be the run's
-    has_coding = task.classes and task.traits and task.traits.coding
-    if task.schema or names_data(task.name) or has_class_names or has_coding:
+    if task.schema or names_data(task.name) or has_class_names or _coding_of(task):
         folder.write_json(DESCRIPTION, describe(task))
 
 

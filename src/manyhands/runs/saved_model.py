@@ -1,6 +1,7 @@
 """Writes the final model of a run. A model of transformers or peft also gets the files that ``from_pretrained`` reads.
 
 ``model.safetensors`` always has the names of the model's own ``state_dict``, so it loads strictly into your module.
+They lack only the prefixes of its wrappers.
 """
 
 import json
@@ -43,7 +44,8 @@ def save_model(learner: Learner, weights: Tensor, folder: RunFolder) -> None:
 
     The files that make ``from_pretrained`` accept the folder come last, so it never loads half a model.
     """
-    task, module, state = learner.task, learner.module, learner.named_tensors(weights)
+    task, state = learner.task, learner.named_tensors(weights)
+    module = task.saved_part(learner.module)
     save_description(task, folder)
     if isinstance(module, AdaptedModel):
         for name, content in module.files().items():
@@ -128,7 +130,7 @@ def _save_adapters(scratch: Path, task: Task, state: Mapping[str, Tensor], own_b
 
     Otherwise the base model is saved too: it can have a new head or new batch statistics, or no checkpoint at all.
     """
-    model: Any = task.model()
+    model: Any = task.saved_part(task.model())
     model.load_state_dict(state)
     model.save_pretrained(scratch)
     (scratch / "README.md").unlink(missing_ok=True)  # an empty form

@@ -1,6 +1,7 @@
 """When a run reached a target, in seconds or bytes, and how well its evaluations tell that."""
 
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from math import sqrt
 from statistics import fmean
@@ -9,7 +10,7 @@ from typing import Literal
 from manyhands.runs.files import finite
 from manyhands.runs.reading import RunView, bytes_per_worker, final, is_validated, staleness
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.measures import Measure
+from manyhands.utils.measures import LOSS, Measure, is_a_loss
 
 TOLERANCE = 0.2
 """how far a time to a target may be from the true one, as a share of that"""
@@ -142,3 +143,12 @@ def bytes_to_target(run: RunView, target: float) -> float | None:
     """The value of `bytes_crossing`, if it is known."""
     found = bytes_crossing(run, target)
     return None if found is None else found.value
+
+
+def with_headline_for(target: float | None, runs: Sequence[RunView]) -> list[RunView]:
+    """Return the runs with the loss as their headline, if their tasks leave that open and the target `is_a_loss`."""
+    is_open = all(run.record.get("has_default_metrics") or run.headline == LOSS for run in runs)
+    first_losses = [loss for run in runs if run.history and (loss := run.history[0].get("test_loss")) is not None]
+    if target is None or not (is_open and is_a_loss(target, max(first_losses, default=None))):
+        return list(runs)
+    return [replace(run, record=run.record | {"metrics": [LOSS.to_json()]}) for run in runs]

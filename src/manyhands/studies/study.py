@@ -38,12 +38,16 @@ from manyhands.trainer.run_record import describe_copy
 from manyhands.trainer.specification import Specification, with_defaults
 from manyhands.trainer.trainer import Trainer, describe_failure
 from manyhands.utils.errors import BusyError, RunError, UserError
-from manyhands.utils.measures import ACCURACY, Measure
+from manyhands.utils.measures import ACCURACY
 from manyhands.utils.system import terminal
 from manyhands.utils.system.capacity import most_processes
 
 Retime = Callable[[RunFolder, Simulated, Task, Path], None]
 """writes a finished run, with its times on the network of a cluster, into a new folder; may raise UserError"""
+
+
+_OF_SCORES_AND_WRAPPERS = {"labels", "pairs", "wrappers"}
+"""the entries of `Task.corrected` that a stored study may lack"""
 
 
 class Display(Protocol):
@@ -163,34 +167,57 @@ def _plan(study: StudyPlan, tasks: StudyTasks, out: Path) -> "list[_Planned]":
 
 
 def _as_stored(planned: "list[_Planned]", target: float | None, out: Path) -> "list[_Planned]":
-    """Plan the runs without their coding of labels and with their wrappers, if the folder has them in that form.
+    """Plan the runs with the scores and the wrappers that they have in the folder, so that none is trained again.
 
-    Such runs have no accuracy. So they are trained again if the study asks for one, or if a new run needs the classes.
+    Stored runs without an accuracy are trained again if the study asks for one, or if a new run needs the classes.
     """
-    coded = [one for one in planned if {"labels", "wrappers"} & {*one.task.corrected}]
-    leading = [one.task.metrics[0] for one in coded if "labels" in one.task.corrected]
-    if not coded or (target is not None and any(map(_needs_coding, leading))):
+    records = list(_Kept.read(out, ()).records.values())
+    stored = [
+        (one, record)
+        for one in planned
+        for record in records
+        if _OF_SCORES_AND_WRAPPERS & {*one.task.corrected} or Legacy(record).has_labels_or_wrappers
+        if one.has_options_of(record) and not _is_among(one, records)
+    ]
+    if not stored:
         return planned
-    records = _Kept.read(out, ()).records.values()
-    stored = [(one, record) for one in coded for record in records if one.has_options_of(record)]
-    if not stored or not all(one.why_not(record) for one, record in stored):
-        return planned
-    shared = {one.preparations for one in coded}
-    plain = {
-        own: Preparations(replace(own.task, codes_labels=False, unwraps=False), keeps_loaded=False) for own in shared
+    newest = {one.preparations: record for one, record in sorted(stored, key=lambda pair: pair[1].get("created", ""))}
+    earlier = {
+        today: Preparations(Legacy(record).restore_scores_and_wrappers(today.task), keeps_loaded=False)
+        for today, record in newest.items()
     }
     with suppress(UserError):
         again = [
-            _Planned.of(one.specification, plain.get(one.preparations, one.preparations), checks_code=False)
+            _Planned.of(one.specification, earlier.get(one.preparations, one.preparations), checks_code=False)
             for one in planned
         ]
-        if any(one.has_options_of(record) and not one.why_not(record) for one in again for record in records):
+        pairs = [(old.task, new.task) for old, new in zip(again, planned, strict=True)]
+        if target is not None and any(_is_scored(new) and not _is_scored(old) for old, new in pairs):
+            return planned
+        if sum(_is_among(one, records) for one in again) > sum(_is_among(one, records) for one in planned):
+            warnings = dict.fromkeys(line for old, new in pairs for line in _about_stored_form(old, new))
+            terminal.warn(list(warnings), always=True)
             return again
     return planned
 
 
-def _needs_coding(metric: Measure) -> bool:
+def _is_among(run: "_Planned", records: Sequence[dict[str, Any]]) -> bool:
+    return any(run.has_options_of(record) and not run.why_not(record) for record in records)
+
+
+def _is_scored(task: Task) -> bool:
+    """Whether the first metric of a task needs its classes or labels."""
+    metric = task.metrics[0]
     return metric == ACCURACY or isinstance(getattr(metric, "of", None), LabelScore)
+
+
+def _about_stored_form(stored: Task, today: Task) -> Iterator[str]:
+    """Yield a warning for each way in which the runs of a study keep what may be wrong."""
+    advice = "All its runs stay that way; to change it, choose another folder"
+    if _is_scored(stored) and ("pairs" in today.corrected or not _is_scored(today)):
+        yield f"this study scores the labels in the data, and not the hard labels that torch's loss gets. {advice}"
+    if "kept wrappers" in today.corrected and stored.unwraps and not stored.shows_wrappers:
+        yield f"in this study, your code gets the model without its wrapper, and names without its prefix. {advice}"
 
 
 def _load(name: str, augment: bool, data_dir: Path | None, out: Path) -> Task:

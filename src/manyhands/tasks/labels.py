@@ -4,7 +4,7 @@ Partitions, attacks, metrics and predictions all ask it. `manyhands.learner.insp
 """
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -73,6 +73,10 @@ class LabelCoding:
             return bool((is_class | (targets.long() == -100)).all())  # which torch's losses ignore
         return targets.shape[1:] == (self.outputs,) and are_distributions(targets)
 
+    def are_hard(self, targets: Tensor) -> bool:
+        """Whether all these targets are labels in this coding, and none of them is soft."""
+        return self.describes(targets) and (not targets.is_floating_point() or targets.equal(targets.round()))
+
     def classes_of(self, targets: Tensor) -> Tensor:
         """Return the class of each target, int64 [b], or its labels [b, labels]. Unknown ones are out of range."""
         if self.threshold is None:
@@ -108,6 +112,15 @@ class LabelCoding:
         if not has_one_number(targets):
             return targets.flip(1)
         return int(self.no) + self.classes - 1 - targets
+
+
+class ScoredCall(NamedTuple):
+    """The call of one of torch's losses whose outputs and targets a run scores."""
+
+    number: int
+    """its place in `StepOutput.pairs`"""
+    coding: LabelCoding
+    """of what that loss gets"""
 
 
 class LabelScore:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 
 from manyhands.tasks.cost import Cost, ForwardWork
-from manyhands.tasks.labels import LabelCoding
+from manyhands.tasks.labels import LabelCoding, ScoredCall
 from manyhands.utils.observations import Observations
 
 FEW, EXAMPLES = 2, 4
@@ -85,6 +85,8 @@ class Traits:
     """whether it is known which of the task's classes the model predicts"""
     coding: LabelCoding | None = None
     """how the outputs predict labels; None if there is simply one for each class, or if they predict none"""
+    scored_call: ScoredCall | None = None
+    """the loss whose outputs and targets the accuracy compares; None: it compares those of the step"""
     selects_by_loss: bool = False
     """whether ``--patience`` and ``--keep best`` follow the loss, and not the first metric. They do for a `coding`
     with the default metrics: a yes-or-no model's accuracy may stand still for epochs while it learns a rare class"""

@@ -39,6 +39,8 @@ from manyhands.utils.measures import ACCURACY, LOSS, Measure
 
 __all__ = ["Augmentation", "Metric", "PerSample", "Samples", "Task", "Traits"]
 
+Correction = Literal["classes", "accents", "labels", "pairs", "wrappers", "kept wrappers"]
+
 
 class Guess(tuple[Any, ...]):
     """Classes or metrics that the user has not chosen. Profiling replaces them when it has seen the model."""
@@ -141,13 +143,21 @@ class Task:
     """the names of the clients, if each has its own dataset; `groups` then has their numbers"""
     inferred_clients: tuple[str, ...] = field(default=(), repr=False)
     """the parts of the data whose equally long pairs are taken as clients"""
-    corrected: tuple[Literal["classes", "accents", "labels", "wrappers"], ...] = field(default=(), repr=False)
+    corrected: tuple[Correction, ...] = field(default=(), repr=False)
     """what was changed in the data: the numbers of classes, or accents that were characters of their own. ``labels``:
-    the targets count as labels, although they are no plain class numbers. ``wrappers``: the model has lost them"""
+    the targets count as labels, although they are no plain class numbers. ``pairs``: the loss gets other classes than
+    the outputs and labels show. ``wrappers``: the model is saved without them. ``kept wrappers``: it trains
+    with them"""
     unwraps: bool = field(default=True, repr=False)
-    """false for a stored run whose model has kept the wrapper of ``torch.compile`` or ``DataParallel``"""
+    """false for a stored run that saves its model with the wrapper of ``torch.compile`` or ``DataParallel``"""
+    shows_wrappers: bool = field(default=True, repr=False)
+    """false if even your own code gets the model without such a wrapper: in a stored run, or if workers divide it"""
+    wrapper_prefix: str = field(default="", repr=False)
+    """what the wrappers of the given model put before its names, if the saved names lack that"""
     codes_labels: bool = field(default=True, repr=False)
     """false for a stored run in which only plain class numbers were labels"""
+    scores_pairs: bool = field(default=True, repr=False)
+    """false for a stored run that scores the labels in the data, whatever its loss gets and however soft they are"""
     study_target: float | None = field(default=None, repr=False)
     """the target of the study that trains the task, which may decide its default metric"""
     syncs_norms: bool = field(default=True, repr=False)
@@ -425,6 +435,15 @@ class Task:
         while isinstance(make, partial) and hasattr(make, "__wrapped__"):
             make = make.__wrapped__
         return make
+
+    def name_in_model(self, name: str) -> str:
+        """Return the name that the run's model has for a layer or tensor, which you may name with or without prefix."""
+        plain = name.removeprefix(self.wrapper_prefix)
+        return self.wrapper_prefix + plain if "kept wrappers" in self.corrected else plain
+
+    def saved_part(self, model: nn.Module) -> nn.Module:
+        """Return the part of the run's model whose ``state_dict`` the run saves: that inside any wrappers."""
+        return inner_model(model) if self.wrapper_prefix else model
 
     def _repr_pretty_(self, printer: Any, cycle: bool) -> None:
         """What a notebook shows, instead of all the samples."""

@@ -1,7 +1,9 @@
-"""Takes the wrappers of ``torch.compile`` and ``DataParallel`` off a model, so that all else sees the user's own."""
+"""The wrappers of ``torch.compile`` and ``DataParallel``. A run saves the model inside them, without their prefixes.
+
+Your own code sees the model as you gave it. If there is no such code, the run takes the wrappers off.
+"""
 
 from collections.abc import Callable
-from copy import copy
 from typing import Any, Self
 
 from torch import nn
@@ -32,17 +34,13 @@ class _Compiler:
 
 
 def _layers_of_wrapping(model: nn.Module) -> list[nn.Module]:
-    """Return the wrappers from the outside, and last the model. A wrapper with hooks counts as part of the model."""
+    """Return the wrappers from the outside, and last the model."""
     children = getattr(model, "_modules", {})
     if "_orig_mod" in children and "dynamo_ctx" in vars(model):
-        inner = children["_orig_mod"]
-    elif getattr(type(model), "forward", None) in _PARALLEL:
-        inner = children["module"]
-    else:
-        return [model]
-    if model._forward_hooks or model._forward_pre_hooks or model._backward_hooks:
-        return [model]
-    return [model, *_layers_of_wrapping(inner)]
+        return [model, *_layers_of_wrapping(children["_orig_mod"])]
+    if getattr(type(model), "forward", None) in _PARALLEL:
+        return [model, *_layers_of_wrapping(children["module"])]
+    return [model]
 
 
 def inner_model(model: nn.Module) -> nn.Module:
@@ -50,10 +48,30 @@ def inner_model(model: nn.Module) -> nn.Module:
     return _layers_of_wrapping(model)[-1]
 
 
+def prefix_of(model: nn.Module) -> str:
+    """Return what the wrappers of a model put before its names; empty if it has none."""
+    *wrappers, _ = _layers_of_wrapping(model)
+    return "".join("_orig_mod." if "dynamo_ctx" in vars(wrapper) else "module." for wrapper in wrappers)
+
+
+def has_own_wrapper(model: nn.Module) -> bool:
+    """Whether a wrapper has hooks, which must go on working."""
+    *wrappers, _ = _layers_of_wrapping(model)
+    return any(wrapper._forward_hooks or wrapper._forward_pre_hooks or wrapper._backward_hooks for wrapper in wrappers)
+
+
+def on_one_device(model: nn.Module) -> nn.Module:
+    """Return the model, whose ``DataParallel`` now only passes a batch on. The run chooses each worker's device."""
+    for wrapper in _layers_of_wrapping(model):
+        if isinstance(wrapper, nn.DataParallel):
+            wrapper.device_ids = []
+    return model
+
+
 def unwrapped(model: nn.Module, *, keeps_names: bool = False) -> nn.Module:
     """Return the model inside any wrappers. It stays compiled.
 
-    With ``keeps_names``, it has itself as ``module`` or ``_orig_mod``, for code that was written for the wrappers.
+    With ``keeps_names``, it has itself as ``module`` or ``_orig_mod``, which the code of a stored run may expect.
     """
     *wrappers, inner = _layers_of_wrapping(model)
     for wrapper in wrappers:
@@ -63,20 +81,6 @@ def unwrapped(model: nn.Module, *, keeps_names: bool = False) -> nn.Module:
             if not hasattr(inner, name):
                 vars(inner)[name] = inner
     return compiled_again(inner)
-
-
-def unwrapped_with_names(model: nn.Module) -> nn.Module:
-    """Return the `unwrapped` model to evaluate, with a twin that shares its layers as ``module`` or ``_orig_mod``.
-
-    The model itself would not do there, because libraries follow these attributes until there is none.
-    """
-    *wrappers, _ = _layers_of_wrapping(model)
-    outer = unwrapped(model)
-    for name in (name for wrapper in reversed(wrappers) for name in wrapper._modules):
-        if not hasattr(outer, name):
-            inner, outer = outer.eval(), compiled_again(copy(outer))
-            vars(outer)[name] = inner
-    return outer
 
 
 def compiled_again(model: nn.Module) -> nn.Module:

@@ -65,7 +65,10 @@ def check_task(experiment: Experiment) -> None:
         raise UserError(f"{task.name} has a loss of its own: remove the options that begin with --loss")
     if task.classes:
         return
-    lack, advice = f"{task.name} has none", "use iid. If its targets are class numbers from 0, give the task classes="
+    lack, advice = (
+        f"{task.name} has none",
+        "use iid. If its targets are class numbers from 0 or other labels, give the task classes=",
+    )
     if task.coding.is_multi_label:
         lack = f"a sample of {task.name} can have several labels"
         advice = "use iid, or give the task groups= and use the partition groups"

@@ -295,7 +295,7 @@ class Evaluator:
             loss_sums=given.loss_of_samples,
             right=given.right,
             samples=given.samples,
+            classified=given.classified,
             trained=trained,
             own={rank: (client.loss_of_samples, client.right) for rank, client in own.items()},
-            has_classes=bool(evaluation.confusion.size),
         )

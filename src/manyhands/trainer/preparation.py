@@ -5,7 +5,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from pkgutil import resolve_name
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import torch
 
@@ -30,6 +30,7 @@ from manyhands.trainer.backend import backend_of
 from manyhands.trainer.earlier_runs import generation_of
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.overrides import ResumeOverrides
+from manyhands.trainer.own_strategy import runs_own_code
 from manyhands.trainer.placement import holds_shares
 from manyhands.trainer.pretrained import with_pretrained_weights
 from manyhands.trainer.record_privacy import record_privacy
@@ -87,7 +88,7 @@ def prepare_as(
     equivalence_checks.check_loss_mean(specification)
 
     with paged(holds_shares(specification) and not is_dry_run):
-        factory = model_factory_of(task)
+        factory = model_factory_for(specification, task)
         if is_paging():
             check_scratch_space(factory.outline, specification.nodes, has_adapters=specification.lora is not None)
         task = _profiled(factory, specification, predicts=is_dry_run)
@@ -108,6 +109,8 @@ class _ProfiledTask(NamedTuple):
     task: Task
     only_seed: int | None
     """the seed for which its model was loaded; None if it works for all"""
+    view: str
+    """the `_view_of_model` for which it was made"""
 
 
 class Preparations:
@@ -152,13 +155,31 @@ class Preparations:
         data = run.samples, run.test_samples, run.validation, run.augment, run.partition.assigning.by_class
         adapters = run.lora and (run.lora, run.strategy.averages_gradients)
         key = *data, run.batch_size, adapters, run.pretrained, run.loss_mean, backend_of(run.cluster).starts_processes
-        if key in self._known and self._known[key].only_seed in (None, run.seed):
-            return self._known[key].task
-        factory = model_factory_of(_with_data(self.task, run))
+        known, view = self._known.get(key), _view_of_model(run)
+        suits_strategy = known and (known.view == view or not known.task.wrapper_prefix)
+        if known and suits_strategy and known.only_seed in (None, run.seed):
+            return known.task
+        factory = model_factory_for(run, _with_data(self.task, run))
         task = _profiled(factory, run, predicts=False)
         if self._keeps_loaded or not factory.loads:
-            self._known[key] = _ProfiledTask(task, only_seed=run.seed if factory.loads else None)
+            self._known[key] = _ProfiledTask(task, run.seed if factory.loads else None, view)
         return task
+
+
+def _view_of_model(specification: Specification) -> Literal["parts", "own", "built in"]:
+    """Return who gets the model: workers that cut it into parts, a strategy of your own, or a built-in one."""
+    strategy, mesh = specification.strategy, specification.mesh
+    if traits_of(strategy).divided_axis or (mesh and mesh.holders > 1):
+        return "parts"
+    return "own" if runs_own_code(strategy) else "built in"
+
+
+def model_factory_for(specification: Specification, task: Task) -> ModelFactory:
+    """Return the factory of a run. Its models keep their wrappers for your code, unless they are cut into parts."""
+    view = _view_of_model(specification)
+    if view == "parts":
+        task = replace(task, shows_wrappers=False)
+    return model_factory_of(task, has_own_strategy=view == "own")
 
 
 def _profiled(factory: ModelFactory, specification: Specification, *, predicts: bool) -> Task:

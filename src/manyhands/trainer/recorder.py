@@ -55,8 +55,8 @@ class Clients:
     """by rank: mean training loss of the clients that trained"""
     own: Mapping[int, tuple[float, int]]
     """by rank: the same sums for the client's weights after its local steps, if it still has them"""
-    has_classes: bool = True
-    """whether the samples have classes, so that there is an accuracy"""
+    classified: np.ndarray
+    """int64 [clients]: number of test samples that count for the accuracy, because they have a class"""
 
     def row(self, completed: int) -> dict[str, Any]:
         """The row of ``clients.jsonl``, with null for means over no samples.
@@ -65,14 +65,14 @@ class Clients:
         per client in ``ranks``.
         """
         ranks, samples = sorted(self.trained), self.samples.tolist()
-        classified = samples if self.has_classes else [0] * len(samples)
-        own = [(*self.own.get(rank, (0.0, 0)), samples[rank] if rank in self.own else 0) for rank in ranks]
+        classified = self.classified.tolist()
+        own = self.own
         return {
             "completed": completed,
             "ranks": ranks,
             "train_loss": [_short(self.trained[rank]) for rank in ranks],
-            "own_loss": [_short(_mean(loss, count)) for loss, _, count in own],
-            "own_accuracy": [_short(_mean(right, count * self.has_classes)) for _, right, count in own],
+            "own_loss": [_short(_mean(own[rank][0], samples[rank])) if rank in own else None for rank in ranks],
+            "own_accuracy": [_short(_mean(own[rank][1], classified[rank])) if rank in own else None for rank in ranks],
             "loss": [_short(_mean(*pair)) for pair in zip(self.loss_sums.tolist(), samples, strict=True)],
             "accuracy": [_short(_mean(*pair)) for pair in zip(self.right.tolist(), classified, strict=True)],
         }
@@ -85,9 +85,9 @@ class Clients:
         difference from the run's model on the same samples (Wang et al. 2019, Federated Evaluation of On-device
         Personalization, https://arxiv.org/abs/1910.10252).
         """
-        pairs = zip(self.right.tolist(), self.samples.tolist(), strict=True)
-        accuracies = [right / count for right, count in pairs if count and self.has_classes]
-        tested = sum(int(self.samples[rank]) for rank in self.own) * self.has_classes
+        pairs = zip(self.right.tolist(), self.classified.tolist(), strict=True)
+        accuracies = [right / count for right, count in pairs if count]
+        tested = sum(int(self.classified[rank]) for rank in self.own)
         own = sum(right for _, right in self.own.values())
         given = sum(int(self.right[rank]) for rank in self.own)
         return {

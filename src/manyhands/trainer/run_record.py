@@ -75,6 +75,8 @@ def describe_run(runtime: Runtime, fingerprint: Json, backend_entries: Json, pat
         record["pretrained_digest"] = digest_of_weights(Path(specification.pretrained))
         record["facts"] = _with_earlier_privacy(record, specification)
         record["warnings"] += pretrained_warnings(experiment, record)
+    if experiment.task.traits and experiment.task.traits.selects_by_loss:
+        record["has_default_metrics"] = True
     if late_statistics := beginning.statistics:
         record["late_statistics"] = list(late_statistics)
     is_in_files = all(name.endswith(".py") or " " in name for name in fingerprint["files"])  # and not in a notebook

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import MISSING, dataclass, field, fields, is_dataclass, replace
 from math import ceil
+from os.path import expanduser
 from pathlib import Path
 from types import NoneType
 from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args
@@ -281,6 +282,8 @@ class Specification(Training, Variables):
 
     def __post_init__(self) -> None:
         accept_fields(self, "--")
+        if self.pretrained.startswith("~"):
+            object.__setattr__(self, "pretrained", expanduser(self.pretrained))
         if self.workers is None:
             default = 1 if self.strategy.name == "single" else self.cluster.default_workers
             if self.mesh:

@@ -12,18 +12,17 @@ from manyhands.learner.inspection.models import borrowed
 from manyhands.learner.precision import FP32
 from manyhands.tasks.task import Guess, Task
 from manyhands.utils import seeds
-from manyhands.utils.measures import LOSS
+from manyhands.utils.measures import LOSS, is_a_loss
 
 TESTED = 256
 """the most test samples from which the loss of the untrained model is estimated"""
 
 
 def with_metric_for(target: float | None, task: Task) -> Task:
-    """Return the profiled task with the loss as its metric, unless an untrained model already has such a loss."""
+    """Return the profiled task with the loss as its metric, if the ``target`` `is_a_loss`."""
     if target is None or not (task.traits and task.traits.coding and isinstance(task.metrics, Guess)):
         return task
-    loss = _untrained_loss(task)
-    if loss is None or loss <= target:
+    if not (task.traits.has_test_loss and is_a_loss(target, _untrained_loss(task))):
         return task
     note = (
         f"the target {target:g} is taken as a loss. To say what you mean, give the task metrics=ACCURACY or "

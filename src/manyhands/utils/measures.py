@@ -51,6 +51,11 @@ LOSS = Measure(name="loss", higher_is_better=False)
 """the mean loss, without label smoothing"""
 
 
+def is_a_loss(target: float, untrained_loss: float | None) -> bool:
+    """Whether a target means a loss and no accuracy: it cannot be a share, or the untrained model's loss is higher."""
+    return not 0 < target <= 1 or (untrained_loss is not None and untrained_loss > target)
+
+
 def primary_metric_of(record: Json) -> Measure:
     """The primary metric of a run, by which runs are compared: the first one in its ``run.json``."""
     metrics = record.get("metrics")

@@ -1,25 +1,28 @@
-"""Finds the `LabelCoding` of a task whose labels are not simply class numbers for a row of logits.
+"""Finds what the accuracy of a task compares, and the `LabelCoding` of labels that are no plain class numbers.
 
-The loss shows what the outputs mean. A table describes the losses of torch. Any other is tried with made-up outputs.
+A run scores the outputs and targets that torch's loss has got, if these targets are hard labels. With any other loss,
+or other targets, the user must say that there are classes.
 """
 
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
-from math import isfinite
-from typing import Any
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
 from manyhands.learner.counting import uncompiled
 from manyhands.learner.evaluation_step import EvaluationStep
-from manyhands.learner.inspection.loss_fit import LossCall, LossWatch, is_from_sigmoid
+from manyhands.learner.inspection.loss_fit import is_from_sigmoid
 from manyhands.learner.inspection.models import device_of
-from manyhands.learner.inspection.testing import loss_with_outputs, rewards_classes
-from manyhands.learner.step import logits_of, outputs_of
-from manyhands.learner.torch_losses import CLASS, YES_OR_NO, Values
-from manyhands.tasks.batches import on_device, targets_of, tensors_in
-from manyhands.tasks.labels import LOGIT, PROBABILITY, LabelCoding, are_distributions, has_one_number
+from manyhands.learner.inspection.testing import StepFindings, loss_with_outputs, repeated
+from manyhands.learner.loss_calls import LossPair
+from manyhands.learner.step import StepOutput, logits_of, outputs_of
+from manyhands.learner.torch_losses import CLASS, Values
+from manyhands.tasks.batches import are_classes, on_device, targets_of, tensors_in
+from manyhands.tasks.labels import LOGIT, PROBABILITY, LabelCoding, ScoredCall
 from manyhands.tasks.profile import EXAMPLES
 from manyhands.tasks.sources import Source
 from manyhands.tasks.task import Guess, Task
@@ -27,11 +30,70 @@ from manyhands.utils import seeds
 from manyhands.utils.measures import ACCURACY
 from manyhands.utils.system.tensors import evaluation_mode
 
+DISTINCT_TARGETS, ITEMS = 16, 64
+"""the test samples that show whether a loss gets hard labels: one for each target in memory, or items of a Dataset"""
 
-def find_coding(step: EvaluationStep, module: nn.Module) -> LabelCoding | None:
-    """Return the coding with which the outputs of a step predict its targets; None if they do not classify."""
+
+# ---- plain class numbers
+
+
+def with_pair_of_loss(
+    step: EvaluationStep, module: nn.Module, tested: StepFindings
+) -> tuple[StepFindings, ScoredCall | None]:
+    """Return findings with what the loss has got, and its call, if that is not just the outputs and class numbers."""
+    outcome, logits = tested.outcome, logits_of(tested.outcome.outputs)
+    if not (isinstance(logits, Tensor) and logits.dim() == 2 and are_classes(outcome.targets)):
+        return tested, None
+    pairs = {
+        number: pair
+        for number, pair in enumerate(outcome.pairs)
+        if pair.decides == CLASS and are_classes(pair.targets) and pair.width and len(pair.outputs) <= tested.samples
+    }
+    # A step says itself what it predicts, and a model with several outputs may have a loss for each.
+    may_change_outputs = len(outcome.pairs) == 1 and not outcome.own and logits is outcome.outputs
+    numbers = [number for number, pair in pairs.items() if may_change_outputs or _are_same(pair.outputs, logits)]
+    if len(numbers) != 1:
+        return tested, None
+
+    pair = pairs[number := numbers[0]]
+    is_unchanged = pair.outputs is logits and pair.targets is outcome.targets
+    if outcome.own:
+        is_unchanged = _are_same(pair.targets, outcome.targets)
+    if is_unchanged and not 0 <= pair.ignored < pair.width:
+        return tested, None
+    if may_change_outputs and _has_a_class_for_each_sample(step, module, tested.samples, pair):
+        return tested._replace(compares_samples=True), None
+    if pair.width != logits.shape[1]:
+        tested = tested._replace(outcome=outcome._replace(outputs=logits.new_zeros(len(logits), pair.width)))
+    return tested, ScoredCall(number, LabelCoding(outputs=pair.width))
+
+
+def _has_a_class_for_each_sample(step: EvaluationStep, module: nn.Module, samples: int, pair: LossPair) -> bool:
+    """Whether the only loss gets more classes in a larger batch, as a contrastive one does."""
+    if pair.width == len(pair.outputs) == samples:
+        with suppress(Exception), evaluation_mode(module), torch.no_grad():  # the loss need not take a larger batch
+            return repeated(step, module, samples, 2).pairs[0].width != pair.width
+    return False
+
+
+# ---- other labels
+
+
+class Scoring(NamedTuple):
+    """How a task with such labels is scored."""
+
+    coding: LabelCoding
+    """of the step's outputs, and of the labels in the data"""
+    call: ScoredCall | None = None
+    """None if the run scores those, because it sees no loss of torch"""
+    converts_labels: bool = False
+    """whether the loss gets other classes than the ``coding`` finds in the data"""
+
+
+def find_scoring(step: EvaluationStep, module: nn.Module) -> Scoring | None:
+    """Return how the outputs of a step predict its targets; None if they do not classify, or we cannot see that."""
     with suppress(Exception), evaluation_mode(module), uncompiled():  # the step has passed its trial with fewer samples
-        return _Search(step, module).coding()
+        return _Search(step, module).scoring()
     return None
 
 
@@ -44,111 +106,155 @@ def known_targets(task: Task) -> list[Any]:
 
 
 class _Search:
-    """Watches one step in evaluation mode."""
+    """Watches steps on test samples, in evaluation mode."""
 
     def __init__(self, step: EvaluationStep, module: nn.Module) -> None:
         self._step, self._module, self._task = step, module, step.task
         task, self._batch = step.task, step.task.test_example(EXAMPLES)
-        with seeds.seeded(0), outputs_of(module, look=True) as returned, LossWatch() as watch:
-            outcome = step(module, on_device(task.test_example(EXAMPLES), device_of(module)))
-        self._outputs, self._targets = logits_of(outcome.outputs), outcome.targets
-        self._model_outputs = returned[0] if len(returned) == 1 else None
-        self._calls = watch.calls
+        self._samples = min(EXAMPLES, task.batch_size_of("test") or EXAMPLES)
+        with seeds.seeded(0), outputs_of(module, look=True) as self._returned:
+            self._outcome = step(module, on_device(task.test_example(EXAMPLES), device_of(module)))
+        self._outputs, self._targets = logits_of(self._outcome.outputs), self._outcome.targets
         self._chosen = 0 if isinstance(task.classes, Guess) else len(task.classes)
-        self._is_asked = bool(self._chosen) or (ACCURACY in task.metrics and not isinstance(task.metrics, Guess))
+        wants_accuracy = ACCURACY in task.metrics and not isinstance(task.metrics, Guess)
+        self._is_asked = bool(self._chosen) or wants_accuracy or not task.scores_pairs
         self._labels = [targets for targets in known_targets(task) if isinstance(targets, Tensor)]
         if not (self._labels or self._targets.is_meta):  # a step takes them from somewhere else in the batch
             self._labels = [self._targets.detach()]
 
-    def coding(self) -> LabelCoding | None:
+    def scoring(self) -> Scoring | None:
         outputs, targets = self._outputs, self._targets
-        samples = min(EXAMPLES, self._task.batch_size_of("test") or EXAMPLES)
-        if not (outputs.is_floating_point() and outputs.dim() in (1, 2) and len(outputs) == len(targets) == samples):
+        has_rows = outputs.dim() in (1, 2) and len(outputs) == len(targets) == self._samples
+        if not (outputs.is_floating_point() and has_rows):
             return None
         width = outputs.shape[1] if outputs.dim() == 2 else 1
-        coding = self._of_classes(width) if width > 1 else None
-        coding = coding or self._of_decisions(width)
-        if coding is None or self._chosen not in (0, coding.classes):
+        scoring = self._of_loss(width)
+        if scoring is None and self._is_asked:
+            scoring = self._as_stated(width)
+        if scoring is None or self._chosen not in (0, scoring.coding.classes):
             return None
-        return coding if self._is_asked or self._are_labels_of_batch(coding) else None
+        return scoring if self._task.scores_pairs else Scoring(scoring.coding)
 
-    def _describes_all(self, coding: LabelCoding) -> bool:
-        compared = [] if self._targets.is_meta else [self._targets]
-        return all(map(coding.describes, [*self._labels, *compared]))
-
-    def _of_classes(self, width: int) -> LabelCoding | None:
-        """Return the coding in which the highest output wins, if that is what the task does."""
-        coding, decisions = LabelCoding(outputs=width), {call.loss.decides for call in self._calls}
-        if not self._describes_all(coding):
+    def _of_loss(self, width: int) -> Scoring | None:
+        """Return the scoring of what torch's loss gets, if that are hard labels or the user has asked for it."""
+        if (number := self._number_of_call(width)) is None:
             return None
-        if YES_OR_NO in decisions and not has_one_number(self._targets):
-            are_all_known = all(part.all_targets() is not None for part in (self._task.train, self._task.test))
-            return coding if are_all_known else None  # other items may have several labels
-        if self._is_asked or CLASS in decisions:
-            return coding
-        is_plausible = not self._calls and self._task.test_step is None
-        return coding if is_plausible and rewards_classes(self._step, self._module, coding) else None
-
-    def _of_decisions(self, width: int) -> LabelCoding | None:
-        """Return the coding in which each output says yes or no, if that is what the task does."""
-        candidates = (LabelCoding(outputs=width, threshold=LOGIT, no=no) for no in (0.0, -1.0))
-        if (coding := next(filter(self._describes_all, candidates), None)) is None:
+        pair = self._outcome.pairs[number]
+        call = ScoredCall(number, self._coding_of(pair))
+        if (coding := self._for_step(pair, call.coding)) is None:
             return None
-        are_soft = any(((labels != coding.no) & (labels != 1)).any() for labels in self._labels)
-        is_one_choice = all(map(are_distributions, self._labels))
-        if coding.is_multi_label and are_soft and not (self._is_asked or is_one_choice):  # such as pixels
+        if self._outputs.is_meta:
+            are_hard = all(map(coding.are_hard, self._labels[-1:]))
+            return Scoring(coding, call) if are_hard or self._is_asked else None
+
+        seen, converts_labels = set[int](), False
+        for outcome in self._varied_outcomes():
+            true, _ = (compared := outcome.pairs[number]).classes(call.coding)
+            if not (self._is_asked or compared.has_hard_labels(call.coding)):
+                return None
+            seen.update(true[true >= 0].tolist())
+            labels = coding.classes_of(outcome.targets)
+            converts_labels |= labels.shape != true.shape or not labels[true >= 0].equal(true[true >= 0])
+        if coding.is_multi_label and (converts_labels or self._is_autoencoder):  # its metrics get the step's targets
             return None
-        for call in self._calls:
-            if (self._is_asked or call.loss.decides == YES_OR_NO) and (found := self._from_call(call, coding)):
-                return found
-        has_decisions = any(call.loss.decides == YES_OR_NO for call in self._calls)  # of scaled logits, for example
-        is_open = self._is_asked or has_decisions or not (self._calls or are_soft)
-        return self._from_made_up_outputs(coding) if is_open else None
+        is_constant = len(seen) < 2 and (converts_labels or not self._are_targets_of_batch(coding))  # as in a GAN
+        return None if is_constant and not self._is_asked else Scoring(coding, call, converts_labels)
 
-    def _from_call(self, call: LossCall, coding: LabelCoding) -> LabelCoding | None:
-        takes_logits = call.loss.outputs == Values.LOGITS and not is_from_sigmoid(call.outputs)
-        return self._relative_to(call.outputs, replace(coding, threshold=LOGIT if takes_logits else coding.middle))
+    def _number_of_call(self, width: int) -> int | None:
+        """Return the place of the only loss that decides, or else of the only one that gets the step's outputs."""
+        pairs = self._outcome.pairs
+        numbers = [
+            number for number, pair in enumerate(pairs) if pair.width == width and len(pair.outputs) <= self._samples
+        ]
+        if len(pairs) > 1:
+            forms = self._outputs, self._outputs.sigmoid()
+            numbers = [number for number in numbers if any(_are_same(pairs[number].outputs, form) for form in forms)]
+        return numbers[0] if len(numbers) == 1 else None
 
-    def _relative_to(self, values: Tensor, coding: LabelCoding) -> LabelCoding | None:
-        """Translate the coding of some ``values`` into that of the step's outputs. A sigmoid may lie between them."""
-        if _are_same(values, self._outputs):
-            return coding
-        if _are_same(values, self._outputs.sigmoid()):
-            return replace(coding, threshold=LOGIT)
-        return replace(coding, threshold=PROBABILITY) if _are_same(values.sigmoid(), self._outputs) else None
+    def _coding_of(self, pair: LossPair) -> LabelCoding:
+        by_highest_output = LabelCoding(outputs=pair.width)
+        if pair.decides == CLASS:
+            return by_highest_output
+        are_all_known = all(part.all_targets() is not None for part in (self._task.train, self._task.test))
+        if pair.width > 1 and are_all_known and self._describes_labels(by_highest_output):  # each sample has one label
+            return by_highest_output
+        takes_logits = pair.takes == Values.LOGITS and not is_from_sigmoid(pair.outputs)
+        return replace(by_highest_output, threshold=LOGIT if takes_logits else PROBABILITY, no=pair.no)
 
-    def _from_made_up_outputs(self, coding: LabelCoding) -> LabelCoding | None:
-        """Tell logits from probabilities by how the loss changes if the model is more certain."""
-        if self._model_outputs is None:
-            return None
-        returned: Tensor = self._model_outputs
-        says_yes = coding.classes_of(targets_of(self._batch)).view_as(returned).bool().to(returned.device)
+    def _for_step(self, pair: LossPair, coding: LabelCoding) -> LabelCoding | None:
+        """Translate the coding of a pair into that of the step's outputs and the labels in the data."""
+        if coding.threshold is None:
+            return coding if coding.outputs > 1 and self._describes_labels(coding) else None
+        outputs = self._outputs
+        if _are_same(pair.outputs, outputs):
+            return self._yes_or_no(coding.outputs, coding.threshold)
+        if _are_same(pair.outputs.sigmoid(), outputs):
+            return self._yes_or_no(coding.outputs, PROBABILITY)
+        is_scaled_logit = _are_same(pair.outputs > coding.threshold, outputs > LOGIT) and not is_from_sigmoid(outputs)
+        return self._yes_or_no(coding.outputs, LOGIT) if is_scaled_logit else None
 
-        def loss(yes: float, no: float) -> float:
-            with suppress(Exception):  # a loss of probabilities need not take other numbers
-                value = loss_with_outputs(self._step, self._module, torch.where(says_yes, yes, no).to(returned.dtype))
-                return value if isfinite(value) else torch.nan
-            return torch.nan
+    def _yes_or_no(self, width: int, threshold: float) -> LabelCoding | None:
+        """Return the coding with this threshold, if the labels in the data are 0 and 1, or -1 and 1."""
+        candidates = (LabelCoding(outputs=width, threshold=threshold, no=no) for no in (0.0, -1.0))
+        return next(filter(self._describes_labels, candidates), None)
 
-        is_logarithmic = loss(1e-4, 1 - 1e-4) > 1.5 * loss(1e-2, 1 - 1e-2) > 0  # only true for probabilities
-        may_be_logits = not (is_logarithmic or is_from_sigmoid(returned))
-        if may_be_logits and loss(4, -4) < loss(0.5, -0.5) < loss(-0.5, 0.5) < loss(-4, 4):
-            return self._relative_to(returned, coding)
-        if loss(0.9, 0.1) < loss(0.1, 0.9) and (is_logarithmic or self._is_asked):
-            return self._relative_to(returned, replace(coding, threshold=coding.middle))
-        return None
+    def _describes_labels(self, coding: LabelCoding) -> bool:
+        return all(map(coding.describes, self._labels))
 
-    def _are_labels_of_batch(self, coding: LabelCoding) -> bool:
-        """Whether the step compares with labels from its batch, unlike that of a GAN or an autoencoder."""
-        if self._targets.is_meta:
-            return True
+    def _varied_outcomes(self) -> Iterator[StepOutput]:
+        """Yield the outcomes of small batches, whose targets differ as much as possible."""
+        task, places = self._task, _varied_places(self._task.test)
+        places = np.resize(places, -(-len(places) // self._samples) * self._samples)  # a step may need whole batches
+        for part in places.reshape(-1, self._samples):
+            batch = on_device(task.unpack(task.test.read(part, 0)), device_of(self._module))
+            with seeds.seeded(0):
+                yield self._step(self._module, batch)
+
+    @property
+    def _is_autoencoder(self) -> bool:
         first, *others = tensors_in(self._batch)
-        if coding.is_multi_label and first is not targets_of(self._batch) and _are_same(first, self._targets):
-            return False
+        return bool(others) and first is not targets_of(self._batch) and _are_same(first, self._targets)
+
+    def _are_targets_of_batch(self, coding: LabelCoding) -> bool:
         compared = coding.classes_of(self._targets).cpu()
-        return any(
-            coding.describes(part) and coding.classes_of(part).cpu().equal(compared) for part in (first, *others)
-        )
+        parts = filter(coding.describes, tensors_in(self._batch))
+        return any(coding.classes_of(part).cpu().equal(compared) for part in parts)
+
+    def _as_stated(self, width: int) -> Scoring | None:
+        """Return the scoring of the step's own outputs and targets, for a user who has said that these are classes."""
+        coding: LabelCoding | None = LabelCoding(outputs=width)
+        if not (coding and width > 1 and self._describes_labels(coding)):
+            coding = self._yes_or_no(width, LOGIT)
+        if coding is None or not (self._targets.is_meta or coding.describes(self._targets)):
+            return None
+        if coding.threshold is not None and not self._gets_logits(coding):
+            coding = replace(coding, threshold=PROBABILITY if is_from_sigmoid(self._outputs) else coding.middle)
+        return Scoring(coding)
+
+    def _gets_logits(self, coding: LabelCoding) -> bool:
+        """Whether the loss prefers outputs far beyond the labels to the labels themselves, as one of logits does."""
+        if is_from_sigmoid(self._outputs):
+            return False
+        if self._outputs.is_meta or len(self._returned) != 1 or not _are_same(self._returned[0], self._outputs):
+            return True
+        says_yes = coding.classes_of(self._targets).view_as(self._returned[0]).to(self._outputs.dtype)
+        with suppress(Exception):  # a loss of probabilities need not take other numbers
+            beyond, at = (loss_with_outputs(self._step, self._module, one) for one in (8 * says_yes - 4, says_yes))
+            return beyond < at
+        return False
+
+
+def _varied_places(samples: Source) -> np.ndarray:
+    """Return the positions of samples with different targets, or of some items from all over a Dataset."""
+    if (targets := samples.all_targets()) is None:
+        return _spread(np.arange(len(samples)), ITEMS)
+    rows = targets.float().reshape(len(targets), -1).cpu().numpy()
+    keys = rows @ np.arange(1, rows.shape[1] + 1)
+    return _spread(np.unique(keys, return_index=True)[1], DISTINCT_TARGETS)
+
+
+def _spread(places: np.ndarray, most: int) -> np.ndarray:
+    return places[np.linspace(0, len(places) - 1, min(most, len(places))).astype(np.int64)]
 
 
 def _are_same(one: Tensor, other: Tensor) -> bool:

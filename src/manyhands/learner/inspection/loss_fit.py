@@ -187,7 +187,7 @@ def is_from_sigmoid(tensor: Tensor) -> bool:
     node = _before_reshaping(tensor.grad_fn)
     if node is not None and _name(node).startswith("Clamp"):
         node = _before_reshaping(node.next_functions[0][0])
-    return _name(node) == "Sigmoid"
+    return _name(node) in ("Sigmoid", "Hardsigmoid")
 
 
 def _is_from_linear_layer(tensor: Tensor) -> bool:

@@ -22,8 +22,8 @@ from manyhands.learner.synced_norm import with_own_norms
 from manyhands.tasks.batches import describe
 from manyhands.tasks.keras_models import adapt, check_backend, is_keras_model
 from manyhands.tasks.shapes import copy_of, emptied, has_weights, on_meta
-from manyhands.tasks.task import Task
-from manyhands.tasks.wrappers import inner_model, unwrapped, without_prefixes
+from manyhands.tasks.task import Correction, Task
+from manyhands.tasks.wrappers import has_own_wrapper, inner_model, on_one_device, prefix_of, unwrapped
 from manyhands.utils import seeds
 from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import UserError
@@ -49,23 +49,21 @@ class ModelFactory(NamedTuple):
     """if its models are copies: the layers without tensors that they are copied from, each after its path"""
 
 
-def model_factory_of(task: Task) -> ModelFactory:
-    """Raises UserError if the task makes no model that can be trained."""
+def model_factory_of(task: Task, *, has_own_strategy: bool = False) -> ModelFactory:
+    """Raises UserError if the task makes no model that can be trained. A strategy of your own sees the model, too."""
     module = on_meta(task.model)
     loads = not isinstance(module, nn.Module)
     originals: tuple[tuple[str, nn.Module], ...] = ()
     if not isinstance(module, nn.Module) or has_weights(module):
         task = task.with_model(copy_of)  # it may return the same layers each time
         if isinstance(module, nn.Module):
-            layers = (inner_model(module) if task.unwraps else module).named_modules()
+            layers = (
+                inner_model(module) if _loses_wrappers(task, module, has_own_strategy) else module
+            ).named_modules()
             originals = tuple((path, layer) for path, layer in layers if not list(_tensors(layer)))
         module = copy_of(module) if isinstance(module, nn.Module) else build(task)
-    if task.unwraps and inner_model(module) is not module:
-        has_own_code = any(map(callable, (task.step, task.test_step, task.update, task.optimizer)))
-        unwrap = partial(unwrapped, keeps_names=has_own_code)
-        statistics = tuple(map(without_prefixes, task.statistics))
-        task = replace(task.with_model(unwrap), statistics=statistics, corrected=(*task.corrected, "wrappers"))
-        module = unwrap(module)
+    if inner_model(module) is not module:
+        task, module = _of_wrapped_model(task, module, has_own_strategy)
     if is_keras_model(module):
         task, module = adapt(task, module)
     elif any(map(is_keras_model, module.modules())):
@@ -83,6 +81,29 @@ def model_factory_of(task: Task) -> ModelFactory:
             )
     outline = copy_of(module, emptied) if has_weights(module) else module
     return ModelFactory(task.with_model(_training), outline, loads, originals)
+
+
+def _passes_model_on(task: Task) -> bool:
+    """Whether a function of the task gets the model."""
+    return any(map(callable, (task.step, task.test_step, task.update, task.optimizer)))
+
+
+def _loses_wrappers(task: Task, module: nn.Module, has_own_strategy: bool) -> bool:
+    """Whether the run takes the wrappers off, because no code of yours could miss them."""
+    is_seen = task.shows_wrappers and (has_own_strategy or _passes_model_on(task))
+    return task.unwraps and not has_own_wrapper(module) and (not is_seen or is_keras_model(inner_model(module)))
+
+
+def _of_wrapped_model(task: Task, module: nn.Module, has_own_strategy: bool) -> tuple[Task, nn.Module]:
+    """Return the task and the model, with or without their wrappers."""
+    change: Callable[[nn.Module], nn.Module] = on_one_device
+    if task.unwraps:
+        corrected: tuple[Correction, ...] = "wrappers", "kept wrappers"
+        if _loses_wrappers(task, module, has_own_strategy):
+            change, corrected = partial(unwrapped, keeps_names=_passes_model_on(task)), ("wrappers",)
+        task = replace(task, wrapper_prefix=prefix_of(module), corrected=(*task.corrected, *corrected))
+        task = replace(task, statistics=tuple(map(task.name_in_model, task.statistics)))
+    return task.with_model(change), change(module)
 
 
 def made_once(task: Task, seed: int) -> Task:

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.learner.evaluation_step import EvaluationStep, has_loss
-from manyhands.learner.inspection.labels import find_coding, known_targets
+from manyhands.learner.inspection.labels import Scoring, find_scoring, known_targets, with_pair_of_loss
 from manyhands.learner.inspection.loss_fit import NO_SECOND_SOFTMAX, gives_probabilities, loss_fit, watching_losses
 from manyhands.learner.inspection.model_factory import taking
 from manyhands.learner.inspection.models import device_of
@@ -89,13 +89,23 @@ def check_outputs(task: Task, module: nn.Module, samples: int) -> Task:
         traits = replace(traits, predicts_directly=True)
         tested = try_evaluation(EvaluationStep(replace(task, traits=traits), step.loss), module, samples)
         classes, classifies = _classes(task, tested._replace(outcome=tested.outcome._replace(own=True)))
-    coding = None
-    if not classifies and task.codes_labels and not (task.acting or tested.compares_samples):
-        traits, tested, coding = _with_coding(replace(task, traits=traits), step, module, tested)
+    coding = scored_call = None
+    if classifies and task.scores_pairs:
+        of_loss, scored_call = with_pair_of_loss(
+            EvaluationStep(replace(task, traits=traits), step.loss), module, tested
+        )
+        if scored_call or of_loss.compares_samples:
+            task = replace(task, corrected=(*task.corrected, "pairs"))
+            classes, classifies = _classes(task, of_loss._replace(outcome=of_loss.outcome._replace(own=True)))
+    elif not classifies and task.codes_labels and not (task.acting or tested.compares_samples):
+        traits, tested, scoring = _with_scoring(replace(task, traits=traits), step, module, tested)
+        coding, scored_call, converts_labels = scoring or (None, None, False)
         coded_classes = _coded_classes(task, coding)
         if coding or (coded_classes and not classes):
             task = replace(task, corrected=(*task.corrected, "labels"))
             classes, classifies = coded_classes, bool(coding and not coding.is_multi_label)
+        if converts_labels:
+            task = replace(task, corrected=(*task.corrected, "pairs"))
     direct = (
         is_flat(example)
         and not (outcome.own or task.update or has_column)
@@ -113,6 +123,7 @@ def check_outputs(task: Task, module: nn.Module, samples: int) -> Task:
         own_loss=outcome.own,
         classifies=classifies,
         coding=coding,
+        scored_call=scored_call,
         selects_by_loss=bool(coding) and isinstance(task.metrics, Guess) and has_loss(tested.outcome),
         loss_fit=fit,
         probabilities=gives_probabilities(task, trained),
@@ -140,20 +151,20 @@ def _with_flat_targets(task: Task) -> Task | None:
     return replace(replace(task, traits=None, **flat), traits=task.traits)  # without traits, it checks the targets
 
 
-def _with_coding(
+def _with_scoring(
     task: Task, step: TaskStep, module: nn.Module, tested: StepFindings
-) -> tuple[Traits, StepFindings, LabelCoding | None]:
+) -> tuple[Traits, StepFindings, Scoring | None]:
     """Look for a coding in what the step compares or, if it does not show that, in the outputs of the model."""
     assert task.traits
     outputs = logits_of(tested.outcome.outputs)
     if isinstance(outputs, Tensor):
-        coding = find_coding(EvaluationStep(task, step.loss), module) if outputs.dim() <= 2 else None
-        return task.traits, tested, coding
+        scoring = find_scoring(EvaluationStep(task, step.loss), module) if outputs.dim() <= 2 else None
+        return task.traits, tested, scoring
     if outputs is None and _may_hide_classes(task, tested):
         traits = replace(task.traits, predicts_directly=True)
         direct = EvaluationStep(replace(task, traits=traits), step.loss)
-        if coding := find_coding(direct, module):
-            return traits, try_evaluation(direct, module, tested.samples), coding
+        if scoring := find_scoring(direct, module):
+            return traits, try_evaluation(direct, module, tested.samples), scoring
     return task.traits, tested, None
 
 

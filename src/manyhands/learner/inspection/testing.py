@@ -15,7 +15,6 @@ from manyhands.learner.inspection.watch import global_generators
 from manyhands.learner.step import StepOutput, is_of_torch, logits_of, outputs_of
 from manyhands.tasks.batches import are_classes, describe, on_device, targets_of
 from manyhands.tasks.keras_models import AdaptedModel
-from manyhands.tasks.labels import LabelCoding
 from manyhands.tasks.profile import EXAMPLES
 from manyhands.utils import seeds
 from manyhands.utils.config.own_code import blaming
@@ -58,7 +57,7 @@ def try_evaluation(step: EvaluationStep, module: nn.Module, most: int) -> StepFi
             is_random = not outcome.loss.equal(step(module, on_device(example(samples), device_of(module))).loss)
         compares = _compares_samples(step, module, outcome, samples)
         has_own_loss = bool(task.test_step) and has_loss(outcome)
-        sums = has_own_loss and is_sum(lambda copies: _repeated(step, module, samples, copies).loss)
+        sums = has_own_loss and is_sum(lambda copies: repeated(step, module, samples, copies).loss)
         is_own = bool(task.step or task.test_step) or not (task.loss is None or is_of_torch(task.loss))
         is_open = is_own and not (task.batch_size_of("test") or is_random or task.acting)
         needs_size = is_open and (compares or _depends_on_batch(step, module, outcome, samples))
@@ -76,7 +75,7 @@ def try_evaluation(step: EvaluationStep, module: nn.Module, most: int) -> StepFi
     return StepFindings(outcome, samples, compares, sums, tuple(notes))
 
 
-def _repeated(step: EvaluationStep, module: nn.Module, samples: int, copies: int) -> StepOutput:
+def repeated(step: EvaluationStep, module: nn.Module, samples: int, copies: int) -> StepOutput:
     """The outcome for a batch with several copies of the first samples."""
     return _outcome(step, module, np.tile(np.arange(samples), copies))
 
@@ -91,7 +90,7 @@ def _compares_samples(step: EvaluationStep, module: nn.Module, outcome: StepOutp
     logits = logits_of(outcome.outputs)
     if outcome.own and isinstance(logits, Tensor) and logits.dim() == 2 and are_classes(outcome.targets):
         with suppress(Exception):  # the step need not take a larger batch
-            return bool(logits_of(_repeated(step, module, samples, 2).outputs).shape[1] != logits.shape[1])
+            return bool(logits_of(repeated(step, module, samples, 2).outputs).shape[1] != logits.shape[1])
     return False
 
 
@@ -102,7 +101,7 @@ def _depends_on_batch(step: EvaluationStep, module: nn.Module, outcome: StepOutp
     with suppress(Exception), torch.no_grad():  # the step need not take a single sample
         alone = [_outcome(step, module, np.array([place])) for place in range(samples)]
         losses, weights = [float(one.loss) for one in alone], [one.weight or 1 for one in alone]
-        together = float(_repeated(step, module, samples, 1).loss)
+        together = float(repeated(step, module, samples, 1).loss)
         is_steady = np.isclose(together, float(outcome.loss))  # otherwise it is random, or NaN
         expected = np.array([np.average(losses, weights=weights), sum(losses)])
         return bool(is_steady and (abs(expected - together) > 0.02 * abs(together) + 1e-6).all())
@@ -115,15 +114,15 @@ def loss_with_outputs(step: EvaluationStep, module: nn.Module, outputs: Tensor) 
         return float(step(module, on_device(step.task.test_example(EXAMPLES), device_of(module))).loss.detach())
 
 
-def rewards_classes(step: EvaluationStep, module: nn.Module, coding: LabelCoding | None = None) -> bool:
+def rewards_classes(step: EvaluationStep, module: nn.Module) -> bool:
     """Whether the outputs of the model are scores of classes: the loss is lowest if the target has the top score.
 
-    A loss for embeddings is the same for any order of the outputs. Without a ``coding``, targets are class numbers.
+    A loss for embeddings is the same for any order of the outputs. The targets must be plain class numbers.
     """
     task, loss_with = step.task, partial(loss_with_outputs, step, module)
     with suppress(Exception), evaluation_mode(module):  # the loss need not take other outputs
         batch = on_device(task.test_example(EXAMPLES), device_of(module))
-        targets = coding.classes_of(targets_of(batch)) if coding else targets_of(batch)
+        targets = targets_of(batch)
         if not are_classes(targets):
             return False
         with outputs_of(module, look=True) as outputs, seeds.seeded(0):

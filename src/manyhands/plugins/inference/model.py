@@ -35,7 +35,7 @@ from manyhands.tasks.schema import Schema, stored_schema
 from manyhands.tasks.spelling import listed
 from manyhands.tasks.task import Guess, Samples, Task, Traits
 from manyhands.tasks.transformers_library import library
-from manyhands.tasks.wrappers import unwrapped_with_names, without_prefixes
+from manyhands.tasks.wrappers import on_one_device, without_prefixes
 from manyhands.trainer.evaluating import final_state
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.keywords import explaining_keywords
@@ -73,9 +73,9 @@ def load_model(
     built_in = _described(path, description, schema) if description and not given else None
     own = given or built_in or _named(path, record, description, trust)
     module = build(own) if built_in else build_unshared(own)
-    module = adapt(own, module)[1] if is_keras_model(module) else unwrapped_with_names(module).cpu()
+    module = adapt(own, module)[1] if is_keras_model(module) else on_one_device(module).cpu()
     names = {without_prefixes(name): name for name in module.state_dict()}
-    if state.keys() != module.state_dict().keys():  # it was saved with its wrappers
+    if state.keys() != module.state_dict().keys():  # only one of them has wrappers
         state = {names.get(without_prefixes(name), name): tensor for name, tensor in state.items()}
     try:
         module.load_state_dict(state)
@@ -145,7 +145,7 @@ class TrainedModel:
     """What `load_model` returns."""
 
     module: nn.Module
-    """the PyTorch module, with the trained weights"""
+    """the PyTorch module, with the trained weights, and with the wrappers that the task gives it"""
     schema: Schema | None
     """how the columns of tabular data become inputs; None for other data"""
     folder: Path

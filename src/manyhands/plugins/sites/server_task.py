@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from manyhands.learner.inspection.model_factory import build, model_factory_of
+from manyhands.learner.inspection.model_factory import build
 from manyhands.learner.torch_optimizer import base_lr, optimizer_for
 from manyhands.plugins.sites.checks import check_specification
 from manyhands.plugins.sites.experiments import SitesExperiment, without_data
@@ -19,7 +19,7 @@ from manyhands.trainer import checks, equivalence_checks
 from manyhands.trainer.backend import backend_of
 from manyhands.trainer.earlier_runs import generation_of, run_of
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.preparation import with_task_defaults, with_trained_model
+from manyhands.trainer.preparation import model_factory_for, with_task_defaults, with_trained_model
 from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import UserError
 
@@ -72,7 +72,7 @@ def _prepare(specification: Specification, given: Task) -> Experiment:
     check_specification(specification)
     equivalence_checks.check_own_update(specification, given)
     equivalence_checks.check_loss_mean(specification)
-    task = with_trained_model(model_factory_of(without_data(given)), specification)
+    task = with_trained_model(model_factory_for(specification, without_data(given)), specification)
     lr = base_lr(optimizer_for(task, build(task))) if callable(task.optimizer) else None
     task = replace(task, traits=Traits(lr=lr))
     specification = replace(with_task_defaults(specification, task), evaluate_untrained=True)

@@ -1,0 +1,107 @@
+"""Checkpoints as people save them, for ``pretrained=``."""
+
+import argparse
+import datetime
+from collections import defaultdict, deque
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.optim.swa_utils import AveragedModel
+from unusual_programs import X, network, task, weights_of
+
+import manyhands as mh
+
+pytestmark = pytest.mark.slow
+
+MODEL = network()
+STATE = dict(MODEL.state_dict())
+OTHER = dict(network().state_dict())
+
+
+def prefixed(prefix, state=STATE):
+    return {prefix + name: tensor for name, tensor in state.items()}
+
+
+def adam():
+    optimizer = torch.optim.Adam((model := network()).parameters())
+    model(X).sum().backward()
+    optimizer.step()
+    return optimizer.state_dict()
+
+
+CHECKPOINTS = {
+    "options": lambda: {"model": STATE, "args": argparse.Namespace(lr=0.1, data=Path("data"), steps=range(3))},
+    "NumPy": lambda: {
+        "model": STATE,
+        "best": np.mean([0.9]),
+        "losses": np.ones(3),
+        "rng": np.random.RandomState(0).get_state(),
+    },
+    "logs": lambda: {
+        "model": STATE,
+        "log": defaultdict(list, a=[1]),
+        "last": deque([1]),
+        "at": datetime.date(2020, 1, 1),
+    },
+    "other tensors": lambda: {"model": STATE, "metrics": {"accuracy": torch.ones(())}, "rng": torch.get_rng_state()},
+    "optimizer": lambda: {"optimizer": adam(), "state": {"net": STATE}},
+    "two networks": lambda: {"critic": network(1).state_dict(), "actor": STATE},
+    "twice": lambda: {"model": STATE, "best": dict(STATE)},
+    "Lightning": lambda: {"state_dict": prefixed("model._orig_mod.") | {"criterion.weight": torch.ones(3)}},
+    "averaged": lambda: AveragedModel(MODEL).state_dict(),
+    "flat": lambda: STATE | {"epoch": 3, "step": torch.tensor(7)},
+}
+
+
+@pytest.mark.parametrize("name", CHECKPOINTS)
+def test_the_entry_that_fits_is_taken(name, train, tmp_path):
+    torch.save(CHECKPOINTS[name](), file := tmp_path / "checkpoint.pth")
+    torch.testing.assert_close(weights_of(train(pretrained=file, lr=1e-20)), STATE)
+
+
+def test_a_file_may_be_in_the_home_folder_and_lack_the_counter_of_batch_norm(train, tmp_path, monkeypatch):
+    def normalised():
+        return nn.Sequential(nn.BatchNorm1d(6), network())
+
+    state = {name: tensor for name, tensor in normalised().state_dict().items() if "num_batches" not in name}
+    torch.save(state, tmp_path / "old.pth")
+    for variable in ("HOME", "USERPROFILE"):
+        monkeypatch.setenv(variable, str(tmp_path))
+    run = train(task(normalised), pretrained="~/old.pth", lr=1e-20)
+    torch.testing.assert_close(weights_of(run)["1.0.weight"], state["1.0.weight"])
+
+
+@dataclass
+class Config:
+    rate: float = 0.1
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        ({"model": STATE, "config": Config()}, r"not safe to load its \S*Config"),
+        (STATE | prefixed("ema.", OTHER), "several sets of weights, such as 'its top level' and 'ema'"),
+        (STATE | {"0.weight": torch.ones(8, 6, dtype=torch.int8)}, "'0.weight' is int8"),
+    ],
+)
+def test_a_refusal_names_its_cause(content, message, train, tmp_path):
+    torch.save(content, file := tmp_path / "checkpoint.pth")
+    with pytest.raises(mh.UserError, match=message):
+        train(pretrained=file)
+
+
+def test_a_skipped_function_is_never_called(train, tmp_path):
+    class Writing:
+        def __reduce__(self):
+            return np.save, (str(tmp_path / "written.npy"), [1])
+
+    torch.save({"model": STATE, "more": Writing()}, file := tmp_path / "checkpoint.pth")
+    before = torch.serialization.get_safe_globals()
+    assert train(pretrained=file).finished
+    assert not (tmp_path / "written.npy").exists()
+    assert set(torch.serialization.get_safe_globals()) >= set(before)
+    assert "numpy.save" in torch.serialization.get_unsafe_globals_in_checkpoint(file)

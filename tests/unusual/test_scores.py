@@ -1,0 +1,149 @@
+"""Losses that convert, ignore or soften their labels. The accuracy is that of a plain computation, or there is none."""
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.nn.functional import binary_cross_entropy_with_logits as bce
+from unusual_programs import SPLIT, X, Y, network, specify, task, weights_of
+
+import manyhands as mh
+from manyhands.report.contents import Contents
+from manyhands.utils.measures import ACCURACY, LOSS
+
+pytestmark = pytest.mark.slow
+
+YES = (X[:, :1] > 0.6).float()
+PROTOTYPES = torch.randn(5, 3, generator=torch.Generator().manual_seed(1))
+RATES = torch.sigmoid(X[:, :1] - 2)
+RARE_RATES = torch.where(X[:, :1] > 1, RATES, 0)
+RARE_RATES[SPLIT : SPLIT + 4] = 0
+
+
+def highest(outputs):
+    return outputs.argmax(1)
+
+
+def without_zeros(outputs, targets):
+    return highest(outputs)[targets > 0], targets[targets > 0]
+
+
+def decisions(outputs, says_yes):
+    return (outputs > 0).flatten(), says_yes.flatten().bool()
+
+
+def with_distillation(outputs, targets):
+    teacher = F.one_hot(targets, 3).float().softmax(1)
+    imitation = F.kl_div((outputs / 2).log_softmax(1), teacher, reduction="batchmean")
+    return imitation + F.cross_entropy(outputs, targets, ignore_index=0)
+
+
+SCORED = {  # outputs, targets, loss, and the predictions and classes that count
+    "ignored": (3, Y, nn.CrossEntropyLoss(ignore_index=0), without_zeros),
+    "ignored, with a teacher": (3, Y, with_distillation, without_zeros),
+    "ignored, for each sample": (3, Y, partial(F.cross_entropy, ignore_index=0, reduction="none"), without_zeros),
+    "masked": (3, Y, lambda out, y: F.cross_entropy(out[y > 0], y[y > 0], reduction="sum") / len(y), without_zeros),
+    "from 1": (3, Y + 1, lambda out, y: F.cross_entropy(out, y - 1), lambda out, y: (highest(out), y - 1)),
+    "merged": (2, Y, lambda out, y: F.cross_entropy(out, y.clamp(max=1)), lambda out, y: (highest(out), y > 0)),
+    "distances": (3, Y, lambda out, y: F.cross_entropy(-out, y), lambda out, y: (highest(-out), y)),
+    "prototypes": (
+        5,
+        Y,
+        lambda out, y: F.cross_entropy(out @ PROTOTYPES, y),
+        lambda out, y: (highest(out @ PROTOTYPES), y),
+    ),
+    "outliers": (1, 1 - 2 * YES, lambda out, y: bce(out, (y == -1).float()), lambda out, y: decisions(out, y == -1)),
+    "signs": (1, 2 * YES - 1, lambda out, y: bce(out, (y + 1) / 2), lambda out, y: decisions(out, y == 1)),
+    "reversed": (1, YES, lambda out, y: bce(out, 1 - y), lambda out, y: decisions(out, y == 0)),
+    "weight of 0": (1, YES, lambda out, y: bce(out, y, weight=1 - y), lambda out, y: decisions(out[y == 0], y[y == 0])),
+    "with a penalty": (1, YES, lambda out, y: bce(out, y) + 0.01 * out.square().mean(), decisions),
+}
+
+
+def task_with(outputs, targets, loss, way="loss", **fields):
+    model = partial(network, outputs)
+    if way == "step":
+        return task(model, targets, step=lambda model, batch: loss(model(batch[0]), batch[1]), **fields)
+    if way == "dataset":
+        rows = list(zip(X, targets, strict=True))
+        parts = (torch.utils.data.Subset(rows, part) for part in (range(SPLIT), range(SPLIT, len(X))))
+        return mh.Task(model=model, **dict(zip(("train", "test"), parts, strict=True)), loss=loss, **fields)
+    return task(model, targets, loss=loss, **fields)
+
+
+def accuracy_by_hand(run, name):
+    outputs, targets, _, counted = SCORED[name]
+    (model := network(outputs)).load_state_dict(weights_of(run))
+    predicted, true = counted(model(X[SPLIT:]), targets[SPLIT:])
+    return float((predicted == true).float().mean())
+
+
+@pytest.mark.parametrize("way", ["loss", "step"])
+@pytest.mark.parametrize("name", SCORED)
+def test_the_accuracy_is_that_of_what_the_loss_gets(name, way, train):
+    if way == "step" and name in ("masked", "ignored, for each sample"):
+        pytest.skip("a step returns one number, and shows its outputs for all samples")
+    run = train(task_with(*SCORED[name][:3], way), lr=0.3)
+    assert run.history[-1]["test_accuracy"] == pytest.approx(accuracy_by_hand(run, name))
+
+
+@pytest.mark.parametrize("name", ["ignored", "masked", "outliers"])
+def test_clients_are_scored_in_the_same_way(name, train):
+    run = train(task_with(*SCORED[name][:3]), strategy="fedavg", workers=1, rounds=2, lr=0.3)
+    assert run.at_clients["accuracy"] == pytest.approx([accuracy_by_hand(run, name)], abs=1e-3)
+
+
+def negative_binomial(outputs, counts):
+    law = torch.distributions.NegativeBinomial(F.softplus(outputs[:, 0]) + 0.1, logits=outputs[:, 1])
+    return -law.log_prob(counts).mean()
+
+
+def in_batch(outputs, targets):
+    return F.cross_entropy(outputs @ outputs.T, torch.arange(len(outputs)))
+
+
+UNSCORED = {
+    "rates": (1, RATES, nn.BCEWithLogitsLoss()),
+    "rates that are mostly 0": (1, RARE_RATES, nn.BCEWithLogitsLoss()),
+    "hundredths": (1, YES, lambda out, y: bce(out, y / 100)),
+    "shares": (3, X[:, :3].softmax(1), nn.CrossEntropyLoss()),
+    "counts": (2, YES.flatten(), negative_binomial),
+    "Poisson": (1, YES, lambda out, y: (out.exp() - y * out).mean()),
+    "contrastive": (3, Y, in_batch),
+}
+
+
+@pytest.mark.parametrize("way", ["loss", "step", "dataset"])
+@pytest.mark.parametrize("name", UNSCORED)
+def test_without_hard_labels_the_loss_leads(name, way, train):
+    run = train(task_with(*UNSCORED[name], way))
+    assert run.headline == LOSS
+    assert run.history[-1]["test_accuracy"] is None
+
+
+def test_a_hand_written_loss_for_class_numbers_keeps_its_accuracy(train):
+    def own(outputs, targets):
+        return -outputs.log_softmax(1).gather(1, targets[:, None]).mean()
+
+    assert train(task(loss=own)).history[-1]["test_accuracy"] == train().history[-1]["test_accuracy"]
+
+
+def test_a_loss_can_be_the_target_of_a_run_and_of_a_later_report(train):
+    own = task_with(1, YES, nn.BCEWithLogitsLoss())
+    assert train(own, until=5).headline == LOSS
+    run = train(own, lr=0.3)
+    assert [Contents.read([run.folder], target).runs[0].headline for target in (0.3, 2, 0.95)] == [LOSS, LOSS, ACCURACY]
+    stated = train(replace(own, metrics=ACCURACY))
+    assert Contents.read([stated.folder], 0.3).runs[0].headline == ACCURACY
+
+
+@pytest.mark.parametrize("case", [SCORED["ignored"][:3], SCORED["outliers"][:3], UNSCORED["rates"]])
+def test_a_stored_study_keeps_its_scores_and_says_so(case, tmp_path, capsys):
+    own, compare = task_with(*case), partial(mh.compare, [specify()], out=tmp_path, jobs=1, quiet=True)
+    (stored,) = compare(task=replace(own, scores_pairs=False)).runs
+    assert [run.folder for run in compare(task=own).runs] == [stored.folder]
+    assert "choose another folder" in capsys.readouterr().err
+    assert mh.resume(stored.folder, task=own, quiet=True).history == stored.history
