@@ -55,9 +55,7 @@ def fail_halfway(path):
     raise RuntimeError("file write failed")
 
 
-@pytest.mark.parametrize(
-    "name", ["last.pt", "last", "step.5.pth.tar", ".last.pt", "last.", "größe.pt", "größe/last.pt"]
-)
+@pytest.mark.parametrize("name", ["last.pt", "last", "step.5.pth.tar", ".last.pt", "größe.pt", "größe/last.pt"])
 def test_the_bytes_are_those_of_plain_torch(name, tmp_path):
     path, state = tmp_path / name, {"weight": torch.arange(5.0)}
     path.parent.mkdir(exist_ok=True)

@@ -63,7 +63,7 @@ def protect_saves(temporary_folder: str | None) -> None:
 
 def _replace(name: str, function: Callable[..., Any]) -> None:
     """Put a function in the place of one of torch's. Like that one, it is not compiled."""
-    usual, uncompiled = getattr(torch, name), torch._disable_dynamo(function)
+    usual, uncompiled = getattr(torch, name), vars(torch)["_disable_dynamo"](function)
 
     @wraps(usual)
     def replacement(*args: Any, **kwargs: Any) -> Any:
@@ -91,7 +91,8 @@ class FileRecorder:
 
         def save(obj: object, f: Any, *args: Any, **kwargs: Any) -> None:
             path = self._path_of(f)
-            if path in self._protected and os.path.exists(os.path.join(self._place.start_folder, path)):
+            is_path = isinstance(f, str | os.PathLike)  # opening a file has emptied it already
+            if path in self._protected and is_path and os.path.exists(f):
                 self._check_resumed()
             usual_save(obj, f, *args, **kwargs)
             if path:

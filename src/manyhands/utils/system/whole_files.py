@@ -5,7 +5,6 @@
 
 import errno
 import os
-import secrets
 import shutil
 import socket
 import stat
@@ -28,6 +27,7 @@ ABANDONED = 3600
 DESCRIPTORS = ("/proc/", "/dev/fd/")
 """folders with links that stand for open files"""
 MOST_LINKS = 40
+DISK_IS_FULL = (errno.ENOSPC, errno.EDQUOT)
 
 
 class NoRoomForBoth(Exception):
@@ -50,7 +50,7 @@ def write_whole(path: str, write: Callable[[str], None], measure: Callable[[], i
     ``measure``: returns the size of the content, and is only called after a failed write.
     ``links``: a folder for temporary links; None for the system's.
 
-    Raises NoRoomForBoth, or the error of ``write``. The old file is then unchanged.
+    Raises NoRoomForBoth if the caller should write in place. After an error of ``write``, the old file is unchanged.
     """
     name = os.path.basename(path).rsplit(".", 1)[0] + (".part" if path.isascii() else ".pärt")
     with ExitStack() as cleanup:
@@ -66,11 +66,11 @@ def write_whole(path: str, write: Callable[[str], None], measure: Callable[[], i
             write(str(scratch.path))
         except (OSError, RuntimeError):
             if _fits_only_in_place(scratch.path, target, measure):
+                os.truncate(scratch.path, 0)  # the failed writer may keep it open
                 raise NoRoomForBoth from None
             raise
         if not (can_replace and _replace(scratch, target)):
-            shutil.copyfile(scratch.path, target)
-            _flush_if_possible(target)
+            _copy_into(target, scratch.path)
 
 
 def _writable_file(path: str) -> Path | None:
@@ -133,7 +133,7 @@ def _nameless_scratch(folder: Path, name: str, links: str | None) -> Iterator[_S
 def _hidden_scratch(folder: Path, name: str) -> Iterator[_Scratch]:
     """Make a file in a hidden folder, whose name tells which process has made it."""
     _remove_leftovers(os.path.abspath(folder))
-    file = folder / f"{SCRATCH}{_machine()}-{os.getpid()}-{secrets.token_hex(4)}" / name
+    file = folder / f"{SCRATCH}{_machine()}-{os.getpid()}-{os.urandom(4).hex()}" / name
     file.parent.mkdir()
     try:
         file.touch()
@@ -217,12 +217,22 @@ def _replace(scratch: _Scratch, target: Path) -> bool:
     return True
 
 
+def _copy_into(target: Path, scratch: Path) -> None:
+    try:
+        shutil.copyfile(scratch, target)
+    except OSError as error:
+        if error.errno in DISK_IS_FULL:
+            raise NoRoomForBoth from None
+        raise
+    _flush_if_possible(target)
+
+
 def _flush_if_possible(file: Path) -> None:
     """Raise OSError if the content is lost. A file server may only now report that it is full."""
     try:
         flush(file)
     except OSError as error:
-        if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EIO):
+        if error.errno in (*DISK_IS_FULL, errno.EIO):
             raise
 
 
