@@ -116,6 +116,15 @@ def test_all_evaluations_together_get_one_notice_and_a_hang_elsewhere_gets_its_o
     assert len(job.notices) == 2
 
 
+def test_a_download_in_several_parts_gets_one_notice_and_a_hang_after_it_gets_another():
+    job = Job()
+    for line, seconds in [(1, 70), (2, 150), (3, 100)]:
+        job.stay(seconds, rank(0, line), rank(1, line))
+    assert len(job.notices) == 1
+    job.stay(64, rank(0), in_barrier(1))
+    assert len(job.notices) == 2
+
+
 def test_a_deadlock_right_after_a_download_is_told_too():
     job = Job()
     job.stay(200, rank(0), in_barrier(1))

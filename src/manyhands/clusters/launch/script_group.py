@@ -3,7 +3,6 @@
 import json
 import os
 import time
-import traceback
 from collections.abc import Callable, Iterator
 from functools import cache, partial, wraps
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -18,6 +17,7 @@ from manyhands.clusters.launch.place import HOST_SIZES, OWN_PROCESSES, PLACE, Pl
 from manyhands.clusters.launch.stalls.reporter import RankReporter
 from manyhands.clusters.processes.notices import notify
 from manyhands.utils.system import output
+from manyhands.utils.system.call_stack import FRAMEWORKS, calls_of
 
 if TYPE_CHECKING:  # torch may be only half imported
     from manyhands.clusters.launch.backend_check import BackendCheck
@@ -162,9 +162,8 @@ def _advice_on_ranks(place: Place) -> str:
 
 
 def _describe(problem: str, change: str) -> str:
-    inner_files = (os.path.dirname(torch.__file__) + os.sep, __file__)
-    call = next(frame for frame in reversed(traceback.extract_stack()) if not frame.filename.startswith(inner_files))
-    return f"{problem}. For init_process_group in line {call.lineno} of {os.path.basename(call.filename)}, {change}"
+    call = next(call for call in calls_of() if call.package not in FRAMEWORKS)
+    return f"{problem}. For init_process_group in line {call.line} of {os.path.basename(call.file)}, {change}"
 
 
 def _take_rank(store: Store, request: _Request, place: Place) -> Store:

@@ -39,6 +39,8 @@ class StallJudge:
         """by rank"""
         self._longest: dict[int, float] = {}
         """for each position, the seconds of the longest stall there that has ended by itself"""
+        self._longest_since_step = 0.0
+        """the same for all positions together, since the last step"""
         self._was_deadlock = False
 
     @property
@@ -60,7 +62,7 @@ class StallJudge:
             return 0.0
         is_deadlock = len(standing) == len(living) and all(stay.state.may_wait for stay in living)
         is_same_stall = any(stay.is_told for stay in living) and (self._was_deadlock or not is_deadlock)
-        if not is_same_stall and not any(map(self._is_unusual, standing)):
+        if not is_same_stall and not self._is_unusual(standing):
             return 0.0
         for stay in living:
             stay.is_told |= stay.seconds >= PATIENCE / 2  # the ranks do not come to a halt at the same moment
@@ -69,18 +71,21 @@ class StallJudge:
         self._was_deadlock = is_deadlock
         return max(stay.seconds for stay in standing)
 
-    def _is_unusual(self, stay: _Stay) -> bool:
-        return stay.seconds > LONGER * self._longest.get(stay.state.position, 0.0)
+    def _is_unusual(self, standing: Sequence[_Stay]) -> bool:
+        """While no rank waits, the stalls between two steps are probably parts of one download, evaluation or save."""
+        usual = 0.0 if any(stay.state.may_wait for stay in standing) else self._longest_since_step
+        return any(stay.seconds > LONGER * max(usual, self._longest.get(stay.state.position, 0)) for stay in standing)
 
     def _follow(self, state: RankState, seconds: float) -> _Stay:
         if not (stay := self._stays.get(state.rank)):
             return _Stay(state)
         last = stay.state
+        if _progress(state) == _progress(last):
+            silence = stay.silence + seconds if state.beat == last.beat else 0.0
+            return _Stay(state, stay.seconds + seconds, silence, stay.is_told)
+        if state.pid == last.pid and stay.seconds >= PATIENCE / 2:
+            self._longest[last.position] = max(stay.seconds, self._longest.get(last.position, 0.0))
+            self._longest_since_step = max(stay.seconds, self._longest_since_step)
         if state.step != last.step:
-            self._seconds_without_step = 0.0
-        if _progress(state) != _progress(last):
-            if state.pid == last.pid and stay.seconds >= PATIENCE / 2:
-                self._longest[last.position] = max(stay.seconds, self._longest.get(last.position, 0.0))
-            return _Stay(state)
-        silence = stay.silence + seconds if state.beat == last.beat else 0.0
-        return _Stay(state, stay.seconds + seconds, silence, stay.is_told)
+            self._seconds_without_step = self._longest_since_step = 0.0
+        return _Stay(state)

@@ -14,7 +14,7 @@ from manyhands.clusters.launch.settings import HostSettings
 from manyhands.clusters.launch.stalls.judge import SILENCE, StallJudge
 from manyhands.clusters.launch.stalls.notice import describe_stall
 from manyhands.clusters.launch.stalls.state import PERIOD, RankState, read_states
-from manyhands.clusters.launch.store import JobStore
+from manyhands.clusters.launch.store import JobStore, Mailbox
 from manyhands.utils.system import terminal
 from manyhands.utils.system.processes import condition_of
 from manyhands.utils.system.threads import in_background
@@ -26,7 +26,7 @@ class StallWatch:
     def __init__(self, settings: HostSettings, store: JobStore, say: Callable[[str], None]) -> None:
         self._store, self._say, self._is_judge = store, say, settings.has_store
         self._name = _name_of_host(settings)
-        self._judge, self._notices = StallJudge(), store.mailbox("stalls")
+        self._judge = StallJudge()
         self._source: tuple[int, Path] | None = None
         self._states: list[RankState] = []
         self._beat = 0
@@ -48,23 +48,23 @@ class StallWatch:
 
     def _run(self) -> None:
         with suppress(DistError):  # the host reports that the store is lost
-            looked = time.monotonic()
+            notices, looked = self._store.mailbox("stalls"), time.monotonic()
             while not self._is_over.wait(PERIOD):
                 now = time.monotonic()
-                self.look(min(now - looked, 2 * PERIOD))  # more if this process has stood still too
+                self._look(notices, min(now - looked, 2 * PERIOD))  # more if this process has stood still too
                 looked = now
             self._publish()
 
-    def look(self, seconds: float) -> None:
+    def _look(self, notices: Mailbox, seconds: float) -> None:
         """Do one round, so many seconds after the last one."""
         self._publish()
         if not self._is_judge:
-            for lines in self._notices.take_new():
+            for lines in notices.take_new():
                 self._say("warning: " + "\n".join(lines))
         elif duration := self._judge.look(self._collect(seconds), seconds):
             lines = describe_stall(self._judge.states, duration)
             terminal.tell("manyhands: warning: " + "\n".join(lines), always=True)
-            self._notices.post(lines)
+            notices.post(lines)
 
     def _publish(self) -> None:
         if not self._source:
