@@ -53,11 +53,11 @@ class Answer:
 
     def too_expensive(self, needed: float, predicted: Json) -> Json:
         """``predicted``: the answer without training. Only a search gives a ``recommendation``."""
-        detail = "The budget is too small to train this model here, so these times are predicted."
+        detail = "The budget is too small to train this model here."
         if needed <= LONGEST_BUDGET:
             detail += f" To train it, use --budget {as_option(needed)}."
         content = self._content("too expensive", predicted["sentence"], [detail, *predicted["details"]], needed)
-        return content | {key: predicted[key] for key in ("ways", "work", "ends_at_target", "by_bandwidth")}
+        return content | {key: predicted[key] for key in ("basis", "ways", "work", "ends_at_target", "by_bandwidth")}
 
     def out_of_time(self, needed: float) -> Json:
         sentence = f"The budget is too small to finish the comparison: continue with --budget {as_option(needed)}."
@@ -132,6 +132,7 @@ class Answer:
         winner = finalists.candidate_of(comparison.choice)
         content = self._content("recommended", comparison.sentence)
         content |= comparison.to_json(list(self._details(search, winner)))
+        content["basis"] = f"Times are simulated. The advice is for {comparison.chosen_batch}."
         content["recommendation"] |= _candidate(winner, finalists.single)
         content["notes"] = [*self._notes(), *content["notes"]]
         if self.train_step:

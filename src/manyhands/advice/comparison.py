@@ -116,6 +116,13 @@ class Comparison:
         title = "Do not distribute" if first.setting.workers == 1 else "Do not distribute beyond one host"
         return f"{title}: {self._against_distributing()}."
 
+    @property
+    def chosen_batch(self) -> str:
+        """The batch that the recommendation assumes: ``a batch of 16 on each of 8 workers``."""
+        setting = self.choice.setting
+        where = "one worker" if setting.workers == 1 else f"each of {setting.workers:,} workers"
+        return f"a batch of {setting.batch_size:,} on {where}"
+
     def _against_distributing(self) -> str:
         first, *others = self.alternatives
         if not others:

@@ -63,6 +63,7 @@ def estimate_content(ranking: RankedOptions, predictor: Predictor, steps: int | 
         why_missing="--workers allows no more" if "alone" in best else "--workers does not include 1",
     )
     content = blank_content(ranking.predictions.task, "estimate", configuration.network, profile)
+    content["basis"] = f"Times are predicted. The advice is for {comparison.chosen_batch}."
     return content | ranking.to_json() | comparison.to_json(details) | {"steps": steps}
 
 

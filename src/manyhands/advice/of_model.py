@@ -76,8 +76,8 @@ def advise_model(
         "trained": f"LoRA, {model.lora}" if model.lora else f"{model.trained:,.0f} weights",
         "software": f"{job.software.weights} weights, {job.software.kernels} kernels",
     }
+    content["basis"] = f"Times are predicted for {gpus} and a total batch of {batch}."
     content["notes"] = [
-        f"Times are predicted for {gpus} and {batch} in a step.",
         "The predicted cost of 4-bit compression is unchecked."
         if isinstance(comparison.choice.setting.strategy.compression, E3M0)
         else "manyhands plan shows all layouts, with their memory.",

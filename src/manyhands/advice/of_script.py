@@ -109,6 +109,7 @@ def advise_script(script: Script, options: AdviceOptions, resources: Resources, 
         warnings.append(about_offloading(offloaded * resources.in_host))
     content = blank_content(script.name, "run", resources.network, model.profile)
     content |= comparison.to_json(details, warnings)
+    content["basis"] = f"Times are predicted from your run, for {model.batch_in_words()}."
     content["steps"] = steps
     content["not_predicted"] = [{"strategy": str(strategy), "why": why} for strategy, why in refused.items()]
     if possible and not steps:
@@ -168,6 +169,14 @@ class _ScriptModel:
             )
 
     # ---- the batch
+
+    def batch_in_words(self) -> str:
+        """Return the batch that the predictions assume."""
+        if self.options.batch_size:
+            return f"a batch of {max(self.options.batch_size):,} on each rank"
+        if total := self.script.total_batch:
+            return f"its total batch of {numbers.count(total, 'sample')}"
+        return "the same total batch"
 
     def _batch_size(self, devices: int) -> int:
         """The samples of each device in a step; 0 if the script has not told them."""

@@ -88,7 +88,7 @@ def blank_content(name: str, source: str, network: NetworkKind, profile: DeviceP
         "task": name,
         "source": source,
         "status": "recommended",
-        **dict.fromkeys(("sentence", "recommendation", "work", "ends_at_target", "by_bandwidth", "train")),
+        **dict.fromkeys(("sentence", "basis", "recommendation", "work", "ends_at_target", "by_bandwidth", "train")),
         **dict.fromkeys(("target", "metric", "epochs", "steps", "budget")),
         **{key: [] for key in ("details", "notes", "ways", "options", "predictions", "not_predicted")},
         "conditions": {},

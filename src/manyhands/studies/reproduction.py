@@ -130,10 +130,15 @@ class Reproduction:
         published: Published = self.module.PUBLISHED
         return published
 
+    @property
+    def needs_training(self) -> bool:
+        """Whether the numbers come from runs, and not from formulas or counts."""
+        return hasattr(self.module, "specifications")
+
     @cached_property
     def study(self) -> StudyPlan | None:
         """What must be trained; None if nothing must."""
-        return load_study(self.path) if hasattr(self.module, "specifications") else None
+        return load_study(self.path) if self.needs_training else None
 
     def measure(self, runs: Sequence[RunView] = ()) -> dict[str, Estimate]:
         """Our numbers. Raises UserError that names the line if there is a mistake in the file."""

@@ -56,17 +56,21 @@ def overview(known: Mapping[str, Reproduction], results: Mapping[str, Reproduced
 def summary(known: Mapping[str, Reproduction], results: Mapping[str, Reproduced]) -> str:
     """How many of all published numbers have each verdict, and how many of those that we cannot compare differ."""
     counts: Counter[Verdict] = Counter()
-    differ = 0
+    differ = trained = 0
     for name, reproduction in known.items():
         published, result = reproduction.published, results.get(name)
-        counts.update(tally(published, result))
+        verdicts = tally(published, result)
+        counts.update(verdicts)
+        if reproduction.needs_training:
+            trained += verdicts["reproduced"]
         if published.unknown_settings or published.other_scale:
             differ += len(misses(published, result))
     unknown, scale = counts["settings unknown"], counts["other scale"]
     return (
         f"Of {counts.total()} published numbers, manyhands reproduces {counts['reproduced']}, comes close to "
-        f"{counts['close']} and misses {counts['missed']}. Another {counts['not run']} are from studies that we have "
-        f"not run. The rest cannot be compared fairly: {unknown} depend on unpublished settings, and {scale} need a "
+        f"{counts['close']} and misses {counts['missed']}. Of the reproduced numbers, {trained} needed training; the "
+        f"others are formulas or counts. Another {counts['not run']} numbers are from studies that we have not run. "
+        f"The rest cannot be compared fairly: {unknown} depend on unpublished settings, and {scale} need a "
         f"larger scale. Our results differ from {'all' if differ == unknown + scale else differ} of the numbers in "
         "these last two groups."
     )

@@ -37,7 +37,7 @@ class Sums(TypedDict):
     count: Count
     sum: Annotated[float, Bounds(least=-1e60, most=1e60)]
     squares: Annotated[float, Bounds(least=0, most=1e100)]
-    """of the distances from their own mean: plain squares would lose the spread of large numbers"""
+    """the sum of the squared deviations from their own mean: plain squares would lose the spread of large numbers"""
 
 
 class ColumnSummary(TypedDict):
@@ -67,7 +67,7 @@ def summary_lines(summary: TableSummary) -> list[str]:
         role = "the target, " if column is summary["target"] else ""
         parts = [f"{column['name']}: {role}{column['kind']}"]
         if sums := column.get("sums"):
-            parts.append(f"count {sums['count']:,}, sum {sums['sum']:g}, squares {sums['squares']:g}")
+            parts.append(f"count {sums['count']:,}, sum {sums['sum']:g}, squared deviations {sums['squares']:g}")
         if unit := column.get("unit"):
             parts.append(f"in {unit}")
         if values := column.get("values"):

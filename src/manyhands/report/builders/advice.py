@@ -71,7 +71,10 @@ def advice_sheet(content: Json, *, trusted: bool = False) -> Section:
         return estimate_sheet(content)
     content = completed_advice(content)
     tables, lines = list(_tables(content)), _lines(content, trusted=trusted)
-    blocks: list[Block] = [Sentence(content["sentence"], "headline", Priority.ESSENTIAL), *tables[:1]]
+    blocks: list[Block] = [Sentence(content["sentence"], "headline", Priority.ESSENTIAL)]
+    if basis := content.get("basis"):  # the terminal must never show a prediction without it
+        blocks.append(Sentence(str(basis), "point", Priority.ESSENTIAL))
+    blocks += tables[:1]
     blocks += each_as("point", content["details"], Priority.SCREEN)
     blocks += each_as("note", content["notes"], Priority.SCREEN)
     steps: list[Block] = [*each_as("point", _setup(content), Priority.ESSENTIAL), *lines]
