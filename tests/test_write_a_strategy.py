@@ -26,6 +26,7 @@ def test_the_example_learns_on_both_clusters(cluster: str, tmp_path: Path) -> No
 
 def test_the_api_page_describes_all_that_the_page_uses_of_a_node() -> None:
     described = re.search(r"<!-- api manyhands.Node ([^-]*)", (PAGE.parents[1] / "reference" / "api.md").read_text())
-    used = set(re.findall(r"(?<![\w.-])node\.(\w+)", PAGE.read_text()))
+    text = PAGE.read_text() + (PAGE.parents[1] / "reference" / "own-strategies.md").read_text()
+    used = set(re.findall(r"(?<![\w.-])node\.(\w+)", text))
     assert len(used) > 20
-    assert used <= set(described[1].replace("+", "").split())
+    assert used <= set(described[1].split())

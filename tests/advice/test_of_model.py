@@ -67,6 +67,8 @@ def test_a_large_model_gets_what_makes_it_fit(per_host: int, argument: str, tmp_
     )
     assert f'strategy="auto", {argument}' in str(advice)
     assert "compile" not in str(advice)
+    assert "Times are predicted for" in str(advice)
+    assert "total batch of 256 samples" in " ".join(str(advice).split())
     assert len(str(advice).splitlines()) < 20
     assert lines_to_copy(advice_sheet(advice.content)) == lines_to_copy(advice_sheet(advice.content, trusted=True))
 

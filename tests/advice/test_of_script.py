@@ -69,6 +69,7 @@ def test_steps_take_as_long_as_a_ring_needs_and_the_line_runs(recorded: Path, tm
     assert advice.recommendation
     assert advice.recommendation["kind"] == "local"
     assert len(str(advice).splitlines()) < 20
+    assert "Times are predicted from your run, for" in str(advice)
     train(tmp_path, 2, advice.recommendation["distribute"])
 
 

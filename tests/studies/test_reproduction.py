@@ -55,10 +55,13 @@ def test_numbers_that_cannot_be_compared_are_shown_and_counted() -> None:
         known[name] = Reproduction(Path(name), ModuleType(name))
         vars(known[name].module)["PUBLISHED"] = published
     assert summary(known, dict.fromkeys(known, result)) == (
-        "Of 9 published numbers, manyhands reproduces 1, comes close to 0 and misses 1. Another 3 are from studies "
-        "that we have not run. The rest cannot be compared fairly: 2 depend on unpublished settings, and 2 need a "
-        "larger scale. Our results differ from 2 of the numbers in these last two groups."
+        "Of 9 published numbers, manyhands reproduces 1, comes close to 0 and misses 1. Of the reproduced numbers, 0 "
+        "needed training; the others are formulas or counts. Another 3 numbers are from studies that we have not run. "
+        "The rest cannot be compared fairly: 2 depend on unpublished settings, and 2 need a larger scale. Our results "
+        "differ from 2 of the numbers in these last two groups."
     )
+    vars(known["plain"].module)["specifications"] = []
+    assert "Of the reproduced numbers, 1 needed training" in summary(known, dict.fromkeys(known, result))
 
 
 def test_resident_memory_is_that_of_the_formulas_of_zero() -> None:
