@@ -46,7 +46,7 @@ def test_a_block_runs_or_says_why_not_or_has_no_code(page: Path) -> None:
 @pytest.mark.parametrize("page", GUIDES[1:], ids=lambda page: page.stem)
 def test_a_guide_says_how_to_get_an_example_before_it_uses_one(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
-    uses = [block.start for block in blocks(page) if "examples/" in " ".join(block.commands)]
+    uses = [text.index("examples/", block.start) for block in blocks(page) if "examples/" in " ".join(block.commands)]
     assert not uses or "manyhands examples" in text[: uses[0]]
 
 

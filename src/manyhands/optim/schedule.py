@@ -108,6 +108,7 @@ class Exponential(Schedule):
     """
 
     gamma: Share
+    """the factor for the learning rate after each round or epoch"""
 
     def factor_in(self, total: int, progress: float) -> float:
         return float(self.gamma ** whole_units(total, progress))
