@@ -62,7 +62,8 @@ class Train:
     unchanged: bool = False
     """let --resume go on although the task behaves differently, because you know that you have not changed it"""
     grace: NotNegative = 5.0
-    """seconds for which a run may continue after SIGTERM, to reach its next checkpoint"""
+    """seconds for which a run may continue after SIGTERM, to reach its next checkpoint. A simulation that has not
+    saved its last evaluation always continues to the next one"""
     export: tuple[Format, ...] = ()
     """also write the run for these tools, or its model as a .pth file; see manyhands export"""
     output: Output = field(default_factory=Output, metadata=FLAT)

@@ -13,6 +13,9 @@ from manyhands.runs.migrations import migrated
 from manyhands.runs.tensor_file import TensorFile, pieces, repeated
 from manyhands.utils.errors import UserError
 
+_NUMBERS_BYTES = 500
+"""about what the numbers of a node take in ``state.json``"""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Checkpoint:
@@ -30,6 +33,12 @@ class Checkpoint:
     def now(self) -> int:
         """The time on the cluster's clock (ns)."""
         return int(self.cluster["now"])
+
+    @property
+    def size(self) -> int:
+        """About how many bytes `save` writes, at most. Nodes that share a tensor count it once."""
+        sizes = {id(tensor): tensor.nbytes for tensor in self.tensors.values()}
+        return sum(sizes.values()) + _NUMBERS_BYTES * len(self.nodes)
 
     @property
     def begun(self) -> int:

@@ -116,6 +116,8 @@ class Recorder:
     """whether the best validation is that with the lowest loss, whatever the first metric is"""
     rows: int = 0
     """number of rows in the history"""
+    is_over: bool = field(default=False, init=False)
+    """whether the training has ended with the last row that `record` has written"""
     best: Tensor | None = None
     """with ``--keep best``: the weights with the best validation so far"""
     best_personal: Mapping[int, Tensor] = field(default_factory=dict)
@@ -245,8 +247,8 @@ class Recorder:
         if logged := logged_by(nodes):
             row["logged"] = logged
         self.folder.append_row(HISTORY, row)
+        over = self.is_over = self._over(completed, evaluation, paid="unpaid" not in row)
         self.rows += 1
-        over = self._over(completed, evaluation, paid="unpaid" not in row)
         if over or completed == self.specification.evaluation_period:  # early on, for those who watch the run
             traces = {rank: node.trace for rank, node in enumerate(nodes)}
             write_trace(self.folder, traces, self.specification.cluster.clock, self.specification.size)
@@ -283,6 +285,10 @@ class Recorder:
         if self.has_lost_patience():
             return True
         return completed == self.specification.total or (completed > 0 and paid and self._reached(evaluation))
+
+    def has_reason_to_stop(self, evaluation: Evaluation) -> bool:
+        """Whether ``--until`` or ``--patience`` is met after the last row, which is of this ``evaluation``."""
+        return self.has_lost_patience() or self._reached(evaluation)
 
     def has_lost_patience(self) -> bool:
         """Whether the last ``--patience`` validations have brought no improvement."""

@@ -161,8 +161,8 @@ class Training:
     in a simulation, all workers share them. The default is the num_workers of the task's DataLoader. Without a
     DataLoader, the default depends on how slow the loading is"""
     evaluate_every: int | float | str = 1
-    """number of epochs or rounds between two evaluations. Each evaluation writes a checkpoint. To also evaluate within
-    epochs, give a fraction such as 0.1, or steps such as 50steps"""
+    """number of epochs or rounds between two evaluations. A run can write a checkpoint only after an evaluation. To
+    also evaluate within epochs, give a fraction such as 0.1, or steps such as 50steps"""
     evaluate_early: bool = unstated(True)
     """evaluate partway through the first epochs. These early evaluations make the time to a target more exact"""
     evaluate_untrained: bool = False
@@ -414,7 +414,7 @@ class Specification(Training, Variables):
         return max(1, round(self.evaluate_every * steps_per_epoch)) if self.evaluate_every < 1 else None
 
     def evaluates_after(self, completed: int) -> bool:
-        """Whether an evaluation and a checkpoint follow after this number of epochs or rounds."""
+        """Whether an evaluation follows after this number of epochs or rounds."""
         if not completed:
             return self.evaluate_untrained
         return completed % self.evaluation_period == 0 or completed == self.total

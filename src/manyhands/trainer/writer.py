@@ -21,9 +21,11 @@ from manyhands.strategies.federated import Federated
 from manyhands.trainer import baselines
 from manyhands.trainer.callback import Callback, Observer, as_callback
 from manyhands.trainer.checkpoint import Checkpoint
+from manyhands.trainer.checkpoint_pace import CheckpointPace
 from manyhands.trainer.earlier_privacy import with_earlier_rounds
 from manyhands.trainer.early import EarlyRows, Snapshot, position
 from manyhands.trainer.evaluator import PERSONAL, AtClient, Compute, Evaluator, Job
+from manyhands.trainer.growth_checkpoints import can_grow_from
 from manyhands.trainer.kernel_choice import Kernels
 from manyhands.trainer.own_results import OwnResults
 from manyhands.trainer.own_strategy import must_earn_epsilon
@@ -134,6 +136,8 @@ class RunWriter:
         """writes what the cluster adds to the results; after the last checkpoint it would be too late"""
         self.measure_memory: Callable[[Ledger], None] = lambda ledger: None
         """notes the peak of this process in its ledger, once it has saved the model"""
+        self.pace: CheckpointPace | None = None
+        """decides after which evaluations a checkpoint is written; without it, one follows each"""
         self._own = OwnResults(self.evaluator, self.recorder, tester)
         self._lead: Callable[[], Node] | None = None
         self._noted = Fallbacks()
@@ -218,7 +222,7 @@ class RunWriter:
         cluster: Json | None = None,
         compute: Compute | None = None,
     ) -> bool:
-        """Write a history row and a checkpoint, and at the end the results. Returns whether the training is over.
+        """Write a history row, a checkpoint if it is due, and at the end the results. Returns whether that has come.
 
         ``weights`` are those of the run's model. Unless the reports have an evaluation of them, the tester or
         ``compute`` evaluates them.
@@ -236,29 +240,61 @@ class RunWriter:
         )
         training_set = self._evaluate_training_set(model, compute)
         step = completed * self.experiment.plan.steps_per_epoch
-        with paged(self.experiment.architecture.pages):  # it may copy the best weights
-            over = self.recorder.record(
-                completed,
-                evaluation,
-                accounts,
-                model=model,
-                seconds=now / 1e9,
-                consensus=math.sqrt(sum(reports[rank].distance for rank in coordinators) / len(coordinators)),
-                clients=clients,
-                training_set=training_set,
-                position=position(self.experiment, step) if self._strategy.unit == "epoch" else None,
-            )
+        conclude = partial(self._conclude_round, completed, now, model, evaluation, reports, cluster)
+        rows_before = self.recorder.rows
+        try:
+            with paged(self.experiment.architecture.pages):  # it may copy the best weights
+                self.recorder.record(
+                    completed,
+                    evaluation,
+                    accounts,
+                    model=model,
+                    seconds=now / 1e9,
+                    consensus=math.sqrt(sum(reports[rank].distance for rank in coordinators) / len(coordinators)),
+                    clients=clients,
+                    training_set=training_set,
+                    position=position(self.experiment, step) if self._strategy.unit == "epoch" else None,
+                )
+        except BaseException:
+            has_row = self.recorder.rows > rows_before  # so it is the observer that stops the run
+            if has_row and self.pace and self.pace.is_behind:
+                conclude(is_stopping=True)
+            raise
+        conclude(is_stopping=False)
+        return self.recorder.is_over
+
+    def _conclude_round(
+        self,
+        completed: int,
+        now: int,
+        model: RecordedModel,
+        evaluation: Evaluation,
+        reports: Sequence[NodeReport],
+        cluster: Json | None,
+        *,
+        is_stopping: bool,
+    ) -> None:
+        """Write what follows a row: the results if the training is over, and a checkpoint if it is due."""
+        over, folder = self.recorder.is_over, self.recorder.folder
         self.experiment.observe(self.scores)
         if completed or self._accounted:
             self._note_privacy(completed if over else self.experiment.plan.total)
         if over:  # before the last checkpoint, after which nothing is left to resume
-            self._finish(completed, now, model, evaluation, accounts)
+            self._finish(completed, now, model, evaluation, [report.account for report in reports])
         for report in reports:
             if report.numbers:
                 report.numbers |= {"over": over, "loss": [0.0, 0]}  # the row has these losses
                 report.numbers.pop("logged", None)
-        self.save(completed, now, reports, cluster)
-        return over
+        self._note_course(completed, reports)
+        checkpoint = self.checkpoint(completed, now, reports, cluster)
+        if self.pace:
+            self.pace.offer(checkpoint, partial(checkpoint.save, folder), is_required=over or is_stopping)
+        else:
+            checkpoint.save(folder)
+        if over and self._strategy.unit == "round":  # each checkpoint may have the states of all clients
+            has_stopped = self.recorder.has_reason_to_stop(evaluation)
+            if can_grow_from(self.experiment, checkpoint, has_stopped=has_stopped):
+                folder.remove(folder.checkpoints()[:-1])
 
     def _evaluate(self, model: RecordedModel, compute: Compute | None = None) -> Evaluation:
         return self.evaluator.of_model(model, self._tester.initial_weights, compute or self._one_by_one)
@@ -325,10 +361,14 @@ class RunWriter:
 
     def save(self, completed: int, now: int, reports: Sequence[NodeReport], cluster: Json | None = None) -> None:
         """Write a checkpoint, and what chance has decided until then."""
+        self._note_course(completed, reports)
+        self.checkpoint(completed, now, reports, cluster).save(self.recorder.folder)
+
+    def _note_course(self, completed: int, reports: Sequence[NodeReport]) -> None:
+        """Record the ways to compute that the run has given up, and what chance has decided at its nodes."""
         self._note_fallbacks()
         if orders := {rank: report.order for rank, report in enumerate(reports) if report.order is not None}:
             self.recorder.record_order(completed, orders)
-        self.checkpoint(completed, now, reports, cluster).save(self.recorder.folder)
 
     def checkpoint(
         self, completed: int, now: int, reports: Sequence[NodeReport], cluster: Json | None = None

@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 PERIOD = 0.1
@@ -49,6 +49,8 @@ class _Requests:
 
     def __init__(self, end: Callable[[], None]) -> None:
         self.end = end
+        self.end_at_once = end
+        """the same, even while `termination_postponed` replaces `end`"""
         self.counts_repeats = True
         self._heard: set[int] = set()
 
@@ -116,6 +118,64 @@ def termination_postponed(seconds: float, state: Callable[[], object]) -> Iterat
         if deadline:  # otherwise the timer is somebody else's
             signal.setitimer(signal.ITIMER_REAL, 0)
         requests.end = end
+
+
+class PostponedStop:
+    """Holds back a Ctrl-C, SIGTERM or SIGHUP that comes while ``is_worth_waiting()``. A repeated one acts at once."""
+
+    def __init__(self, is_worth_waiting: Callable[[], bool]) -> None:
+        self._is_worth_waiting = is_worth_waiting
+        self._handlers: dict[int, Any] = {}
+        self._held: list[int] = []
+
+    @property
+    def is_requested(self) -> bool:
+        """Whether a signal is held back."""
+        return bool(self._held)
+
+    @contextmanager
+    def in_force(self, announce: Callable[[], None]) -> Iterator[None]:
+        """Handle the signals in this block, unless it is outside of the main thread. ``announce`` tells the user."""
+        owner = os.getpid()
+
+        def handle(number: int, frame: object) -> None:
+            if number in self._held:
+                self.carry_out()
+            elif os.getpid() == owner and self._is_worth_waiting():  # a forked process inherits the handler
+                self._held.append(number)
+                with suppress(OSError, RuntimeError):  # the terminal may be closed, or in the middle of a write
+                    announce()
+            else:
+                self._pass_on(number, frame)
+
+        if threading.current_thread() is threading.main_thread():
+            numbers = {signal.SIGINT, *shutdown_signals()}
+            heeded = [number for number in numbers if signal.getsignal(number) not in (signal.SIG_IGN, None)]
+            self._handlers = {number: signal.signal(number, handle) for number in heeded}
+        try:
+            yield
+        finally:
+            for number, handler in self._handlers.items():
+                if signal.getsignal(number) is handle:  # the user's code may have set another one
+                    signal.signal(number, handler)
+            self.carry_out()
+
+    def carry_out(self) -> None:
+        """Do now what the signal that is held back would have done, if there is one."""
+        if not self._held:
+            return
+        number, self._held = self._held[0], []
+        if isinstance(requests := self._handlers[number], _Requests):
+            requests.end_at_once()
+        else:
+            self._pass_on(number, None)
+
+    def _pass_on(self, number: int, frame: object) -> None:
+        if callable(handler := self._handlers[number]):
+            handler(number, frame)
+        else:
+            signal.signal(number, handler)
+            signal.raise_signal(number)
 
 
 @contextmanager
