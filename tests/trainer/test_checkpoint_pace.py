@@ -59,17 +59,19 @@ def kept(folder):
     return [int(path.name) for path in RunFolder(folder).checkpoints()]
 
 
-def acting_in_round_5(act):
-    """Return `RUN` with a server that calls ``act`` once, in the middle of the fifth round."""
-    pending = [act]
+@contextmanager
+def signalled_in_round_5(names):
+    """Let the server raise the signals with these names in the middle of its fifth round."""
+    update = Scaffold.update
 
-    class Acting(Scaffold):
-        def update(self, node, mean, clients):
-            if node.completed == 4 and pending:
-                pending.pop()()
-            super().update(node, mean, clients)
+    def signalling(strategy, node, mean, clients):
+        for name in names.split() if node.completed == 4 else ():
+            signal.raise_signal(getattr(signal, name))
+        update(strategy, node, mean, clients)
 
-    return replace(RUN, strategy=Acting(fraction=0.5))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Scaffold, "update", signalling)
+        yield
 
 
 @contextmanager
@@ -131,16 +133,15 @@ def test_a_signal_waits_for_the_end_of_the_round_unless_it_is_repeated(names, sa
     def interrupt():
         raise KeyboardInterrupt
 
-    run = acting_in_round_5(lambda: [signal.raise_signal(getattr(signal, name)) for name in names.split()])
-    with handlers_restored():
+    with handlers_restored(), signalled_in_round_5(names):
         signals.on_termination(interrupt)
         with pytest.raises(KeyboardInterrupt), signals.termination_postponed(0, lambda: None):
-            train(run, task=TASK, out=tmp_path / "run")
+            train(RUN, task=TASK, out=tmp_path / "run")
         assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
     assert kept(tmp_path / "run")[-1] == saved
     assert RunFolder(tmp_path / "run").read_run()["status"] == "stopped"
-    resumed = train(run, task=TASK, out=tmp_path / "run")
-    assert results(resumed) == results(train(run, task=TASK, out=tmp_path / "whole"))
+    resumed = train(RUN, task=TASK, out=tmp_path / "run")
+    assert results(resumed) == results(train(RUN, task=TASK, out=tmp_path / "whole"))
 
 
 @pytest.mark.parametrize(

@@ -147,6 +147,7 @@ class Legacy:
             scales_bytes=scales_bytes,
             statistics=tuple(self.record.get("late_statistics", ())),
             one_block=lacks(revisions.IN_BLOCKS),
+            linear_head=lacks(revisions.CONVOLUTIONAL_HEADS),
             mixed_clock=lacks(revisions.GPU_CLOCK),
             whole_compression=lacks(revisions.CHUNKED),
             dense_evaluation=evaluations["dense"],

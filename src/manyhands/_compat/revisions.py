@@ -104,7 +104,7 @@ def _differed_from_a_plain_loop(specification: Specification, task: "Task", mode
     from manyhands.learner.inspection.model_factory import WAS_EVALUATING
     from manyhands.tasks.profile import Feature
     from manyhands.tasks.sources import Items
-    from manyhands.utils.system.tensors import CALLED, statistics_buffers
+    from manyhands.utils.system.tensors import acts_as, dense_layers, statistics_buffers
 
     if isinstance(task.train, Items) and task.train.is_random:
         return True
@@ -113,9 +113,8 @@ def _differed_from_a_plain_loop(specification: Specification, task: "Task", mode
         return True
     if task.traits and task.traits.scales_bytes:
         return True
-    if specification.strategy.name in ("moon", "fedper", "fedrep") and any(
-        CALLED in vars(one) for one in model.modules()
-    ):
+    made_last = [layer for layer in model.modules() if acts_as(layer, nn.Linear)][-1:]
+    if specification.strategy.name in ("moon", "fedper", "fedrep") and dense_layers(model)[-1:] != made_last:
         return True
     if task.profile is None:  # the server of sites
         return task.traits is not None
@@ -422,6 +421,12 @@ def _hid_scheduler(specification: Specification, task: "Task", model: "nn.Module
     return uses_scheduler and _own_strategy(specification, task, model)
 
 
+def _missed_final_convolutions(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    from manyhands.utils.system.tensors import final_convolutions
+
+    return traits_of(specification.strategy).needs_last_layer and bool(final_convolutions(model))
+
+
 IN_BLOCKS = 4
 """a run that began before this revision goes on with one block, because the shares in its checkpoints are of that"""
 OBSERVED_SCALING = 9
@@ -458,6 +463,8 @@ SCORED_PAIRS = 48
 """a run that began before this revision keeps its classes and what it scores, so that its rows can be compared"""
 SEEN_WRAPPERS = 49
 """a run that began before this revision goes on without its wrappers, because its code has trained it that way"""
+CONVOLUTIONAL_HEADS = 50
+"""a run that began before this revision keeps its linear layer as the head, because its clients have trained that"""
 
 REVISIONS: dict[int, Revision] = {
     1: Revision("only averages statistics, such as those of batch norm", _changed_statistics),
@@ -513,6 +520,7 @@ REVISIONS: dict[int, Revision] = {
     47: Revision("includes the task's scheduler in node.lr", _hid_scheduler),
     SCORED_PAIRS: Revision("scores the outputs and labels that torch's loss has got", _scores_pairs),
     SEEN_WRAPPERS: Revision("gives your code the model with its wrappers", _corrects("kept wrappers")),
+    CONVOLUTIONAL_HEADS: Revision("takes a final convolution as the head of a model", _missed_final_convolutions),
 }
 
 

@@ -22,7 +22,7 @@ from manyhands.learner.fallback import Fallbacks
 from manyhands.learner.known_layers import codes_of, is_of_library
 from manyhands.learner.lightning import trainer_of
 from manyhands.learner.loader import BatchLoader
-from manyhands.learner.loss import PLAIN, Contrast, Objective, inputs_of
+from manyhands.learner.loss import PLAIN, Contrast, Objective, head_of, inputs_of
 from manyhands.learner.metric_state import MetricStates
 from manyhands.learner.precision import Precision
 from manyhands.learner.state import Constants, ModelState, counts_batches
@@ -38,7 +38,7 @@ from manyhands.utils import seeds
 from manyhands.utils.errors import RunError
 from manyhands.utils.system.model_context import model_context
 from manyhands.utils.system.spill import release_pages
-from manyhands.utils.system.tensors import dense_layers, depends_on_all, evaluation_mode, mark_unused, training_mode
+from manyhands.utils.system.tensors import depends_on_all, evaluation_mode, mark_unused, training_mode
 
 if TYPE_CHECKING:
     from manyhands.tasks.rollouts import Actor
@@ -339,13 +339,15 @@ class Learner:
         if contrast is None:
             with self.precision.autocast(self.device):
                 return (module or self.stepping.forward)(data, look), None
-        like, unlike = (self.representation(weights, data) for weights in (contrast.like, contrast.unlike))
-        with inputs_of(dense_layers(self.module)[-1]) as representations, self.precision.autocast(self.device):
+        like, unlike = (
+            self.representation(weights, data, contrast.head) for weights in (contrast.like, contrast.unlike)
+        )
+        with inputs_of(head_of(self.module, contrast.head)) as representations, self.precision.autocast(self.device):
             outcome = self.stepping.forward(data, look)
         return outcome, contrast.term(representations[-1], like, unlike)
 
-    def representation(self, weights: Tensor, data: Any) -> Tensor:
-        """The inputs of the last linear layer [b, …] with these weights, in evaluation mode; training can go on."""
+    def representation(self, weights: Tensor, data: Any, head: str = "") -> Tensor:
+        """The inputs of a `Contrast.head` [b, …] with these weights, in evaluation mode; training can go on."""
         bound = self.state.weights
         assert bound is not None
         self.bind(weights)
@@ -353,11 +355,16 @@ class Learner:
             torch.set_grad_enabled(self.traits.differentiates),
             evaluation_mode(self.module),
             self.precision.autocast(self.device),
-            inputs_of(dense_layers(self.module)[-1]) as representations,
+            inputs_of(head_of(self.module, head)) as representations,
         ):
             step = EvaluationStep(self.task, self.loss) if self.task.update else self.step
             step(self.module, data, look=False)
         self.bind(bound)
+        if not (representations and isinstance(representations[-1], Tensor)):
+            raise RunError(
+                f"the model never calls {head or 'its last layer'} with a tensor as the first argument, so there are "
+                "no representations to compare: name another layer with --strategy.head"
+            )
         return representations[-1].detach()
 
     def outputs(self, weights: Tensor, *inputs: Tensor) -> Tensor:

@@ -14,6 +14,7 @@ from manyhands.learner.products import StepProducts
 from manyhands.utils.bounds import WithinOne
 from manyhands.utils.config.values import accept_fields
 from manyhands.utils.errors import UserError
+from manyhands.utils.system.tensors import last_layers_of
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -214,7 +215,7 @@ class Contrast:
 
         ℓ = − log( exp(sim(z, z₊) / temperature) / (exp(sim(z, z₊) / temperature) + exp(sim(z, z₋) / temperature)) )
 
-    z is the representation of a sample, that is the input of the last linear layer, in the model that is trained. z₊
+    z is the representation of a sample, that is the input of the model's head, in the model that is trained. z₊
     and z₋ are its representations in two fixed models, and sim is the cosine similarity. If the two fixed models are
     the same, the gradient is zero.
     """
@@ -227,6 +228,8 @@ class Contrast:
     """weights of the model to get closer to, float32 [P]"""
     unlike: Tensor
     """weights of the model to move away from, float32 [P]"""
+    head: str = ""
+    """the name of the head in the model; by default, the linear or convolutional layer that computes last"""
 
     def term(self, own: Tensor, like: Tensor, unlike: Tensor) -> Tensor:
         """The mean over a batch, a scalar, from the three models' representations [b, …]."""
@@ -239,11 +242,16 @@ class Contrast:
         return self.weight * F.cross_entropy(logits, torch.zeros(len(own), dtype=torch.int64, device=own.device))
 
 
+def head_of(module: nn.Module, name: str) -> nn.Module:
+    """Return the layer that `Contrast.head` names."""
+    return module.get_submodule(name) if name else last_layers_of(module)[-1]
+
+
 @contextmanager
 def inputs_of(layer: nn.Module) -> Iterator[list[Tensor]]:
-    """A list that collects all inputs of the layer inside the ``with`` block."""
+    """A list that collects the first argument of each call of the layer inside the ``with`` block."""
     inputs: list[Tensor] = []
-    hook = layer.register_forward_pre_hook(lambda _, arguments: inputs.append(arguments[0]))
+    hook = layer.register_forward_pre_hook(lambda _, arguments: inputs.extend(arguments[:1]))
     try:
         yield inputs
     finally:

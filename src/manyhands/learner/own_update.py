@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from manyhands.learner.counting import counting_step, not_counting
 from manyhands.learner.learner import Learner, read_losses
-from manyhands.learner.loss import PLAIN, Contrast, Objective
+from manyhands.learner.loss import PLAIN, Contrast, Objective, head_of
 from manyhands.learner.model_copies import model_with
 from manyhands.learner.optimizer_state import OptimizerState, innermost
 from manyhands.learner.scheduler import as_list
@@ -23,7 +23,7 @@ from manyhands.optim.optimizers import Optimizer, State
 from manyhands.tasks.sampler import Batch
 from manyhands.utils import seeds
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.tensors import cut, dense_layers, mark_unused
+from manyhands.utils.system.tensors import cut, mark_unused
 
 _GRADIENT = "gradient of "
 """in the state of a worker's optimizer: what its last update has left in ``.grad``"""
@@ -176,8 +176,10 @@ class UpdatingLearner(Learner):
 
     @contextmanager
     def _contrasting(self, contrast: Contrast, data: Any) -> Iterator[None]:
-        """Let each backward pass through the last linear layer add the gradient of the contrastive term."""
-        like, unlike = (self.representation(weights, data) for weights in (contrast.like, contrast.unlike))
+        """Let each backward pass through the model's head add the gradient of the contrastive term."""
+        like, unlike = (
+            self.representation(weights, data, contrast.head) for weights in (contrast.like, contrast.unlike)
+        )
 
         def attach(_: nn.Module, arguments: tuple[Tensor, ...]) -> None:
             if arguments[0].requires_grad and torch.is_grad_enabled():
@@ -185,7 +187,7 @@ class UpdatingLearner(Learner):
                 (more,) = torch.autograd.grad(contrast.term(own, like, unlike), own)
                 arguments[0].register_hook(more.add)  # type: ignore[no-untyped-call]
 
-        with dense_layers(self.module)[-1].register_forward_pre_hook(attach):
+        with head_of(self.module, contrast.head).register_forward_pre_hook(attach):
             yield
 
 

@@ -239,9 +239,9 @@ class Constants:
 
 
 def mark(module: nn.Module, marks: Mapping[str, bool], called: Sequence[str] = ()) -> nn.Module:
-    """Note in a model which tensors it changes itself, and the order in which its dense layers compute."""
+    """Note in a model which tensors it changes itself, and the order in which its `last_layers_of` compute."""
     dense = [name for name, layer in module.named_modules() if acts_as(layer, nn.Linear)]
-    if called and dense[-1] != called[-1]:  # the last layer is not the one that was made last
+    if called and dense[-1:] != [called[-1]]:  # the last layer is not the one that was made last
         for place, name in enumerate(called, 1):
             vars(module.get_submodule(name))[CALLED] = place
     for path, (layer, name) in untrained(module).items():

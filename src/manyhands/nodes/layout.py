@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from functools import cached_property
 from itertools import accumulate, pairwise
 from math import prod
@@ -13,7 +14,14 @@ from torch import Tensor, nn
 from manyhands.learner.adapters import Adapter
 from manyhands.optim.optimizers import shapes_of
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import acts_as, dense_layers, shard, statistics_buffers, trainable
+from manyhands.utils.system.tensors import (
+    acts_as,
+    dense_layers,
+    final_convolutions,
+    shard,
+    statistics_buffers,
+    trainable,
+)
 
 Ranges = tuple[range, ...]
 """positions in the weights [P], ascending"""
@@ -66,6 +74,8 @@ class Layout:
     """layers whose weights a server corrects after it has averaged their adapters"""
     names: Mapping[str, range] = field(default_factory=dict, compare=False, repr=False)
     """positions of each tensor, by its name in the model"""
+    final_convolutions: tuple[Ranges, ...] = ()
+    """positions of each convolution that computes after all linear layers, in that order"""
 
     @classmethod
     def of(cls, module: nn.Module) -> "Layout":
@@ -92,6 +102,7 @@ class Layout:
                 if isinstance(layer.weight, Tensor) and id(layer.weight) in places
             ),
             names={name: places[id(tensor)] for name, tensor in named if id(tensor) in places},
+            final_convolutions=tuple(_places(_tensors([layer]), places) for layer in final_convolutions(module)),
         )
 
     def to_json(self) -> dict[str, int]:
@@ -125,15 +136,30 @@ class Layout:
     # ---- parts of the weights
 
     def positions(self, *names: str) -> Ranges:
-        """The positions of the layers or tensors with these ``names``, such as ``"head"`` or ``"head.bias"``."""
+        """The positions of the layers or tensors with these ``names``, such as ``"head"`` or ``"head.bias"``.
+
+        A name can be a pattern, such as ``"blocks.*.norm"``. Raises UserError if one matches nothing.
+        """
         found: set[range] = set()
         for name in names:
-            parts = {part for path, part in self.names.items() if f"{path}.".startswith(f"{name}.")}
+            parts = {part for path, part in self.names.items() if _is_within(path, name)}
             if not parts:
                 known = ", ".join([*self.names][:12]) + ", …" * (len(self.names) > 12)
                 raise UserError(f"the weights have no layer or tensor {name!r}: they have {known or 'no names here'}")
             found |= parts
         return _joined(found)
+
+    @cached_property
+    def layer_names(self) -> list[str]:
+        """The names of the layers that have weights, in themselves or in their children."""
+        return list(dict.fromkeys(layer for path in self.names for layer in _enclosing(path)[:-1]))
+
+    def layers_at(self, ranges: Iterable[range]) -> list[str]:
+        """Return the names of the largest layers, or else of the tensors, that have weights at these positions."""
+        mask = self.mask(ranges)
+        chosen = [path for path, part in self.names.items() if mask[part.start : part.stop].any()]
+        mixed = {layer for path in self.names.keys() - chosen for layer in _enclosing(path)}
+        return list(dict.fromkeys(next(name for name in _enclosing(path) if name not in mixed) for path in chosen))
 
     def others(self, ranges: Iterable[range]) -> Ranges:
         """The positions in the weights outside the ranges, which are ascending."""
@@ -203,6 +229,15 @@ class Layout:
         """
         for layer in self.corrected:
             mean[layer.weight.start : layer.weight.stop] -= layer.product(mean)
+
+
+def _enclosing(path: str) -> list[str]:
+    """Return ``a``, ``a.b`` and ``a.b.c`` for the ``path`` ``a.b.c``."""
+    return list(accumulate(path.split("."), lambda layer, name: f"{layer}.{name}"))
+
+
+def _is_within(path: str, pattern: str) -> bool:
+    return any(name == pattern or fnmatchcase(name, pattern) for name in _enclosing(path))
 
 
 def _tensors(layers: Iterable[nn.Module]) -> list[Tensor]:

@@ -377,7 +377,7 @@ class Node(ClusterCalls):
         anchor: Tensor | None = None,
         offset: Tensor | None = None,
         fixed: Ranges = (),
-        contrast: tuple[float, float, Tensor, Tensor] | None = None,
+        contrast: tuple[float, float, Tensor, Tensor] | tuple[float, float, Tensor, Tensor, str] | None = None,
         cost: float = 1.0,
         mean_gradient: Tensor | None = None,
     ) -> bool:

@@ -147,6 +147,16 @@ class SchedulerRecord(TypedDict):
     warm_up: NotNegative
 
 
+class LayersRecord(TypedDict):
+    """The layers that a federated method treats specially."""
+
+    role: Literal["personal", "compared"]
+    """whether they stay with the clients, or MOON compares their inputs"""
+    names: list[str]
+    share: NotRequired[NotNegative]
+    """of the weights that are personal, 0 to 1"""
+
+
 class UnderstoodRecord(TypedDict):
     """See `manyhands.trainer.understood`."""
 
@@ -162,6 +172,7 @@ class UnderstoodRecord(TypedDict):
     scheduler: SchedulerRecord
     schema: NotRequired[dict[str, Any] | None]
     """of a table, as in ``schema.json``"""
+    layers: NotRequired[LayersRecord | None]
 
 
 class NodeRecord(TypedDict):
@@ -516,7 +527,7 @@ class SitesModelRecord(TypedDict):
     marks: dict[str, bool]
     """for buffers and frozen parameters: whether the model changes them itself"""
     called: list[str]
-    """the dense layers in the order in which they compute, if that is not their order in the model"""
+    """the dense layers and the final convolutions in the order in which they compute, unless the model shows it"""
     known: bool
     classes: list[str]
     metrics: NotRequired[list[str]]

@@ -4,7 +4,7 @@ import threading
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from manyhands.runs.format import OptimizerRecord, ScalingRecord, SchedulerRecord, UnderstoodRecord
+from manyhands.runs.format import LayersRecord, OptimizerRecord, ScalingRecord, SchedulerRecord, UnderstoodRecord
 from manyhands.tasks.recipes import recipe_of
 from manyhands.tasks.schema import Schema
 from manyhands.utils.config.json_files import Json
@@ -12,6 +12,8 @@ from manyhands.utils.system import terminal
 
 INDENT = 11
 """columns of a line's topic"""
+MOST_LAYERS = 8
+"""names of personal layers that the summary shows; ``run.json`` has all"""
 _KERNELS = {
     "native": "native kernels",
     "winograd": "native Winograd kernels",
@@ -72,6 +74,8 @@ def lines_of(record: Json, *, workers: bool = True, rates: bool = True) -> Itera
     yield SummaryLine("metric", _metric(understood))
     if choice := record.get("facts", {}).get("auto"):
         yield SummaryLine("strategy", choice)
+    if layers := understood.get("layers"):
+        yield SummaryLine("layers", _layers(layers))
     yield SummaryLine(
         "optimizer", f"{_optimizer(understood['optimizer'], rates)}; {_scheduler(understood['scheduler'])}"
     )
@@ -131,6 +135,17 @@ def _metric(understood: UnderstoodRecord) -> str:
     metric, reduction = understood["metric"], understood["reduction"]
     text = f"{metric['name']}, {'higher' if metric['higher_is_better'] else 'lower'} is better"
     return f"{text}; the loss of a batch is a {reduction}" if reduction else text
+
+
+def _layers(layers: LayersRecord) -> str:
+    names = ", ".join(layers["names"][:MOST_LAYERS])
+    if len(layers["names"]) > MOST_LAYERS:
+        names += f" and {len(layers['names']) - MOST_LAYERS:,} more"
+    if layers["role"] == "compared":
+        return f"the contrastive term compares the inputs of {names}"
+    if not names:
+        return "none is personal"
+    return f"each client keeps {names} ({100 * layers['share']:.3g} % of the weights)"
 
 
 def _optimizer(optimizer: OptimizerRecord, with_rates: bool) -> str:

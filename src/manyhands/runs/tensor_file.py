@@ -6,6 +6,7 @@ described at https://github.com/huggingface/safetensors#format.
 
 import json
 import zlib
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from copy import copy
 from pathlib import Path
@@ -75,9 +76,12 @@ def _contents(tensor: Tensor) -> Iterator[memoryview]:
 def repeated(tensors: Mapping[str, Tensor]) -> dict[str, str]:
     """For each large tensor that has the same bits as an earlier one, the name of that one."""
     large = {name: tensor for name, tensor in tensors.items() if tensor.nbytes >= WORTH_COMPARING}
+    beginnings = {name: zlib.crc32(next(_contents(tensor))[:WORTH_COMPARING]) for name, tensor in large.items()}
+    occurrences = Counter(beginnings.values())
+    large = {name: tensor for name, tensor in large.items() if occurrences[beginnings[name]] > 1}  # saves a pass
     first: dict[object, str] = {}
     same: dict[str, str] = {}
-    for name, tensor in large.items() if len(large) > 1 else ():
+    for name, tensor in large.items():
         if (earlier := first.get(id(tensor))) is not None:
             same[name] = same.get(earlier, earlier)
             continue

@@ -2,7 +2,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from manyhands.strategies.base import register
-from manyhands.strategies.fedper import Personal
+from manyhands.strategies.fedper import Personal, named_layers
+from manyhands.utils.config.keywords import OrText
 
 if TYPE_CHECKING:
     from manyhands.nodes.layout import Layout, Ranges
@@ -17,10 +18,14 @@ class FedBN(Personal):
     not discuss. Without norm layers, this is federated averaging.
     """
 
+    personal_layers: OrText[tuple[str, ...]] = ()
+    """names of the layers that stay with the clients, in place of the norm layers. Use those of
+    named_modules(), such as head, or patterns such as blocks.*.norm"""
+
     tagline = "Each client keeps its own norm layers."
     paper = "Li et al. 2021, FedBN: Federated Learning on Non-IID Features via Local Batch Normalization"
     url = "https://arxiv.org/abs/2102.07623"
     sends = "C · (P − H) per round; server: n · C · (P − H) per round"
 
     def own(self, layout: "Layout") -> "Ranges":
-        return layout.norms
+        return named_layers(layout, self.personal_layers) if self.personal_layers else layout.norms

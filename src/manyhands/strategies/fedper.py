@@ -7,6 +7,7 @@ from manyhands.strategies.base import register
 from manyhands.strategies.federated import Federated
 from manyhands.strategies.refusals import layerwise_compression
 from manyhands.utils.bounds import Whole
+from manyhands.utils.config.keywords import OrText
 from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
@@ -85,7 +86,11 @@ class FedPer(Personal):
     """
 
     layers: Whole = 1
-    """how many of the model's last linear layers stay with the clients (K_P in the paper)"""
+    """how many of the model's last linear layers stay with the clients (K_P in the paper). Convolutions count too, if
+    they compute after all linear layers"""
+    personal_layers: OrText[tuple[str, ...]] = ()
+    """names of the layers that stay with the clients, in place of the last ones. Use those of
+    named_modules(), such as head, or patterns such as blocks.*.norm"""
 
     tagline = "Each client keeps its own last layers."
     paper = "Arivazhagan et al. 2019, Federated Learning with Personalization Layers"
@@ -93,16 +98,31 @@ class FedPer(Personal):
     sends = "C · (P − H) per round; server: n · C · (P − H) per round"
 
     def own(self, layout: "Layout") -> "Ranges":
-        return last_layers(layout, self.layers)
+        return last_layers(layout, self.layers, self.personal_layers)
 
 
-def last_layers(layout: "Layout", count: int) -> "Ranges":
-    """The positions of the last linear layers in the weights; raises UserError if the model has fewer."""
-    if count > len(layout.linears):
+def named_layers(layout: "Layout", names: Sequence[str]) -> "Ranges":
+    """Return the positions of the layers that ``--strategy.personal-layers`` names. May raise UserError."""
+    try:
+        return layout.positions(*names)
+    except UserError as error:
+        raise UserError(f"--strategy.personal-layers: {error}", option="--strategy.personal-layers") from None
+
+
+def last_layers(layout: "Layout", count: int, names: Sequence[str] = ()) -> "Ranges":
+    """Return the positions of the last ``count`` layers, or of those with these ``names``. May raise UserError."""
+    if names and count != 1:
+        raise UserError("--strategy.layers and --strategy.personal-layers both choose the personal layers: keep one")
+    if names:
+        return named_layers(layout, names)
+    candidates = (*layout.linears, *layout.final_convolutions)
+    if count > len(candidates):
+        kinds = "linear layers and final convolutions" if layout.final_convolutions else "linear layers"
         raise UserError(
-            f"--strategy.layers {count} is more than the number of linear layers in the model ({len(layout.linears)})"
+            f"--strategy.layers {count} is more than the number of {kinds} in the model ({len(candidates)}): lower it, "
+            "or name the layers with --strategy.personal-layers"
         )
-    last = layout.linears[len(layout.linears) - count :]
+    last = candidates[len(candidates) - count :]
     if last and not any(last):
         raise UserError(
             "the last linear layers are frozen, so clients have nothing of their own to train: "

@@ -6,6 +6,7 @@ from manyhands.strategies.fedper import Personal, last_layers
 from manyhands.strategies.refusals import record_privacy
 from manyhands.utils import limits
 from manyhands.utils.bounds import Bounds, Whole
+from manyhands.utils.config.keywords import OrText
 
 if TYPE_CHECKING:
     from manyhands.nodes.layout import Layout, Ranges
@@ -23,7 +24,11 @@ class FedRep(Personal):
     """
 
     layers: Whole = 1
-    """how many of the model's last linear layers stay with the clients"""
+    """how many of the model's last linear layers stay with the clients. Convolutions count too, if they compute after
+    all linear layers"""
+    personal_layers: OrText[tuple[str, ...]] = ()
+    """names of the layers that stay with the clients, in place of the last ones. Use those of
+    named_modules(), such as head, or patterns such as blocks.*.norm"""
     head_epochs: Annotated[int, Bounds(least=0, most=limits.LOCAL_EPOCHS.most)] = 1
     """number of local epochs in which a client trains its head; the paper mostly uses 10"""
 
@@ -34,7 +39,7 @@ class FedRep(Personal):
     refuses = (record_privacy("its clients pass over their data once more, to train the head"),)
 
     def own(self, layout: "Layout") -> "Ranges":
-        return last_layers(layout, self.layers)
+        return last_layers(layout, self.layers, self.personal_layers)
 
     async def train(self, node: "Node") -> bool:
         head, representation = self.own(node.layout), self.shared(node.layout)

@@ -234,7 +234,9 @@ class State:
     infinite: tuple[str, ...] = ()
     """the buffers and frozen parameters that start with a value that is not finite"""
     dense_order: tuple[str, ...] = ()
-    """the names of its dense layers, in the order of their calls"""
+    """the names of its dense layers, in the order of their calls, and then those of the convolutions that follow"""
+    later_layers: tuple[str, ...] = ()
+    """the names of the layers with trained weights that compute after all of those"""
 
 
 @dataclass(frozen=True, kw_only=True)

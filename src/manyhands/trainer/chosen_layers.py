@@ -48,7 +48,9 @@ def layer_warnings(experiment: Experiment) -> list[str]:
     if has_option and isinstance(strategy, FedPer | FedRep) and not strategy.personal_layers:
         shared = _shared_among(later, experiment.layout, strategy)
         kept = ", ".join(layers["names"])
-        return [f"the clients of {strategy.name} keep {kept}, but share the later {shared[-1]}{advice}"] if shared else []
+        return (
+            [f"the clients of {strategy.name} keep {kept}, but share the later {shared[-1]}{advice}"] if shared else []
+        )
     return []
 
 

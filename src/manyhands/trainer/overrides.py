@@ -8,7 +8,7 @@ from torch import nn
 from manyhands.learner.state import mark
 from manyhands.tasks.profile import Feature
 from manyhands.tasks.task import Task
-from manyhands.utils.system.tensors import CALLED, MARKS
+from manyhands.utils.system.tensors import CALLED, MARKS, final_convolutions
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,6 +28,8 @@ class ResumeOverrides:
     """whether that vector has all buffers of real numbers, and no others"""
     one_block: bool = False
     """whether ZeRO takes the whole model as one block"""
+    linear_head: bool = False
+    """whether the head of the model is its last linear layer, even if convolutions follow"""
     mixed_clock: bool = False
     """whether a simulated GPU takes the time of mixed precision, whatever the run computes in"""
     whole_compression: bool = False
@@ -53,7 +55,15 @@ class ResumeOverrides:
             task = replace(
                 task.with_model(partial(mark, marks=marks)), profile=replace(profile, state=state, traits=traits)
             )
+        if self.linear_head:
+            task = task.with_model(_without_final_convolutions)
         return task.with_model(unmark) if self.all_buffers else task
+
+
+def _without_final_convolutions(module: nn.Module) -> nn.Module:
+    for layer in final_convolutions(module):
+        del vars(layer)[CALLED]
+    return module
 
 
 def unmark(module: nn.Module) -> nn.Module:

@@ -16,6 +16,7 @@ from manyhands.strategies.auto import AUTO, short_run_warning
 from manyhands.strategies.single import Single
 from manyhands.tasks.keras_models import AdaptedModel
 from manyhands.trainer.baselines import POOR_RESULT
+from manyhands.trainer.chosen_layers import layer_warnings
 from manyhands.trainer.earlier_privacy import uncounted_runs_warnings, with_earlier_rounds
 from manyhands.trainer.earlier_runs import earlier_runs, other_split_warnings
 from manyhands.trainer.experiment import Experiment
@@ -68,6 +69,7 @@ def describe_run(runtime: Runtime, fingerprint: Json, backend_entries: Json, pat
             *privacy_warnings(specification.strategy),
             *_length_warnings(experiment),
             *_constraint_warnings(experiment),
+            *layer_warnings(experiment),
         ],
     }
     if specification.pretrained:

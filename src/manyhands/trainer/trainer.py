@@ -18,6 +18,7 @@ from manyhands.trainer.backend import Backend, backend_of
 from manyhands.trainer.baselines import POOR_RESULT
 from manyhands.trainer.callback import Observer, as_callback, check_observer
 from manyhands.trainer.checkpoint import Checkpoint
+from manyhands.trainer.chosen_layers import layer_warnings
 from manyhands.trainer.display import RunBar, SummaryCallback
 from manyhands.trainer.edited_code import check_loaded_code
 from manyhands.trainer.experiment import Experiment
@@ -196,6 +197,7 @@ class Trainer:
         warns = not run.resume and self._observer is None and not self._shows_bar  # those find them in the record
         if warns:
             terminal.warn([*experiment.task.notes, *privacy_warnings(experiment.specification.strategy)])
+            terminal.warn(layer_warnings(experiment))
         while True:
             try:
                 runtime = self._start(backend, run, experiment, prepared)

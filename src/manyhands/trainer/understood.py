@@ -16,6 +16,7 @@ from manyhands.strategies.fedopt import FedOpt
 from manyhands.tasks.batches import is_flat, targets_of, tensors_in
 from manyhands.tasks.partition import Groups
 from manyhands.tasks.task import Task
+from manyhands.trainer.chosen_layers import chosen_layers
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.traits import traits_of
 
@@ -40,6 +41,7 @@ def understood(experiment: Experiment, site: int | None = None) -> UnderstoodRec
         "optimizer": _optimizer(experiment),
         "scheduler": _scheduler(experiment),
         "schema": task.schema.to_json() if task.schema else None,
+        "layers": chosen_layers(experiment),
     }
 
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.function import BackwardCFunction
 
-from manyhands.learner.adapters import Adapter
+from manyhands.learner.adapters import Adapter, Factor
 from manyhands.learner.counting import uncompiled
 from manyhands.learner.evaluation_step import EvaluationStep
 from manyhands.learner.inspection.activations import storage_of
@@ -68,7 +68,8 @@ class ModelProbe:
         self._start = {path: _content(tensor) for path, tensor in tensors.items()}
         self._features: set[Feature] = set()
         self._changed: set[str] = set()
-        self._dense: list[str] = []
+        self._called: list[str] = []
+        """the dense layers and the others with trained weights, in the order of their calls in the first step"""
         self.learning: set[Tensor] = set()
         """the parameters that have got a gradient"""
 
@@ -91,12 +92,33 @@ class ModelProbe:
                 self._step(step, task.example(FEW), 0)
             self._features |= {Feature.REMEMBERS} if variables(owners) != remembered else set()
         changes = self._changes(task)
+        dense_order, later_layers = self._order_of_layers()
         return State(
             parameters=sum(map(Tensor.numel, trainable(self._module))),
             changes=changes,
             infinite=tuple(path for path in changes if path in self._infinite),
-            dense_order=tuple(self._dense),
+            dense_order=dense_order,
+            later_layers=later_layers,
         )
+
+    def _order_of_layers(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
+        """See `State.dense_order` and `State.later_layers`."""
+        layers = dict(self._module.named_modules())
+        order: list[str] = []
+        convolutions: list[str] = []
+        later: list[str] = []
+        for name in self._called:
+            if acts_as(layers[name], nn.Linear):
+                order.append(name)
+                convolutions, later = [], []
+            elif isinstance(layers[name], Factor):
+                continue  # it is a part of the layer that it adapts
+            elif acts_as(layers[name], nn.modules.conv._ConvNd):
+                convolutions.append(name)
+                later = []
+            else:
+                later.append(name)
+        return (*order, *convolutions), tuple(later)
 
     def _has_known_code(self, task: Task) -> bool:
         known_loss = task.loss is None or is_known(task.loss) or bool(task.acting)
@@ -129,14 +151,14 @@ class ModelProbe:
             self._descend()
 
     def _as_in_a_run(self) -> ExitStack:
-        """Gives this package's dropouts their own random numbers, and notes the first calls of dense layers."""
+        """Gives this package's dropouts their own random numbers, and notes the first calls of layers with weights."""
         stack = ExitStack()
         for name, layer in self._module.named_modules():
             if isinstance(layer, Dropout):
                 stack.callback(setattr, layer, "seed", layer.seed)
                 layer.seed = 0
-            elif acts_as(layer, nn.Linear) and not self._dense:
-                stack.enter_context(layer.register_forward_pre_hook(lambda *_, name=name: self._dense.append(name)))
+            elif not self._called and (acts_as(layer, nn.Linear) or _has_trained_weights(layer)):
+                stack.enter_context(layer.register_forward_pre_hook(lambda *_, name=name: self._called.append(name)))
         return stack
 
     def _note_graph(self, task: Task, nodes: list[Any]) -> None:
@@ -340,3 +362,9 @@ def _sums(step: TaskStep, module: nn.Module) -> bool:
     sums = is_sum(loss_of_copies)
     module.zero_grad()
     return sums
+
+
+def _has_trained_weights(layer: nn.Module) -> bool:
+    """Whether a layer trains parameters besides those of its children. A scripted one takes no hooks."""
+    is_trained = any(parameter.requires_grad for parameter in layer.parameters(recurse=False))
+    return is_trained and not isinstance(layer, torch.jit.ScriptModule)

@@ -151,7 +151,7 @@ def graph_of(*outputs: "Tensor") -> "Iterator[Any]":
 
 
 CALLED = "_manyhands_called"
-"""attribute of a dense layer: its place among those of a forward pass, if that is not the order of the model"""
+"""attribute of one of the `last_layers_of` a model: its place among them, unless the model's last dense one is last"""
 
 
 def acts_as(layer: "nn.Module", kinds: type | tuple[type, ...]) -> bool:
@@ -165,6 +165,19 @@ def dense_layers(module: "nn.Module") -> "list[nn.Module]":
 
     layers = [layer for layer in module.modules() if acts_as(layer, nn.Linear)]
     return sorted(layers, key=lambda layer: vars(layer).get(CALLED, 0))
+
+
+def final_convolutions(module: "nn.Module") -> "list[nn.Module]":
+    """The trained convolutions that a trial has seen compute after all dense layers of a model, in that order."""
+    from torch import nn
+
+    layers = [layer for layer in module.modules() if CALLED in vars(layer) and not acts_as(layer, nn.Linear)]
+    return sorted(layers, key=lambda layer: vars(layer)[CALLED])
+
+
+def last_layers_of(module: "nn.Module") -> "list[nn.Module]":
+    """The layers that can be the head of a model, the one that computes last at the end."""
+    return [*dense_layers(module), *final_convolutions(module)]
 
 
 def bytes_of(tensor: "Tensor") -> "Tensor":
