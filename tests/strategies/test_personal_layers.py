@@ -4,9 +4,10 @@ import pytest
 import torch
 from torch import nn
 
-from manyhands import Specification, Task, lab, load_model
+from manyhands import RunView, Specification, Task, lab, load_model
 from manyhands._compat import revisions
 from manyhands.nodes.layout import Layout
+from manyhands.report.findings.doubts import doubts_about
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedPer
 from manyhands.trainer.chosen_layers import chosen_layers, layer_warnings
@@ -87,17 +88,17 @@ def test_other_methods_choose_no_layers(strategy):
 @pytest.mark.parametrize(
     ("strategy", "model", "warning"),
     [
-        ("fedbn", mlp, "the model has no norm layer of PyTorch, so fedbn trains as fedavg does: name the personal"),
+        ("fedbn", mlp, "fedbn finds no norm layer of PyTorch in it, and so trains as fedavg does. Name the personal"),
         ("fedper:layers=0", mlp, "no layer is personal, so fedper trains as fedavg does"),
         ("fedrep:layers=3", mlp, "all layers are personal, so the clients of fedrep share nothing"),
-        ("fedper", normed_at_the_end, "the clients of fedper keep 5, but share the later 6: name the personal layers"),
-        ("moon", normed_at_the_end, "moon compares the inputs of 5, but 6 computes after it"),
+        ("fedper", normed_at_the_end, "the clients of fedper keep '5', but share the layer '6', which computes later"),
+        ("moon", normed_at_the_end, "moon compares the inputs of the layer '5', but '6' computes after it"),
     ],
 )
 def test_a_doubtful_choice_gets_a_warning_even_in_a_quiet_run(strategy, model, warning, tmp_path, capsys):
     run = lab.train(specify(strategy, rounds=1), task=task_of(model), out=tmp_path, quiet=True)
     assert warning in " ".join(capsys.readouterr().err.split())
-    assert RunFolder(run).read_run()["warnings"][0].startswith(warning)
+    assert warning in doubts_about([RunView.read(run)])[0]
 
 
 @pytest.mark.parametrize(

@@ -21,6 +21,8 @@ TESTED_ON_TRAINING_ROWS = "the test score may be too good: "
 """the beginning of the warning about test rows that are also training rows"""
 UNUSED_OPTION = "an option may have had no effect: "
 """the beginning of the warning about a training option that a strategy of your own does not seem to use"""
+DOUBTFUL_LAYERS = "the method may not suit the model: "
+"""the beginning of the warning about the layers that a federated method keeps at the clients, or compares"""
 
 
 class Formatted(TypedDict):

@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from manyhands.nodes.layout import Layout
-from manyhands.runs.format import LayersRecord
+from manyhands.nodes.layout import Layout, Ranges
+from manyhands.runs.format import DOUBTFUL_LAYERS, LayersRecord
 from manyhands.strategies.alone import Alone
 from manyhands.strategies.fedbn import FedBN
 from manyhands.strategies.fedper import FedPer, Personal
@@ -28,30 +28,42 @@ def chosen_layers(experiment: Experiment) -> LayersRecord | None:
 
 def layer_warnings(experiment: Experiment) -> list[str]:
     """Warn if the method turns into another one with this model, or if its last layer is followed by others."""
-    strategy, layers = experiment.specification.strategy, chosen_layers(experiment)
-    if layers is None:
-        return []
-    has_option = isinstance(strategy, FedPer | FedRep | FedBN) and not overrides(type(strategy), "own")
-    advice = ": name the personal layers with --strategy.personal-layers" if has_option else ""
-    if layers.get("share") == 0:
-        lack = "the model has no norm layer of PyTorch" if has_option and isinstance(strategy, FedBN) else ""
-        return [f"{lack or 'no layer is personal'}, so {strategy.name} trains as fedavg does{advice}"]
-    if layers.get("share") == 1:
-        return [f"all layers are personal, so the clients of {strategy.name} share nothing, and train alone{advice}"]
+    strategy, doubt = experiment.specification.strategy, ""
+    if isinstance(strategy, Moon):
+        doubt = _doubt_about_head(experiment, strategy)
+    elif isinstance(strategy, Personal) and not isinstance(strategy, Alone):
+        doubt = _doubt_about_personal_layers(experiment, strategy)
+    return [f"{DOUBTFUL_LAYERS}{doubt}"] if doubt else []
 
-    later = _later_layers(experiment)
-    if later and isinstance(strategy, Moon) and not strategy.head:
-        return [
-            f"{strategy.name} compares the inputs of {layers['names'][0]}, but {later[-1]} computes after it: name the "
-            "layer that you mean with --strategy.head"
-        ]
-    if has_option and isinstance(strategy, FedPer | FedRep) and not strategy.personal_layers:
-        shared = _shared_among(later, experiment.layout, strategy)
-        kept = ", ".join(layers["names"])
-        return (
-            [f"the clients of {strategy.name} keep {kept}, but share the later {shared[-1]}{advice}"] if shared else []
-        )
-    return []
+
+def _doubt_about_head(experiment: Experiment, strategy: Moon) -> str:
+    if strategy.head or not (later := _later_layers(experiment)):
+        return ""
+    return (
+        f"{strategy.name} compares the inputs of the layer '{_last_layer(experiment)}', but '{later[-1]}' computes "
+        "after it. Name the layer that you mean with --strategy.head"
+    )
+
+
+def _doubt_about_personal_layers(experiment: Experiment, strategy: Personal) -> str:
+    layout, name = experiment.layout, strategy.name
+    own = strategy.own(layout)
+    has_option = isinstance(strategy, FedPer | FedRep | FedBN) and not overrides(type(strategy), "own")
+    advice = ". Name the personal layers with --strategy.personal-layers" if has_option else ""
+    if not own and has_option and isinstance(strategy, FedBN):
+        return f"{name} finds no norm layer of PyTorch in it, and so trains as fedavg does{advice}"
+    if not own:
+        return f"no layer is personal, so {name} trains as fedavg does{advice}"
+    if not layout.others(own):
+        return f"all layers are personal, so the clients of {name} share nothing, and train alone{advice}"
+
+    if not (has_option and isinstance(strategy, FedPer | FedRep)) or strategy.personal_layers:
+        return ""
+    shared = [layer for layer in _later_layers(experiment) if not _are_among(layout.positions(layer), own, layout)]
+    if not shared:
+        return ""
+    kept = ", ".join(map(repr, layout.layers_at(own)))
+    return f"the clients of {name} keep {kept}, but share the layer '{shared[-1]}', which computes later{advice}"
 
 
 def _last_layer(experiment: Experiment) -> str:
@@ -65,6 +77,5 @@ def _later_layers(experiment: Experiment) -> Sequence[str]:
     return experiment.task.profile.state.later_layers if experiment.task.profile else ()
 
 
-def _shared_among(names: Sequence[str], layout: Layout, strategy: Personal) -> list[str]:
-    is_personal = layout.mask(strategy.own(layout))
-    return [name for name in names if not is_personal[layout.mask(layout.positions(name))].all()]
+def _are_among(positions: Ranges, others: Ranges, layout: Layout) -> bool:
+    return bool(layout.mask(others)[layout.mask(positions)].all())

@@ -1,13 +1,13 @@
-"""What a report says about runs whose results may mislead: tested on training rows, or without an option."""
+"""What a report says about runs whose results may mislead: tested on training rows, or with doubtful settings."""
 
 from collections.abc import Iterable
 
-from manyhands.runs.format import TESTED_ON_TRAINING_ROWS, UNUSED_OPTION
+from manyhands.runs.format import DOUBTFUL_LAYERS, TESTED_ON_TRAINING_ROWS, UNUSED_OPTION
 from manyhands.runs.reading import RunView
 
 
 def doubts_about(runs: Iterable[RunView]) -> list[str]:
     """Return such warnings of these runs as sentences, each with its cause and remedy."""
-    kinds = TESTED_ON_TRAINING_ROWS, UNUSED_OPTION
+    kinds = TESTED_ON_TRAINING_ROWS, UNUSED_OPTION, DOUBTFUL_LAYERS
     warnings = [warning for run in runs for warning in run.warnings if warning.startswith(kinds)]
     return [f"{warning[0].upper()}{warning[1:]}." for warning in dict.fromkeys(warnings)]
