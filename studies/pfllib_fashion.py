@@ -36,8 +36,10 @@ PUBLISHED = Published(
     numbers={"FedPer": 99.47, "FedRep": 99.56, "Ditto": 99.44},
     unit="%",
     takes="9 min",
-    reason=f"The probable cause is our short run: we compare the best of {ROUNDS} rounds with their best of 2,000. All "
-    "three accuracies are still rising. After 10 rounds, FedPer has 98.88 %.",
+    reason=f"These numbers are not comparable: ours are from {ROUNDS} rounds, and theirs from 2,000. With equal "
+    "settings, the methods give the weights of PFLlib's own code; `benchmarks/pfllib.py` shows that.",
+    not_comparable=f"We compare the best of {ROUNDS} rounds with their best of 2,000. All three accuracies are still "
+    "rising. After 10 rounds, FedPer has 98.88 %.",
     note="Two classes are easy to tell apart, so these numbers cannot rank the methods.",
     chosen=f"We stop after {ROUNDS} rounds to save time. The leaderboard does not give Ditto's pull, and PFLlib's "
     "default of 0 would mean training alone. We use 0.1, without tuning.",

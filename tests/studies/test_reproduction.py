@@ -57,9 +57,10 @@ def test_numbers_that_cannot_be_compared_are_shown_and_counted() -> None:
     assert summary(known, dict.fromkeys(known, result)) == (
         "Of 9 published numbers, manyhands reproduces 1, comes close to 0 and misses 1. Of the reproduced numbers, 0 "
         "needed training; the others are formulas or counts. Another 3 numbers are from studies that we have not run. "
-        "The rest cannot be compared fairly: 2 depend on unpublished settings, and 2 need a larger scale. Our results "
-        "differ from 2 of the numbers in these last two groups."
+        "The rest cannot be compared fairly: 2 depend on unpublished settings, 2 need a larger scale, and 0 a longer "
+        "training. Our results differ from 2 of the numbers in these three groups."
     )
+    assert misses(replace(plain, not_comparable="Two rounds."), result) == [["far", "20", "40", "not comparable"]]
     vars(known["plain"].module)["specifications"] = []
     assert "Of the reproduced numbers, 1 needed training" in summary(known, dict.fromkeys(known, result))
 

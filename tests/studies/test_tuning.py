@@ -119,6 +119,21 @@ def test_an_unfair_tuning_is_refused_before_anything_runs(
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.slow
+def test_a_losing_trial_keeps_no_state_of_its_clients_and_is_not_repeated(tmp_path: Path) -> None:
+    run = Specification(task="mnist-mini/mlp", strategy="fedper", workers=2, samples=200, test_samples=50, rounds=1)
+    written = []
+    for _ in range(2):
+        compare_runs([run], out=tmp_path, tune={"lr": [1e-6, 0.1]}, jobs=1, quiet=True)
+        written.append({file: file.stat().st_mtime_ns for file in tmp_path.rglob("model.safetensors")})
+    assert written[0] == written[1]
+    kept = {
+        trial.specification["lr"]: [any(trial.folder.glob(files)) for files in ("checkpoints/*", "clients/*")]
+        for trial in Contents.read([tmp_path / "tuning"]).runs
+    }
+    assert kept == {1e-6: [False, False], 0.1: [True, True]}
+
+
 def test_a_method_with_fewer_options_tries_more_rates() -> None:
     runs = [Specification(strategy=FedAvg()), Specification(strategy=FedProx())]
     (stage,) = search({"lr": [0.01, 0.16], "strategy.mu": [0.1, 1.0]}, runs).stages

@@ -4,13 +4,14 @@ A client's file has the tensors in which its ``state_dict`` differs from ``model
 """
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, TypedDict
 
 from manyhands.runs.folder import RunFolder, disk_errors
 from manyhands.runs.reading import OWN_MODELS
 from manyhands.utils.config.json_files import Json, read_json
-from manyhands.utils.errors import UserError
+from manyhands.utils.errors import BusyError, UserError
 from manyhands.utils.system.files import read_tensors
 
 if TYPE_CHECKING:
@@ -97,3 +98,11 @@ def rank_of(client: str | int, names: Sequence[Sequence[str]]) -> int:
         known = f"{', '.join(named):.200}" if named else f"0 to {len(names) - 1}"
         raise UserError(f"the run has no client {client!r:.60}: its clients are {known}")
     return ranks[str(client)]
+
+
+def forget_clients(folder: RunFolder) -> None:
+    """Delete the checkpoints and the clients' models of a run that has finished or diverged. Its results stay."""
+    paths = [*folder.checkpoints(), *folder.path.glob(CLIENT_MODELS)]
+    if paths and (folder.is_finished() or folder.has_diverged()):
+        with suppress(BusyError), folder.locked():  # another command that shares the study may be doing the same
+            folder.remove(path for path in paths if path.exists())

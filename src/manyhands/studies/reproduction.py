@@ -37,7 +37,7 @@ FOLDER = next(
 RESULTS = FOLDER / "results.json"
 """the last result of each reproduction"""
 
-Verdict = Literal["reproduced", "close", "missed", "settings unknown", "other scale", "not run"]
+Verdict = Literal["reproduced", "close", "missed", "settings unknown", "other scale", "not comparable", "not run"]
 CLOSE = 0.1
 RULE = (
     "Reproduced: our 95 % interval contains the published number, allowing for its rounding. A run with a single seed "
@@ -47,6 +47,7 @@ RULE = (
     "Missed: the numbers are not close. This verdict applies even if our interval contains the published number.",
     "Settings unknown: the source omits settings that decide the result. This verdict applies to the whole study.",
     "Other scale: our model is far smaller than the source's. This verdict applies to the whole study.",
+    "Not comparable: our training is far shorter than the source's. This verdict applies to the whole study.",
 )
 
 
@@ -70,6 +71,8 @@ class Published:
     """the evidence that unpublished settings decide the numbers; they then all have the verdict ``settings unknown``"""
     other_scale: str = ""
     """the evidence that the numbers need a larger training than ours; they then all have the verdict ``other scale``"""
+    not_comparable: str = ""
+    """how much shorter our training is than the source's; the numbers then all have the verdict ``not comparable``"""
     chosen: str = ""
     """which rates, targets and stops are our own choice, and on which data we chose them"""
 
@@ -79,6 +82,8 @@ class Published:
             return "not run"
         if self.unknown_settings:
             return "settings unknown"
+        if self.not_comparable:
+            return "not comparable"
         return "other scale" if self.other_scale else verdict(self.numbers[name], ours, self.unit)
 
     @property
@@ -87,6 +92,7 @@ class Published:
         titled = {
             "Settings unknown": self.unknown_settings,
             "Other scale": self.other_scale,
+            "Not comparable": self.not_comparable,
             "Our choices": self.chosen,
         }
         return [

@@ -63,14 +63,14 @@ def summary(known: Mapping[str, Reproduction], results: Mapping[str, Reproduced]
         counts.update(verdicts)
         if reproduction.needs_training:
             trained += verdicts["reproduced"]
-        if published.unknown_settings or published.other_scale:
+        if published.unknown_settings or published.other_scale or published.not_comparable:
             differ += len(misses(published, result))
-    unknown, scale = counts["settings unknown"], counts["other scale"]
+    unknown, scale, shorter = counts["settings unknown"], counts["other scale"], counts["not comparable"]
+    differing = "all" if differ == unknown + scale + shorter else differ
     return (
         f"Of {counts.total()} published numbers, manyhands reproduces {counts['reproduced']}, comes close to "
         f"{counts['close']} and misses {counts['missed']}. Of the reproduced numbers, {trained} needed training; the "
         f"others are formulas or counts. Another {counts['not run']} numbers are from studies that we have not run. "
-        f"The rest cannot be compared fairly: {unknown} depend on unpublished settings, and {scale} need a "
-        f"larger scale. Our results differ from {'all' if differ == unknown + scale else differ} of the numbers in "
-        "these last two groups."
+        f"The rest cannot be compared fairly: {unknown} depend on unpublished settings, {scale} need a larger scale, "
+        f"and {shorter} a longer training. Our results differ from {differing} of the numbers in these three groups."
     )

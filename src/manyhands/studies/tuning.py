@@ -11,6 +11,7 @@ from pathlib import Path
 from manyhands.optim.optimizers import FromTask
 from manyhands.report.results.status import outcomes
 from manyhands.runs import reading
+from manyhands.runs.client_models import forget_clients
 from manyhands.runs.folder import TUNING, RunFolder
 from manyhands.runs.format import TrialRecord
 from manyhands.runs.reading import RunView
@@ -58,6 +59,8 @@ def tune(study: StudyPlan, out: Path, run: RunStudy, tell: Callable[[str], None]
         trials = StudyPlan(name=f"{study.name}: tuning", specifications=specifications, scored_on=scored_on)
         results = _results(trials, out / TUNING, run)
         best = {method: min(tried[method], key=lambda one: _cost(results[one])) for method in methods}
+        for loser in results.keys() - best.values():
+            forget_clients(RunFolder(results[loser].folder))
     records = []
     for method, name in zip(methods, _names(methods), strict=True):
         if not (result := results[best[method]]).finished:
