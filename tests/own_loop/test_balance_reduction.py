@@ -56,6 +56,13 @@ def test_a_sum_shows_within_twelve_passes(problem, sizes):
     assert all(any(verdicts(problem, sizes, "sum", seed)[:2]) for seed in range(2))
 
 
+def test_a_sum_shows_although_the_gradients_shrink_quickly():
+    torch.manual_seed(0)
+    noise = torch.rand(2, 17).add(1.5).tolist()
+    by_rank = [[(size, size * 0.7**step * noise[size > 8][step]) for step in range(17)] for size in (24, 8)]
+    assert is_summed(by_rank)
+
+
 def test_a_models_own_loss_and_passes_without_training_say_nothing():
     gradients = OutputGradients()
     gradients.note(torch.tensor(1.0), (48, 16))

@@ -16,6 +16,8 @@ from torch import Tensor
 WATCHED_PASSES, FEWEST_PASSES = 48, 5
 LEAST_RATIO = 1.2
 """of the largest batch to the smallest. Below it, a sum changes the learning rate by less than 1 %"""
+NEIGHBOURS = 3
+"""passes on each side"""
 CHANCE = 4.0
 """standard deviations by which the rank with the largest batch may exceed that with the smallest"""
 
@@ -68,15 +70,26 @@ def is_summed(by_rank: Sequence[Sequence[Measured]]) -> bool:
         (most, large), (fewest, small) = max(measured), min(measured)
         if isfinite(large + small):  # a scaler may overflow
             passes.append(_Extremes(most / fewest, large, small))
+    passes = _without_trend(passes)
     if len(passes) < FEWEST_PASSES:
         return False
 
     excess = sum(one.large - one.small for one in passes)
     excess_of_sum = sum(one.large * (1 - 1 / one.ratio) for one in passes)
-    # Neighbouring passes show the noise without the trend of the training. A smaller batch has more of it.
     variance = fmean((later.large - earlier.large) ** 2 for earlier, later in pairwise(passes)) / 2
-    noise = sqrt(variance * sum(1 + one.ratio for one in passes))
+    noise = sqrt(variance * sum(1 + one.ratio for one in passes))  # a smaller batch has more of it
     return excess > max(excess_of_sum / 2, CHANCE * noise)
+
+
+def _without_trend(passes: Sequence[_Extremes]) -> list[_Extremes]:
+    """Measure each pass by its neighbours, because gradients shrink quickly at the start of a training."""
+    scaled = []
+    for number, one in enumerate(passes):
+        neighbours = [*passes[:number][-NEIGHBOURS:], *passes[number + 1 :][:NEIGHBOURS]]
+        if total := sum(neighbour.large for neighbour in neighbours):
+            usual = total / len(neighbours)
+            scaled.append(one._replace(large=one.large / usual, small=one.small / usual))
+    return scaled
 
 
 def _has_samples(gradient: Tensor) -> bool:
