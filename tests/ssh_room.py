@@ -3,7 +3,9 @@
 import os
 import shlex
 import shutil
+import signal
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -24,6 +26,7 @@ class Room:
         for key in ("host_key", "user_key", "other_key"):
             subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / key], check=True)
         self._write_client()
+        self.home(0).mkdir()
         self._servers = [self._serve(number) for number in range(1, hosts.count)]
 
     def _write_client(self) -> None:
@@ -69,14 +72,16 @@ Host *
 
     def _serve(self, number: int) -> subprocess.Popen:
         folder, home = self.folder, self.home(number)
-        home.mkdir()
+        home.mkdir(exist_ok=True)
         (home / ".bashrc").write_text("printf 'Welcome to the lab'")
         settings, log = home / "sshd_config", home / "sshd_log"
+        log.write_text("")
         settings.write_text(f"""
 ListenAddress {self._hosts.address(number)}
 HostKey {folder}/host_key
 AuthorizedKeysFile {folder}/user_key.pub
 LoginGraceTime 0
+AllowTcpForwarding {"yes" if number == 1 else "no"}
 PermitUserRC no
 StrictModes no
 PidFile none
@@ -101,8 +106,10 @@ SetEnv HOME={home} TMPDIR={folder} CUDA_VISIBLE_DEVICES= GLOO_SOCKET_IFNAME=lo
 
     def command(self, words: str, variables: str = "") -> str:
         """Return ``manyhands launch`` with these words, as a command that runs at host 0."""
-        path = shlex.quote(str(self.folder / "bin"))
-        return f'{self.enter} sh -c \'PATH="$0:$PATH" exec "$@"\' {path} env {variables} manyhands launch {words}'
+        path, home = shlex.quote(str(self.folder / "bin")), shlex.quote(f"HOME={self.home(0)}")
+        return (
+            f'{self.enter} sh -c \'PATH="$0:$PATH" exec "$@"\' {path} env {variables} {home} manyhands launch {words}'
+        )
 
     def processes(self) -> list[psutil.Process]:
         """Return all that run on any host, except the servers."""
@@ -113,6 +120,24 @@ SetEnv HOME={home} TMPDIR={folder} CUDA_VISIBLE_DEVICES= GLOO_SOCKET_IFNAME=lo
             for process in psutil.process_iter()
             if _network_of(process) in namespaces and process.pid not in servers
         ]
+
+    def processes_on(self, number: int) -> list[psutil.Process]:
+        namespace = os.stat(self._hosts.host(number).namespace).st_ino
+        return [process for process in self.processes() if _network_of(process) == namespace]
+
+    def switch_off(self, number: int) -> None:
+        self._servers[number - 1].kill()
+        self._servers[number - 1].wait()
+        self.signal_all(number, signal.SIGSTOP)
+        self.signal_all(number, signal.SIGKILL)
+
+    def switch_on(self, number: int) -> None:
+        self._servers[number - 1] = self._serve(number)
+
+    def signal_all(self, number: int, signal_number: int) -> None:
+        for process in self.processes_on(number):
+            with suppress(psutil.NoSuchProcess):
+                process.send_signal(signal_number)
 
     def close(self) -> None:
         for server in self._servers:

@@ -82,7 +82,7 @@ def test_unequal_hosts_of_a_file_train_in_its_order(room, start):
     assert until(lambda: not room.processes())
 
 
-def test_a_copy_is_new_and_all_words_stay_text(room, start):
+def test_a_copy_has_the_files_and_all_words_stay_text(room, start):
     arguments = ["a b", "$(touch hit)", "`touch hit`", "'; touch hit #", '"', "$$", "*", "~", "é\n!", "", "--ssh"]
     script = "import json, os, sys\nprint(json.dumps([sys.argv[1:], os.environ['NOTE'], os.listdir()]))"
     job = start(f"--ssh lab3 {PATIENT} --copy --env NOTE train.py {shlex.join(arguments)}", script, "NOTE='$x y'")
@@ -91,7 +91,7 @@ def test_a_copy_is_new_and_all_words_stay_text(room, start):
     assert (told, note) == (arguments, "$x y")
     assert "train.py" in files
     (copy,) = (room.home(3) / "manyhands-jobs").iterdir()
-    assert f"lab3 works in {copy}" in job.output
+    assert f"in ~/manyhands-jobs/{copy.name}" in job.output
     assert not list(room.folder.rglob("hit"))
 
 
@@ -129,7 +129,7 @@ def test_a_login_that_reads_its_input_gets_no_order(room, start):
 def test_a_firewall_at_the_users_machine_is_named(room, start):
     rules = "table ip t {\n chain in {\n type filter hook input priority 0\n iif != lo tcp sport != 22 drop\n }\n}"
     subprocess.run([*room.enter.split(), "nft", "-f", "-"], input=rules, text=True, check=True)
-    start(f"--ssh lab1 {PATIENT} train.py").ends(2, "lab1: cannot connect back to your machine")
+    start(f"--ssh lab1 {PATIENT} --open-store train.py").ends(2, "lab1: cannot connect back to your machine")
 
 
 def test_each_host_that_cannot_take_part_is_named_with_its_remedy(room, start):
@@ -161,14 +161,9 @@ def test_a_wrong_python_is_named(room, start):
     start(f"--ssh lab1,lab2 {PATIENT} --python 'a b;c' train.py").ends(2, "lab1, lab2: there is no Python at a b;c")
     (room.home(1) / "bare").write_text(f'#!/bin/sh\nexec {sys.executable} -I -S "$@"')
     (room.home(1) / "bare").chmod(0o755)
-    start(f"--ssh lab1 {PATIENT} --python '~/bare' train.py").ends(2, "lab1: ~/bare lacks manyhands: install it there")
-
-
-def test_a_job_that_never_starts_leaves_no_copy(room, start):
-    (room.work / "alone.py").touch()
-    start(f"--ssh lab3,lab1 {PATIENT} --copy --strategy atuo ../alone.py").ends(2, "atuo")
-    assert until(lambda: not room.processes())
-    assert not list(room.folder.glob("home*/manyhands-jobs/*"))
+    start(f"--ssh lab1 {PATIENT} --python '~/bare' train.py").ends(
+        2, "run '~/bare -m pip install -c constraints.txt .'"
+    )
 
 
 @pytest.mark.parametrize("ending", ["ctrl-c", "two ctrl-c", "failure", "kill"])
@@ -209,7 +204,7 @@ def test_a_script_ends_with_a_killed_keeper(room, start):
     assert until(lambda: not room.processes())
 
 
-def test_the_end_of_one_job_spares_another_and_a_range_of_hosts_outlives_one(room, start):
+def test_the_end_of_one_job_spares_another_and_a_job_outlives_a_stopped_host(room, start):
     spared = start(f"--ssh lab1,lab2 --hosts 2:3 {PATIENT} train.py")
     ended = start(f"--ssh lab1 {PATIENT} train.py")
     ended.shows("running", times=2)
@@ -219,7 +214,7 @@ def test_the_end_of_one_job_spares_another_and_a_range_of_hosts_outlives_one(roo
     ended.ends(143)
     (lab2,) = (one for one in room.processes() if "--join" in one.cmdline() and "home2" in one.environ()["HOME"])
     lab2.terminate()
-    spared.shows("the job goes on without lab2")
+    spared.shows("attempt 2 runs on")
     spared.allow("done")
     spared.ends(0)
     assert until(lambda: not room.processes())

@@ -1,17 +1,18 @@
-"""Host files, copies and descriptions of ``manyhands launch``. tests/cli/test_launch_ssh.py has whole jobs."""
+"""Small parts of ``manyhands launch --ssh``. tests/cli/test_launch_ssh.py has whole jobs."""
 
-import io
-import shutil
-import subprocess
-from pathlib import Path
+import os
+import socket
 
 import pytest
 
 from manyhands.cli.script_command import shares_of_ranks
 from manyhands.clusters.launch.descriptions import HostDescription, describe_hosts
-from manyhands.clusters.launch.ssh import folder_copy
+from manyhands.clusters.launch.ssh import variables
+from manyhands.clusters.launch.ssh.channel import MARK, Channel
 from manyhands.clusters.launch.ssh.host_list import read_hosts
+from manyhands.clusters.launch.ssh.tunnel import TunnelEnd
 from manyhands.utils.errors import UserError
+from manyhands.utils.system import network
 
 
 @pytest.mark.parametrize(
@@ -62,68 +63,57 @@ def test_a_long_host_file_is_not_cut(tmp_path):
         read_hosts(str(tmp_path / "hosts"))
 
 
-def write(folder, files):
-    for name, content in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(content)
+def test_settings_of_libraries_travel_but_no_secret(monkeypatch):
+    travelling = {"NCCL_DEBUG": "WARN", "TORCH_LOGS": "+all", "HF_ENDPOINT": "https://mirror", "HF_TOKENIZER_DIR": "a"}
+    staying = {"HF_TOKEN": "a", "HF_API_KEY": "a", "HF_PROXY": "http://me:secret@proxy", "HF_OTHER": "hf_" + 34 * "a"}
+    monkeypatch.setattr("os.environ", travelling | staying | {"CUDA_VISIBLE_DEVICES": "1"})
+    assert variables.library_variables() == travelling
 
 
-def copied(script, target):
-    """Return the copy, and the files that arrive."""
-    copy = folder_copy.FolderCopy(script)
-    target.mkdir()
-    folder_copy.receive(io.BytesIO(copy.pack()), target)
-    return copy, {path.relative_to(target).as_posix() for path in target.rglob("*") if path.is_file()}
+def test_a_host_skips_the_name_of_an_interface_that_it_lacks(monkeypatch, tmp_path):
+    monkeypatch.setattr(variables.network, "interface_names", lambda: ["lo", "eth0"])
+    for choice in ("eth", "=eth0,ib0", "^docker"):
+        fitting = {"NCCL_SOCKET_IFNAME": choice, "HF_HOME": str(tmp_path / "new" / "cache")}
+        assert variables.fitting_this_host(fitting) == fitting
+    assert not variables.fitting_this_host({"NCCL_SOCKET_IFNAME": "wlan0"})
 
 
-@pytest.mark.slow
+@pytest.fixture
+def channels():
+    (incoming, outgoing), (other_incoming, other_outgoing) = os.pipe(), os.pipe()
+    yield Channel(incoming, other_outgoing), Channel(other_incoming, outgoing), outgoing
+    for pipe in (incoming, outgoing, other_incoming, other_outgoing):
+        os.close(pipe)
+
+
 @pytest.mark.unix
-@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
-@pytest.mark.parametrize("repository", ["none", "the folder", "above", "above, which ignores all"])
-def test_a_copy_leaves_out_environments_runs_and_what_git_ignores(repository, tmp_path, monkeypatch):
-    project = tmp_path / "above" / "my project"
-    kept = {".gitignore": "*.pt\n/data/\ntrain.py", "train.py": "", "lib/runs/__init__.py": "", "lib/é $x.yaml": "1"}
-    others = ["lib/old.pt", "data/x", "env/pyvenv.cfg", "runs/x", "first/history.jsonl", "lib/__pycache__/x.pyc"]
-    write(project, kept | dict.fromkeys(others, ""))
-    (project / "link").symlink_to(project / "lib")
-    if repository != "none":
-        subprocess.run(["git", "init", "-q", project if repository == "the folder" else project.parent], check=True)
-    if repository.endswith("all"):
-        write(project.parent, {".gitignore": "*"})
-    monkeypatch.chdir(project)
-    copy, files = copied("train.py", tmp_path / "copy")
-    assert files == set(kept)
-    assert copy.left_out == ["data", "env", "first", "lib/old.pt", "runs"]
-    assert (tmp_path / "copy" / "link").resolve() == tmp_path / "copy" / "lib"
+def test_a_channel_skips_what_a_login_prints_and_notices_silence(channels):
+    receiver, sender, pipe = channels
+    os.write(pipe, b"Welcome\n\xff[1, 2]\nno end of line: ")
+    sender.send("block", {"é": 1}, payload := b"\n" + MARK + b'["out", "", 0]\n')
+    assert receiver.receive() == ("block", {"é": 1}, payload)
+    with pytest.raises(TimeoutError):
+        receiver.receive(0)
 
 
-@pytest.mark.slow
 @pytest.mark.unix
-@pytest.mark.parametrize(("here", "script"), [(".", "code/train.py"), ("work", "../code/train.py"), ("code", None)])
-def test_relative_paths_lead_to_the_same_files_in_a_copy(here, script, tmp_path, monkeypatch):
-    write(tmp_path / "project", {"code/train.py": "pass", "work/notes": ""})
-    monkeypatch.chdir(tmp_path / "project" / here)
-    copy, files = copied(script or str(Path("train.py").absolute()), tmp_path / "copy")
-    assert copy.script == (script or "./train.py")
-    (tmp_path / "copy" / copy.working_folder).mkdir(exist_ok=True)
-    assert (tmp_path / "copy" / copy.working_folder / copy.script).read_text() == "pass"
-    assert len(files) == 1
+def test_a_tunnel_carries_a_connection_in_both_directions_to_its_end(channels):
+    def deliver(channel, end, count):
+        for _ in range(count):
+            end.deliver(channel.receive())
 
-
-@pytest.mark.slow
-@pytest.mark.unix
-def test_a_huge_folder_and_the_home_are_refused_by_name(tmp_path, monkeypatch):
-    write(tmp_path, {"train.py": "", "images/a": "", "images/b": "", "weights.bin": "x" * 2000})
-    script = str(tmp_path / "train.py")
-    monkeypatch.setattr(folder_copy, "MOST_BYTES", 1000)
-    with pytest.raises(UserError, match=r"has 2 kB, but .* largest part is 'weights.bin'"):
-        folder_copy.FolderCopy(script)
-    monkeypatch.setattr(folder_copy, "MOST_FILES", 3)
-    with pytest.raises(UserError, match=r"more than the 3 files .* largest part is 'images'"):
-        folder_copy.FolderCopy(script)
-    monkeypatch.setenv("HOME", str(tmp_path))
-    with pytest.raises(UserError, match="would copy all of"):
-        folder_copy.FolderCopy(script)
+    near, far, _ = channels
+    near_end, far_end = TunnelEnd(near), TunnelEnd(far)
+    with network.listen(0) as store, socket.create_connection((network.LOOPBACK, near_end.listen(3))) as client:
+        far_end.store_port = store.getsockname()[1]
+        client.sendall(b"?")
+        deliver(far, far_end, 1)
+        with store.accept()[0] as server:
+            assert server.recv(9) == b"?"
+            server.sendall(b"!")
+        deliver(near, near_end, 2)
+        assert (client.recv(9), client.recv(9)) == (b"!", b"")
+    assert far.receive() == ("tunnel", [3, 0], b"")
 
 
 def test_many_hosts_take_a_few_lines():

@@ -105,7 +105,7 @@ def test_shortening_leaves_the_model_and_its_batches_alone() -> None:
     )
 
 
-FOR_LINUX = {"multi-node", "two-machines", "method", "results", "speed"}
+FOR_LINUX = {"multi-node", "two-machines", "room", "method", "results", "speed"}
 """pages about clusters and about measurements, whose long commands may have several lines"""
 
 

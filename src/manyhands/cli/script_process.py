@@ -9,7 +9,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from manyhands.clusters.launch import last_words
-from manyhands.clusters.launch.place import Place
+from manyhands.clusters.launch.checkpoint_log import CheckpointLog
+from manyhands.clusters.launch.place import SKIPS_CHECKS, Place
+from manyhands.clusters.launch.script_opens import OpenRecorder
 from manyhands.clusters.launch.stalls.reporter import RankReporter
 from manyhands.utils.system.import_hooks import after_import
 from manyhands.utils.system.threads import wait_for_gloo_at_exit
@@ -46,19 +48,32 @@ def prepare() -> None:
     if place := Place.claim():
         last_words.record(place.folder, place.rank)
         RankReporter.of_process(place)
+    opens = None
+    if (place := Place.read()) and (place.hosts > 1 or CheckpointLog(place.folder).is_followed):
+        opens = OpenRecorder(place)
+        opens.install()
     after_import("torch", _patch_torch)
-    after_import("torch", partial(_watch_script, Place.read()))
+    after_import("torch", partial(_watch_script, place, opens))
 
 
-def _watch_script(place: Place | None) -> None:
+def _watch_script(place: Place | None, opens: OpenRecorder | None) -> None:
     """Protect checkpoints, and count steps. A process without a ``place`` is a helper that a rank has started."""
+    from manyhands.clusters.launch.same_start import StartCheck
     from manyhands.clusters.launch.script_files import FileRecorder, protect_saves
     from manyhands.clusters.launch.script_steps import StepCounter
 
     protect_saves(place and place.folder)
-    if place:
-        RankReporter.steps = steps = StepCounter()
-        FileRecorder(place, steps).install()
+    if not place:
+        return
+    RankReporter.steps = steps = StepCounter()
+    files = FileRecorder(place, steps)
+    files.install()
+    if opens:
+        opens.count_steps, opens.on_write = lambda: steps.count, files.log_next_step
+    if opens and place.hosts > 1 and SKIPS_CHECKS not in os.environ:
+        check = StartCheck(place, opens.sought)
+        files.on_load = check.note_load
+        steps.after_next(check.compare)
 
 
 def _patch_torch() -> None:

@@ -30,12 +30,13 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import (
 )
 
 from manyhands.clusters.launch import last_words
+from manyhands.clusters.launch.checkpoint_watch import CheckpointWatch
 from manyhands.clusters.launch.descriptions import describe_hosts
 from manyhands.clusters.launch.place import HOST_SIZES, check_for_stop
 from manyhands.clusters.launch.settings import JOIN_TIMEOUT, LAST_CALL, HostSettings
 from manyhands.clusters.launch.stalls.state import forget_states
 from manyhands.clusters.launch.store import HEARTBEAT_LIFE, JOB, JobStore, LocalTimeBackend, PlacedNode, connect, serve
-from manyhands.clusters.launch.supervision import TimedFailure
+from manyhands.clusters.launch.supervision import Cause, TimedFailure
 from manyhands.utils.errors import RunError
 from manyhands.utils.system import network, signals, terminal
 from manyhands.utils.system.processes import cause_of_end, end_with_children
@@ -65,15 +66,19 @@ class _Rounds(DynamicRendezvousHandler):
     """The meetings of the agents: one before each start of the script."""
 
     current: RendezvousInfo | None = None
+    serves_ranks = True
+    """whether the first host serves a store of its own for the ranks"""
 
     @classmethod
     def of_host(cls, host: HostSettings, store: Store, backend: LocalTimeBackend) -> "_Rounds":
         node = cls._node_desc_generator.generate(host.address)
         if host.supervision:
-            node = PlacedNode(node.addr, node.pid, node.local_id, host.supervision.place)
+            node = PlacedNode(node.addr, node.pid, node.local_id, host.supervision.role.place)
         timeout = RendezvousTimeout(join=timedelta(seconds=JOIN_TIMEOUT), last_call=timedelta(seconds=LAST_CALL))
         settings = RendezvousSettings(JOB, host.hosts[0], host.hosts[-1], timeout, HEARTBEAT_LIFE / 3, 3)
-        return cls(node, settings, backend.name, store, _BackendRendezvousStateHolder(backend, settings))
+        rounds = cls(node, settings, backend.name, store, _BackendRendezvousStateHolder(backend, settings))
+        rounds.serves_ranks = not host.has_closed_store
+        return rounds
 
     @property
     def use_agent_store(self) -> bool:
@@ -94,7 +99,7 @@ class _Rounds(DynamicRendezvousHandler):
             )
         master = info.bootstrap_store_info
         assert master
-        if info.rank == 0 and self.use_agent_store:
+        if info.rank == 0 and self.use_agent_store and self.serves_ranks:
             self._store_of_ranks = serve(master.master_addr, master.master_port)
         return info
 
@@ -134,12 +139,15 @@ class HostAgent(LocalElasticAgent):
             monitor_interval=0.5,
             local_addr=settings.address,
         )
+        if settings.has_closed_store:
+            spec.master_addr, spec.master_port = settings.store
         # No agent needs to wait at the end, because the store stays until the last host has signed off.
         super().__init__(spec, DefaultLogsSpecs(log_dir=str(folder)), exit_barrier_timeout=0.1)
         self._lock = threading.RLock()
         """for the script's processes"""
         self._members: list[tuple[str, int]] = []
         self._failures, self._attempts, self._started = 0, ATTEMPTS, 0.0
+        self._watch = CheckpointWatch(settings, folder)
 
     def run_script(self) -> None:
         """Returns when the script has succeeded; raises RunError if this host gives up."""
@@ -160,6 +168,8 @@ class HostAgent(LocalElasticAgent):
             if self._pcontext:
                 self._pcontext.close(timeout=0)
             raise
+        finally:
+            self._watch.look()
 
     def _shutdown(self, death_sig: Any = signals.TERMINATION, timeout: int = 0) -> None:
         """Signal the ranks first. torchrun would also end their children, which they may need until they save."""
@@ -184,10 +194,14 @@ class HostAgent(LocalElasticAgent):
                 with suppress(OSError):
                     rank.close(death_sig)  # for the processes that it has left behind
 
-    def _rendezvous(self, worker_group: WorkerGroup) -> None:
+    def check_for_refusal(self) -> None:
+        """Raise RunError if the script has found that this host does not fit the job."""
         if self.refusal_file.exists():
             reason = self.refusal_file.read_text(encoding="utf-8").partition("\n")[0]
-            raise RunError(f"this host stays out: {reason}")
+            raise TimedFailure(f"this host stays out: {reason}", 0.0, Cause.REFUSED)
+
+    def _rendezvous(self, worker_group: WorkerGroup) -> None:
+        self.check_for_refusal()
         while True:
             with suppress(DistStoreError):  # a host has vanished during the meeting
                 super()._rendezvous(worker_group)
@@ -198,6 +212,9 @@ class HostAgent(LocalElasticAgent):
             self._failures, self._attempts = 0, 2 * ATTEMPTS  # if all scripts fail, a newcomer gives up first
         self._members, self._started = self.rounds.members, time.monotonic()
         forget_states(self._folder)
+        self._watch.begin_start(is_first_host=worker_group.group_rank == 0)
+        if supervision := self._settings.supervision:
+            supervision.tell_start(worker_group.workers[0].world_size)
         script = self._settings.script
         if self._settings.is_alone:
             self._say(f"starting {script} in {self._settings.devices}")
@@ -226,6 +243,7 @@ class HostAgent(LocalElasticAgent):
             if self._backend.is_stopped:  # a script that has saved and ended with status 0 has not finished the job
                 raise RendezvousClosedError
             result: RunResult = super()._monitor_workers(worker_group)
+        self._watch.look()
         check_for_stop(self._folder, self._settings.script)
         if time.monotonic() - self._started > STABLE:
             self._failures = 0
@@ -241,6 +259,9 @@ class HostAgent(LocalElasticAgent):
         cause = f": {words.line}" if words.line else ""
         self._job.failures.post([self._settings.address, os.getpid(), failure, cause])
         if not self._settings.is_elastic or self.rounds.is_closed():
+            if result.failures[rank].exitcode < 0:
+                moment = words.moment if words.line else 0.0  # the others' errors follow from a sudden death
+                raise ScriptFailure(f"{failure}{cause}", moment, Cause.KILLED)
             raise ScriptFailure(f"{failure}{cause}", words.moment)
         self._failures += 1
         if self._failures >= self._attempts:

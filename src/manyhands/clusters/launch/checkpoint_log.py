@@ -1,4 +1,4 @@
-"""The files that a host's ranks have saved and loaded with torch, for their launcher to read. This imports no torch."""
+"""The files that a host's ranks have saved and loaded, for their launcher to read. This imports no torch."""
 
 import hashlib
 import json
@@ -8,7 +8,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-Action = Literal["saved", "loaded", "stepped"]
+Action = Literal["saved", "written", "loaded", "sought", "stepped", "imported", "managed"]
+"""
+- ``saved``: ``torch.save`` has ended. ``written``: the script is about to replace a file in another way.
+- ``sought``: it has looked for a file in vain, or has listed a folder, whose path then ends with a slash.
+- ``stepped``: it has ended its first step, or the first one after a save.
+- ``imported``: it has imported torch. ``managed``: `distribute` or an integration keeps its checkpoints.
+"""
 
 SAMPLE = 2**20
 """bytes at each end of a file that make its digest. PyTorch's archives end with a checksum of each tensor."""
@@ -19,7 +25,6 @@ class FileUse(NamedTuple):
     """One entry of the log."""
 
     action: Action
-    """``stepped`` has no file. It says that the rank has ended its first step."""
     rank: int
     path: str = ""
     """without links; relative if the file is below the folder in which the script was started"""
@@ -27,6 +32,15 @@ class FileUse(NamedTuple):
     digest: str = ""
     step: int = 0
     """the number of steps that the process had ended"""
+
+    @property
+    def is_write(self) -> bool:
+        return self.action in ("saved", "written")
+
+    @property
+    def is_at_start(self) -> bool:
+        """``torch.distributed.checkpoint`` takes one empty step before it loads."""
+        return self.step <= 1
 
 
 def digest_of(file: str) -> str:
@@ -38,9 +52,11 @@ def digest_of(file: str) -> str:
 
 
 def has_resumed(uses: Iterable[FileUse], saves: Collection[FileUse]) -> bool:
-    """Whether a rank has loaded one of these earlier saves. The script may have renamed or copied the file."""
-    paths, digests = {save.path for save in saves}, {save.digest for save in saves}
-    return any(use.action == "loaded" and (use.path in paths or use.digest in digests) for use in uses)
+    """Whether a rank has begun by loading one of these earlier saves. The script may have renamed the file."""
+    paths, digests = {save.path for save in saves}, {save.digest for save in saves if save.digest}
+    loads = (use for use in uses if use.action == "loaded" and use.is_at_start)
+    folders = tuple(path + os.sep for path in paths)  # a script may fill a folder, and then rename that
+    return any(use.path in paths or use.digest in digests or use.path.startswith(folders) for use in loads)
 
 
 class CheckpointLog:
@@ -50,6 +66,17 @@ class CheckpointLog:
         self._file, self._protected_file = Path(folder, "checkpoints.jsonl"), Path(folder, "protected.json")
         self._taken = 0
         """bytes"""
+        self.managed_file = Path(folder, "managed")
+        """`distribute` and the integrations make this file, because they need no protection"""
+
+    @property
+    def is_managed(self) -> bool:
+        return self.managed_file.exists()
+
+    @property
+    def is_followed(self) -> bool:
+        """Whether the launcher may restart the script, and so has called `protect`."""
+        return self._protected_file.exists()
 
     def add(self, use: FileUse) -> None:
         with self._file.open("ab", buffering=0) as log:  # in a single write, so that the ranks' lines do not mix

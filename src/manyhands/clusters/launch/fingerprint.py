@@ -10,9 +10,10 @@ from pathlib import Path
 from typing import NamedTuple
 from zlib import crc32
 
+from manyhands.clusters.launch.addresses import name_some
+from manyhands.clusters.launch.project import Project, lines_of
 from manyhands.utils.system import shell
 
-MOST_NEIGHBOURS = 200
 SECRET = re.compile(r"[\w.-]*(token|api.?key|password|secret)[ =]", re.IGNORECASE)
 """the start of an option whose value neither travels nor is compared"""
 
@@ -22,16 +23,19 @@ class ScriptFingerprint(NamedTuple):
     lines: list[int]
     """a checksum of each"""
     neighbours: dict[str, int]
-    """a checksum of each other Python file in the script's folder"""
+    """a checksum of each other file with code or settings, by its path from the script's folder"""
     arguments: list[str]
 
     @classmethod
-    def of(cls, name: str, arguments: Sequence[str], *, is_module: bool) -> "ScriptFingerprint":
+    def of(cls, name: str, arguments: Sequence[str], *, is_module: bool, is_whole: bool = True) -> "ScriptFingerprint":
+        """``is_whole``: with the other files. ``--ssh`` compares those itself."""
         file = _file_of_module(name) if is_module else Path(name)
         if not file:
             return cls(name, [], {}, _with_values(arguments))
-        others = sorted(other for other in file.parent.glob("*.py") if other != file and other.is_file())
-        neighbours = {other.name: crc32(b"\n".join(_lines(other))) for other in others[:MOST_NEIGHBOURS]}
+        checksums = Project.of_script(str(file)).checksums() if is_whole else {}
+        folder = file.parent.resolve()
+        neighbours = {Path(os.path.relpath(path, folder)).as_posix(): crc for path, crc in checksums.items()}
+        neighbours.pop(file.name, None)
         return cls(Path(name).name, list(map(crc32, _lines(file))), neighbours, _with_values(arguments))
 
     def differences(self, other: "ScriptFingerprint", here: str, there: str) -> Iterator[str]:
@@ -43,16 +47,15 @@ class ScriptFingerprint(NamedTuple):
         elif line:
             yield f"{self.name} differs between {here} and {there}, first in line {line}"
         if names := [name for name, crc in self.neighbours.items() if other.neighbours.get(name, crc) != crc]:
-            yield f"files beside the script differ between {here} and {there}: {', '.join(names)}"
+            yield f"files beside the script differ between {here} and {there}: {name_some(names, most=8)}"
         if self.arguments != other.arguments:
             ours, theirs = _without_common(self.arguments, other.arguments)
             yield f"the script's arguments differ: {here} has {ours}, where {there} has {theirs}"
 
 
 def _lines(file: Path) -> list[bytes]:
-    """Without their ends, which depend on the editor."""
     try:
-        return file.read_bytes().rstrip().splitlines()
+        return lines_of(file)
     except OSError:
         return []
 

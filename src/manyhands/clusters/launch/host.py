@@ -27,8 +27,7 @@ from manyhands.clusters.launch.settings import HostSettings
 from manyhands.clusters.launch.slow_link import SlowLinkWatch
 from manyhands.clusters.launch.stalls.watch import StallWatch
 from manyhands.clusters.launch.store import JobStore, Roster
-from manyhands.clusters.launch.supervision import EndedElsewhere
-from manyhands.utils.errors import RunError
+from manyhands.clusters.launch.supervision import Cause, EndedElsewhere, TimedFailure, others_have_ended
 from manyhands.utils.system import launcher, network, signals, terminal
 from manyhands.utils.system.threads import in_background
 
@@ -101,13 +100,15 @@ class JobHost:
                 failure = ""
             except NO_ANSWER:
                 failure = f"the store at {self._store.where} is lost: start the job again on all hosts"
-                raise RunError(failure) from None
+                raise TimedFailure(failure, time.time(), Cause.LOST) from None
             except Exception as error:
                 failure = str(error)
                 raise
             finally:
                 with signals.termination_ignored():
                     self._leave(failure)
+                if self._agent and self._settings.supervision:
+                    self._agent.check_for_refusal()
         if self._settings.has_store:
             self._wait_for_others()
             if reason := self._store.why_ended():
@@ -123,8 +124,9 @@ class JobHost:
             os.environ.setdefault("OMP_NUM_THREADS", "1")  # as torchrun does
         self._agent = HostAgent(self._settings, self._store, folder, self._say)
         os.environ[place.FOLDER] = str(folder)
-        if self._settings.is_elastic:
-            os.environ[launcher.ARRIVAL] = f"{arrival} {self._settings.address}"
+        if self._settings.is_replaceable:
+            seniority = self._settings.supervision.role.place if self._settings.supervision else arrival
+            os.environ[launcher.ARRIVAL] = f"{seniority} {self._settings.address}"
             os.environ[launcher.REFUSAL_FILE] = str(self._agent.refusal_file)
         if not (self._settings.strategy or self._settings.is_alone):
             self._watch_link(folder / "uses-manyhands")
@@ -253,7 +255,7 @@ class JobHost:
         start = time.monotonic()
         while (roster := self._store.roster()).members or roster.others:
             waited = time.monotonic() - start
-            if waited > seconds:
+            if waited > seconds or others_have_ended.is_set():
                 return
             if waited > 2 * FAREWELL:
                 self._report(f"keeping the store for {name_some(roster.members + roster.others)}")

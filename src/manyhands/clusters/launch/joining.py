@@ -11,9 +11,10 @@ from manyhands.clusters.launch.host import FAREWELL, NO_ANSWER
 from manyhands.clusters.launch.probe import PATIENCE
 from manyhands.clusters.launch.settings import HostSettings
 from manyhands.clusters.launch.store import JobStore, why_unreachable
+from manyhands.clusters.launch.supervision import Supervision
 from manyhands.utils.config.units import format_seconds
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import device, firewall, terminal
+from manyhands.utils.system import device, firewall, network, terminal
 from manyhands.utils.system.threads import in_background
 
 T = TypeVar("T")
@@ -22,17 +23,20 @@ T = TypeVar("T")
 class JoinRequest:
     """Connects to the store of ``--join``, within ``wait`` seconds. Each step raises UserError for an obstacle.
 
-    ``is_supervised``: whether ``--ssh`` has started this host. The store is then known to listen already.
+    ``supervision``: if ``--ssh`` has started this host. The store is then known to listen already.
     """
 
-    def __init__(self, name: str, port: int, wait: float, *, is_supervised: bool = False) -> None:
+    def __init__(self, name: str, port: int, wait: float, supervision: Supervision | None = None) -> None:
         self._store_at, self._wait = (addresses.resolve(name, "--join"), port), wait
-        if is_supervised:
-            self._check_port()
-        else:
+        tunnel_port = supervision.tunnel_port if supervision else 0
+        self.has_tunnel = bool(tunnel_port)
+        if not supervision:
             self._wait_for_port()
+        elif not tunnel_port:
+            self._check_port()
         self._address = addresses.address_towards(self._store_at[0])
-        self.store = self._ask(lambda: JobStore(*self._store_at))
+        way_to_store = (network.LOOPBACK, tunnel_port) if tunnel_port else self._store_at
+        self.store = self._ask(lambda: JobStore(*way_to_store))
 
     def _check_port(self) -> None:
         if error := why_unreachable(*self._store_at, min(PATIENCE, self._wait)):
@@ -104,7 +108,7 @@ class JoinRequest:
         arrival = store.admit(settings.strategy, has_gpus=device.gpu_count() > 0)
         if lead := abs(store.clock_lead.total_seconds()):
             store.warnings.post(
-                f"the clocks of {store.address} and {settings.address} differ by {format_seconds(lead)}. This does no "
-                "harm, but do not change them while the job runs"
+                f"the clocks of {self._store_at[0]} and {settings.address} differ by {format_seconds(lead)}. This "
+                "does no harm, but do not change them while the job runs"
             )
         return HostChecks(settings, store, arrival)

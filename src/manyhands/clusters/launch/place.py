@@ -12,10 +12,16 @@ FOLDER, PLACE = "MANYHANDS_LAUNCH_FOLDER", "MANYHANDS_LAUNCH_PLACE"
 """variables: the agent sets the first, and its process turns that into the second"""
 HOST_SIZES = "MANYHANDS_LAUNCH_HOST_SIZES"
 """a variable with the processes of each host as JSON, in the order of their ranks; 0 where that is not known"""
+SKIPS_CHECKS = "MANYHANDS_LAUNCH_SKIPS_CHECKS"
+"""a variable that ``--skip-checks`` sets"""
 OWN_PROCESSES = "starts its own processes, so it must run only once on each host: give launch --per-host 1"
 
 
-class StartsOwnProcesses(RunError):
+class ScriptStopped(RunError):
+    """One of the script's processes has called `Place.stop_script`."""
+
+
+class StartsOwnProcesses(ScriptStopped):
     """The agent has started several copies of such a script."""
 
 
@@ -80,5 +86,5 @@ def check_for_stop(folder: Path, script: str) -> None:
     """In the agent: raise RunError if a process has called `Place.stop_script`."""
     if file := next(folder.glob("stop-*.txt"), None):
         reason = file.read_text(encoding="utf-8")
-        kind = StartsOwnProcesses if reason == OWN_PROCESSES else RunError
+        kind = StartsOwnProcesses if reason == OWN_PROCESSES else ScriptStopped
         raise kind(f"{script} {reason}")

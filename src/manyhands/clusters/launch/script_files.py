@@ -85,6 +85,7 @@ class FileRecorder:
         self._log = CheckpointLog(place.folder)
         self._protected = {save.path for save in self._log.protected()}
         self._loaded: set[str] = set()
+        self.on_load: Callable[[str, object], None] = lambda path, content: None
 
     def install(self) -> None:
         usual_save, usual_load = torch.save, torch.load
@@ -97,6 +98,7 @@ class FileRecorder:
             usual_save(obj, f, *args, **kwargs)
             if path:
                 self._add("saved", path)
+                self.log_next_step()
 
         def load(f: Any, *args: Any, **kwargs: Any) -> Any:
             content = usual_load(f, *args, **kwargs)
@@ -104,11 +106,19 @@ class FileRecorder:
             if path and path not in self._loaded and (len(self._loaded) < MOST_LOADS or path in self._protected):
                 self._loaded.add(path)
                 self._add("loaded", path)
+                self.on_load(path, content)
             return content
 
         _replace("save", save)
         _replace("load", load)
-        self._steps.on_first = lambda: self._add("stepped")
+        self.log_next_step()
+
+    def log_next_step(self) -> None:
+        """That step shows the launcher that the script has ended its start, or has saved all files of a checkpoint."""
+        self._steps.after_next(self._log_step)
+
+    def _log_step(self, _: object) -> None:
+        self._add("stepped")
 
     def _path_of(self, file: object) -> str:
         """Return the `FileUse.path` of a path or an open file; empty if it has none, or is a loader's data."""

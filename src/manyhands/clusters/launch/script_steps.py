@@ -14,19 +14,24 @@ class StepCounter:
         self.count = 0
         self.thread: int | None = None
         """the identity of the thread that has taken the first step"""
-        self.on_first: Callable[[], None] = lambda: None
-        """a function to call at the end of the first step"""
+        self._waiting: list[Callable[[torch.optim.Optimizer], None]] = []
         self._optimizers: set[int] = set()
         """the identities of those that have taken part in the last step"""
         register_optimizer_step_post_hook(self._after_step)
+
+    def after_next(self, function: Callable[[torch.optim.Optimizer], None]) -> None:
+        """Call a function once, at the end of the next step."""
+        if function not in self._waiting:
+            self._waiting.append(function)
 
     def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if torch.compiler.is_compiling():  # a count would break the graph, or compile it again in each step
             return
         if not self.count:
             self.count, self.thread = 1, threading.get_ident()
-            self.on_first()
         elif id(optimizer) in self._optimizers:
             self.count += 1
             self._optimizers.clear()
         self._optimizers.add(id(optimizer))
+        while self._waiting:
+            self._waiting.pop(0)(optimizer)

@@ -39,7 +39,17 @@ class HostSettings:
 
     @property
     def name(self) -> str:
-        return self.supervision.name if self.supervision else self.address
+        return self.supervision.role.name if self.supervision else self.address
+
+    @property
+    def has_closed_store(self) -> bool:
+        """Whether one store on loopback serves the hosts and their ranks. Other hosts reach it through a tunnel."""
+        return bool(self.supervision and self.supervision.role.has_closed_store)
+
+    @property
+    def is_replaceable(self) -> bool:
+        """Whether the job may go on without a host."""
+        return self.supervision.role.is_replaceable if self.supervision else self.is_elastic
 
     @property
     def is_elastic(self) -> bool:

@@ -2,24 +2,50 @@
 
 import json
 import os
+import threading
 import time
 from contextlib import suppress
+from enum import StrEnum
 from math import inf
+from pathlib import Path
 from typing import NamedTuple
 
-from manyhands.utils.errors import RunError
+from manyhands.clusters.launch.checkpoint_log import FileUse
+from manyhands.clusters.launch.place import ScriptStopped
+from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system import signals
 from manyhands.utils.system.threads import in_background
 
 VARIABLE = "MANYHANDS_SUPERVISION"
+_telling = threading.Lock()
+others_have_ended = threading.Event()
+"""set on the first host, which then need not keep its store for a host that is lost"""
+
+
+class Cause(StrEnum):
+    """Why an attempt has ended."""
+
+    FINISHED = "finished"
+    LOST = "lost"
+    """a machine, or the way to it"""
+    KILLED = "killed"
+    """a rank, by a signal"""
+    FAILED = "failed"
+    """the script has ended with an error of its own"""
+    REFUSED = "refused"
+    """a host cannot take part"""
+    STOPPED = "stopped"
+    """one of our checks has stopped the script, and would do so again"""
+    GROWING = "growing"
+    """the supervisor has stopped the script, to take in more machines"""
 
 
 class TimedFailure(RunError):
     """A failure that has begun before it was noticed. Of several hosts' failures, the earliest counts as the cause."""
 
-    def __init__(self, message: str, moment: float) -> None:
+    def __init__(self, message: str, moment: float, cause: Cause = Cause.FAILED) -> None:
         super().__init__(message)
-        self.moment = moment
+        self.cause, self.moment = cause, moment
         """as of `time.time`"""
 
 
@@ -27,46 +53,84 @@ class EndedElsewhere(TimedFailure):
     """Another host has ended the job."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(reason, inf)
+        super().__init__(reason, inf, Cause.LOST)
 
 
-class Supervision(NamedTuple):
-    """One host's part in a supervised job."""
+class Role(NamedTuple):
+    """One host's part in an attempt."""
 
     name: str
     """by which the user knows the host"""
     place: int
     """in the order of the ranks"""
+    has_closed_store: bool
+    """whether the store listens on loopback, and serves the ranks too"""
+    is_replaceable: bool
+    """whether the job could go on without one of its hosts"""
+    protected: list[FileUse]
+    """earlier saves, which the script may overwrite only after it has loaded one"""
+
+
+class Supervision(NamedTuple):
+    role: Role
     pipe: int
     """the file descriptor of a socket that leads to the keeper, and so to the supervisor"""
     scratch: str
     """a folder for temporary files, which the keeper removes even if it must kill this process"""
+    tunnel_port: int
+    """on this host's loopback, which leads to another host's closed store; otherwise 0"""
+
+    def save(self) -> str:
+        """Return the value of the `VARIABLE`. That is the path of a file, because a role can be large."""
+        file = Path(self.scratch, "supervision.json")
+        file.write_text(json.dumps(self), encoding="ascii")
+        return str(file)
 
     @classmethod
     def claim(cls) -> "Supervision | None":
         """Return it if a keeper has started this process. The script does not inherit it."""
-        if text := os.environ.pop(VARIABLE, ""):
-            return cls(*json.loads(text))
-        return None
+        if not (file := os.environ.pop(VARIABLE, "")):
+            return None
+        fields, *rest = json.loads(Path(file).read_bytes())
+        role = Role(*fields)
+        return cls(role._replace(protected=[FileUse(*save) for save in role.protected]), *rest)
 
     def end_with_keeper(self) -> None:
-        """Let this process get SIGTERM if its keeper is killed. Nobody else could stop it then."""
+        """Let this process get SIGTERM if its keeper is killed. Nobody else could stop it then.
+
+        Until then, a byte from the keeper says that the `others_have_ended`.
+        """
 
         def watch() -> None:
             with suppress(OSError):
-                os.read(self.pipe, 1)
+                while os.read(self.pipe, 1):
+                    others_have_ended.set()
             signals.raise_termination()
 
         in_background(watch)
 
     def tell_store(self, address: str, port: int) -> None:
+        """Send this host's address in the network, and the port of its store."""
         self._tell("store", [address, port])
 
+    def tell_start(self, processes: int) -> None:
+        """Say that the script starts, with so many processes on all hosts."""
+        self._tell("running", processes)
+
+    def tell_file_use(self, use: FileUse) -> None:
+        self._tell("file", use)
+
     def tell_failure(self, error: Exception) -> None:
-        """Send the message and its age in seconds, which does not depend on this host's clock."""
-        age = time.time() - error.moment if isinstance(error, TimedFailure) else 0.0
-        self._tell("failed", [str(error), age])
+        """Send the message, its age in seconds, which does not depend on this host's clock, and its cause."""
+        age, cause = 0.0, Cause.FAILED
+        if isinstance(error, TimedFailure):
+            age, cause = time.time() - error.moment, error.cause
+        elif isinstance(error, ScriptStopped):
+            age, cause = inf, Cause.STOPPED
+        elif isinstance(error, UserError):
+            cause = Cause.REFUSED
+        self._tell("failed", [str(error), age, cause])
 
     def _tell(self, kind: str, content: object) -> None:
-        with suppress(OSError):  # the keeper is gone
+        with _telling, suppress(OSError):  # the keeper is gone
             os.write(self.pipe, json.dumps([kind, content]).encode() + b"\n")

@@ -35,6 +35,7 @@ from manyhands.own_loop.checkpoints.rank_files import FindMismatch, files_in, re
 from manyhands.own_loop.checkpoints.replicas import State
 from manyhands.own_loop.job import ScriptJob
 from manyhands.utils.errors import UserError
+from manyhands.utils.system import launcher
 
 SAVE, LOAD = "run.save()", "run.load()"
 Held = list[list[SavedRun]]
@@ -78,6 +79,7 @@ class CheckpointStore:
 
     @contextmanager
     def meeting(self, call: str) -> Iterator[Disks]:
+        launcher.report_managed_checkpoints()
         with self._connect() as job:
             yield Disks(job, call)
 

@@ -10,6 +10,8 @@ ARRIVAL, REFUSAL_FILE = "MANYHANDS_ARRIVAL", "MANYHANDS_REFUSAL_FILE"
 """variables that ``manyhands launch`` sets if hosts may come and go"""
 USE_FILE = "MANYHANDS_USE_FILE"
 """set by ``manyhands launch``, which gives no hint about plain DDP once the file with this name exists"""
+MANAGED_FILE = "MANYHANDS_MANAGED_FILE"
+"""set by ``manyhands launch``, which leaves the checkpoints to the script once the file with this name exists"""
 PROTECT_LOADERS = "MANYHANDS_PROTECT_LOADERS"
 """if this variable is 1, ``import manyhands`` calls `loaders.protect`"""
 
@@ -61,9 +63,18 @@ def arrival() -> tuple[int, str] | None:
 
 def report_use() -> None:
     """Tell ``manyhands launch``, if it has started this process, that the script trains with manyhands."""
-    if USE_FILE in os.environ:
+    _touch(USE_FILE)
+
+
+def report_managed_checkpoints() -> None:
+    """Tell ``manyhands launch``, if it has started this process, that manyhands saves and loads the checkpoints."""
+    _touch(MANAGED_FILE)
+
+
+def _touch(variable: str) -> None:
+    if variable in os.environ:
         with suppress(OSError):  # the launcher has ended
-            Path(os.environ[USE_FILE]).touch()
+            Path(os.environ[variable]).touch()
 
 
 def stay_out(reason: str) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from multiprocessing import connection
 from multiprocessing.process import BaseProcess
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 if TYPE_CHECKING:
     from multiprocessing.context import ForkServerContext, SpawnContext  # Windows lacks the first
@@ -156,16 +156,36 @@ def end_descendants(seconds: float) -> None:
             return
 
 
-def kill_descendants() -> list["psutil.Process"]:
-    """Kill all processes below this one, as far as that is allowed, and return them."""
+def kill_descendants(pid: int | None = None) -> list["psutil.Process"]:
+    """Kill all processes below one, by default this one, as far as that is allowed. Return them."""
     import psutil
 
     killed = []
-    for process in psutil.Process().children(recursive=True):
-        with suppress(psutil.Error):
-            process.kill()
-            killed.append(process)
+    with suppress(psutil.NoSuchProcess):
+        for process in psutil.Process(pid).children(recursive=True):
+            with suppress(psutil.Error):
+                process.kill()
+                killed.append(process)
     return killed
+
+
+class RunningModule(NamedTuple):
+    pid: int
+    arguments: list[str]
+    folder: str
+
+
+def others_running(module: str) -> list[RunningModule]:
+    """Return this user's other processes that ``python -m`` has started with this module."""
+    import psutil
+
+    others, user = [], psutil.Process().username()
+    for process in psutil.process_iter():
+        with suppress(psutil.Error):
+            words = process.cmdline()
+            if module in words and process.pid != os.getpid() and process.username() == user:
+                others.append(RunningModule(process.pid, words[words.index(module) + 1 :], process.cwd()))
+    return others
 
 
 def cause_of_end(code: int | None) -> str:

@@ -5,18 +5,23 @@ import re
 import shlex
 import socket
 import subprocess
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from manyhands.clusters.launch.ssh import keeper
+from manyhands.clusters.launch.ssh.channel import header_of
 from manyhands.clusters.launch.ssh.host_list import SSH_PORT, SshHost
 from manyhands.utils.system import network, shell
 
 KEEPER = ("-P", "-m", keeper.MODULE)
 """the words after ``python``. With -P, no file in the current folder can hide a module"""
+LOGGED_IN = shlex.quote(header_of("login").decode())
+"""a message that tells a machine whose Python starts slowly from one that does not answer"""
 OWN_NAME_ADDRESS = "127.0.1.1"
 """to which Debian and Ubuntu resolve the machine's full name"""
+OTHER_PYTHON = "or name another Python with --python"
 SSH_FAILED, CANNOT_RUN = 255, (126, 127)
 """exit statuses: of ssh itself, and of a command that cannot start"""
 
@@ -26,9 +31,11 @@ class Obstacle(NamedTuple):
 
     problem: str
     remedy: str = ""
+    may_pass: bool = False
+    """whether the machine may just be off. Others are asked rarely, because failed logins can get a user banned."""
 
     def __str__(self) -> str:
-        return ": ".join(filter(None, self))
+        return ": ".join(filter(None, [self.problem, self.remedy]))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,7 +47,7 @@ class SshClient:
     timeout: int
     """seconds of silence after which a connection counts as lost"""
 
-    def command(self, host: SshHost) -> list[str]:
+    def command(self, host: SshHost, arguments: Sequence[str]) -> list[str]:
         """Return the words that start a keeper on a host. All but these few settings come from the user's files."""
         settings = {
             "BatchMode": "yes",
@@ -56,10 +63,8 @@ class SshClient:
         variables = ["PYTHONUNBUFFERED=1"]
         if path := os.environ.get("PYTHONPATH"):
             variables.append(f"PYTHONPATH={path}")
-        python = shlex.quote(self.python)
-        if self.python.startswith("~/"):
-            python = f"~/{shlex.quote(self.python.removeprefix('~/'))}"
-        start = " ".join(["exec", python, *KEEPER])  # env itself would take a path with = for a variable
+        python = " ".join([self._quoted_python, *KEEPER, *arguments])
+        start = f"echo {LOGGED_IN}; exec {python}"  # env itself would take a path with = for a variable
         remote = shlex.join(["exec", "env", *variables, "sh", "-c", start])
         return ["ssh", "-T", *options, "--", host.destination, remote]
 
@@ -70,23 +75,35 @@ class SshClient:
             return self.explain_silence(host)
         if status == SSH_FAILED:
             return _explain_ssh(host, complaints, last_line)
-        other_python = "or name another Python with --python"
         if status in CANNOT_RUN:
             return Obstacle(
-                f"there is no Python at {self.python}", f"create the environment at that path, {other_python}"
+                f"there is no Python at {self.python}", f"create the environment at that path, {OTHER_PYTHON}"
             )
         if missing := re.search(r"No module named '?([\w.]+)|Unknown option: -P", complaints):
             package = missing[1] or "manyhands"
-            if package.startswith("manyhands."):
-                package = "this version of manyhands"
-            return Obstacle(f"{self.python} lacks {package}", f"install it there, {other_python}")
+            return self.explain_lack("this version of manyhands" if package.startswith("manyhands.") else package)
         check = shell.join(["ssh", host.destination, self.python, "-m", "manyhands", "--version"])
-        return Obstacle(f"manyhands does not start ({last_line})", f"make this command work: {check}")
+        return Obstacle(f"manyhands does not start ({last_line})", f"make this command work: {check}", may_pass=True)
+
+    def explain_lack(self, package: str) -> Obstacle:
+        """The remedy never installs by name, because ``manyhands`` on PyPI is another project."""
+        install = f"{self._quoted_python} -m pip install -c constraints.txt ."
+        return Obstacle(
+            f"{self.python} lacks {package}",
+            f"copy the repository of manyhands there and run '{install}' in it, {OTHER_PYTHON}",
+        )
+
+    @property
+    def _quoted_python(self) -> str:
+        if self.python.startswith("~/"):
+            return f"~/{shlex.quote(self.python.removeprefix('~/'))}"
+        return shlex.quote(self.python)
 
     def explain_silence(self, host: SshHost) -> Obstacle:
         return Obstacle(
             "ssh gets no answer in time",
             f"check that the machine is on, and that '{_login(host)} true' ends without a question; or raise --wait",
+            may_pass=True,
         )
 
 
@@ -112,6 +129,7 @@ def _explain_ssh(host: SshHost, complaints: str, last_line: str) -> Obstacle:
     return Obstacle(
         f"ssh cannot connect ({cause})",
         f"check the name, that the machine is on and runs sshd, and that '{_login(host)}' works",
+        may_pass=True,
     )
 
 

@@ -1,6 +1,5 @@
 """The supervisor's end of the connection to one keeper."""
 
-import json
 import os
 import re
 import subprocess
@@ -11,148 +10,215 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import inf
+from queue import Queue
 from typing import Any, NamedTuple
 
 from manyhands import __version__
-from manyhands.clusters.launch.ssh import keeper
+from manyhands.clusters.launch.ssh.channel import Channel, Message
+from manyhands.clusters.launch.ssh.client import last_complaint
 from manyhands.clusters.launch.ssh.host_list import SshHost
-from manyhands.utils.system import processes
+from manyhands.clusters.launch.ssh.keeper import HostFacts, KeeperOrder, Start
+from manyhands.clusters.launch.supervision import Cause
+from manyhands.utils.system import processes, signals
 from manyhands.utils.system.threads import in_background
 
 NOTICE = re.compile("manyhands: (?!warning|error|.*this host)")
 """the start of a line that means the same, whichever host gives it"""
+MOST_WAITING_LINES = 100_000
+
+
+class News(threading.Event):
+    """Set whenever any connection has heard something."""
+
+    def wait_until(self, condition: Callable[[], object], seconds: float = inf) -> None:
+        deadline = time.monotonic() + seconds
+        while not condition() and time.monotonic() < deadline:
+            self.wait(0.2)
+            self.clear()
 
 
 class SharedOutput:
-    """Prints the lines of all hosts, each with its host's name. A notice that all hosts give is printed once."""
+    """Prints the lines of all hosts, each with its host's name. A notice that all hosts give is printed once.
+
+    It has a thread of its own, so that a pager or a slow terminal does not hold up the store's tunnel.
+    """
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lines = Queue[tuple[SshHost, str, bool]](MOST_WAITING_LINES)
         self._first_hosts: dict[str, SshHost] = {}
         """the host that has given each notice first"""
+        in_background(self._print_all)
 
     def print(self, host: SshHost, line: str, *, is_error: bool) -> None:
-        stream = sys.stderr if is_error else sys.stdout
-        with self._lock, suppress(OSError):  # even if nobody reads on, the host must be able to write
-            if NOTICE.match(line) and self._first_hosts.setdefault(line, host) != host:
-                return
-            print(f"[{host.name}] {line}\n", end="", file=stream, flush=True)
+        self._lines.put((host, line, is_error))
+
+    def finish_attempt(self) -> None:
+        """Wait until all lines are printed."""
+        self._lines.join()
+        self._first_hosts.clear()
+
+    def _print_all(self) -> None:
+        while True:
+            host, line, is_error = self._lines.get()
+            if not NOTICE.match(line) or self._first_hosts.setdefault(line, host) == host:
+                with suppress(OSError, ValueError):  # even if nobody reads on, the host must be able to write
+                    print(f"[{host.name}] {line}\n", end="", file=sys.stderr if is_error else sys.stdout, flush=True)
+            self._lines.task_done()
 
 
 class HostFailure(NamedTuple):
     moment: float
     """as of `time.monotonic`"""
     message: str
+    cause: Cause
+
+
+class Patience(NamedTuple):
+    """The seconds of silence after which a host counts as lost. None stands for no limit."""
+
+    for_login: float | None = None
+    for_python: float | None = None
+    for_beat: float | None = None
 
 
 class KeeperConnection:
-    """Starts a keeper with a ``command`` and an ``order``, prints its output, and keeps its other events in attributes.
+    """Starts a keeper with a ``command`` and an ``order``, and keeps its events in attributes.
 
-    Another thread sets these, and then calls ``on_news``.
+    Another thread sets these, and then sets ``news``.
     """
 
     def __init__(
-        self,
-        host: SshHost,
-        command: Sequence[str],
-        order: keeper.KeeperOrder,
-        output: SharedOutput,
-        on_news: Callable[[], None],
+        self, host: SshHost, command: Sequence[str], order: KeeperOrder, patience: Patience, news: News
     ) -> None:
-        self.host, self._order, self._output, self._on_news = host, order, output, on_news
-        self.is_checked = self.is_started = False
-        self.client_address = self.machine = ""
-        """the address from which the host sees ssh come, and a text that tells it from other machines"""
-        self.copy_folder = ""
-        self.store: tuple[str, int] | None = None
-        self.failure: HostFailure | None = None
+        self.host, self._order, self._patience, self._news = host, order, patience, news
+        self.has_logged_in = self.is_started = self._is_stopped = False
+        self.has_other_version = False
+        self.facts: HostFacts | None = None
+        self.answers: dict[str, Any] = {}
+        """the content of the latest message of each kind that has no handler"""
+        self.handlers: dict[str, Callable[[Message], object]] = {}
+        """by the kind of message. The other thread calls them."""
+        self.told_failure: HostFailure | None = None
         self.status: int | None = None
         """the exit code of the host's ``launch``, or of the command if the keeper has told none; None until then"""
-        self.is_lost = False
-        """whether the command has ended without the keeper's last event"""
-        self.ended_at = inf
+        self.silence = 0.0
+        """the seconds after which the host was given up; 0 if it has always answered"""
+        self._ending: HostFailure | None = None
         self._complaints = deque[bytes](maxlen=50)
         # Ctrl-C must not end ssh, and a jump host must not find a terminal to ask in.
         self._process = processes.start_apart(command, os.environ | {"SSH_ASKPASS_REQUIRE": "never"})
+        assert self._process.stdin
+        assert self._process.stdout
+        self.channel = Channel(self._process.stdout.fileno(), self._process.stdin.fileno())
         self._complaining = in_background(lambda: self._complaints.extend(self._process.stderr or ()))
-        self._listening = threading.Thread(target=self._listen, daemon=True)
-        self._listening.start()
+        self._listening = in_background(self._listen)
 
     @property
     def has_ended(self) -> bool:
         return self.status is not None
 
     @property
+    def failure(self) -> HostFailure | None:
+        """What has gone wrong on this host. The loss of its machine explains whatever it has told before."""
+        if self._ending and (self._ending.moment == -inf or not self.told_failure):
+            return self._ending
+        return self.told_failure
+
+    @property
     def complaints(self) -> str:
         """The last lines that the command has written to standard error."""
         return b"".join(self._complaints.copy()).decode(errors="replace")
 
-    def send_files(self, packed: bytes) -> None:
-        """Begin to send them, in another thread."""
-        in_background(lambda: self._write(packed))
+    def send(self, kind: str, content: object = None) -> None:
+        """Begin to send a message in another thread, because the pipe to a lost machine may be full."""
+        in_background(lambda: self.channel.send(kind, content))
 
-    def start(self, start: keeper.Start) -> None:
+    def start(self, start: Start) -> None:
         self.is_started = True
-        self._send(start)
+        self.channel.send("start", start)
 
     def stop(self) -> None:
         """Let the script save and end."""
+        self._is_stopped = True
         if self.is_started:
-            self._write(keeper.STOP)
-        else:
-            self._hang_up()
+            self.send("stop")
 
-    def kill(self) -> None:
-        if self.is_started:
-            self._write(keeper.KILL)
+    def hang_up(self) -> None:
+        """End the command, with the user's ProxyCommand. A keeper on another machine then stops by itself."""
+        self._is_stopped = True
+        processes.end_group(self._process)
 
     def close(self) -> None:
-        """End the command. A keeper that still runs on another machine then stops its script by itself."""
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(2 if self.has_ended else 0)
-        self._hang_up()
-        self._listening.join(2)
-
-    def _send(self, message: object) -> None:
-        self._write(json.dumps(message).encode() + b"\n")
-
-    def _write(self, content: bytes) -> None:
-        assert self._process.stdin
-        keeper.write_unless_gone(self._process.stdin.fileno(), content)  # `_listen` notices if the keeper has gone
-
-    def _hang_up(self) -> None:
-        processes.end_group(self._process)  # with the user's ProxyCommand
+        self.hang_up()
+        with suppress(TimeoutError):
+            self._listening.result(2)
 
     def _listen(self) -> None:
-        for line in self._process.stdout or ():
-            event = line.partition(keeper.MARK)[2]
-            with suppress(json.JSONDecodeError, UnicodeDecodeError):  # the login's output, or a line that breaks off
-                self._note(*json.loads(event))
+        patience = self._patience.for_login
+        try:
+            while True:
+                message = self.channel.receive(patience)
+                patience = self._patience.for_beat if self.facts else self._patience.for_python
+                self._note(message)
+        except TimeoutError:
+            self.silence = patience or 0.0
+        except EOFError:
+            pass
+        finally:
+            self._finish()
+
+    def _finish(self) -> None:
+        with suppress(subprocess.TimeoutExpired):
+            self._process.wait(0 if self.silence else 5)
+        processes.end_group(self._process)
         status = processes.wait_and_end_group(self._process)  # under nohup, a ProxyCommand would outlive its ssh
         if not self.has_ended:
             with suppress(TimeoutError):
                 self._complaining.result(1)
-            self.is_lost = True
-            self._note("ended", status)
+            reason = last_complaint(self.complaints) or processes.cause_of_end(status)
+            if self.silence:
+                reason = f"no answer for {self.silence:.0f} s"
+            self._ending = HostFailure(-inf, f"the connection is lost ({reason})", Cause.LOST)
+            self.status = status
+        self._news.set()
+        self.channel.close()
+        for pipe in filter(None, (self._process.stdin, self._process.stdout)):
+            pipe.close()
 
-    def _note(self, kind: str, content: Any) -> None:
+    def _note(self, message: Message) -> None:
+        kind, content, _ = message
+        if handler := self.handlers.get(kind):
+            handler(message)
+            return
         match kind:
-            case "out" | "err":
-                self._output.print(self.host, content, is_error=kind == "err")
-                return
+            case "login":
+                self.has_logged_in = True
+            case "ready" if content != __version__:
+                self.has_other_version = True
+                self.hang_up()
             case "ready":  # until now, a shell that the login has started might have read the order
-                self._send([__version__, self._order])
+                self.has_logged_in = True
+                self.send("order", self._order)
             case "checked":
-                self.client_address, self.machine = content
-                self.is_checked = True
-            case "copied":
-                self.copy_folder = content
-            case "store":
-                self.store = tuple(content)
+                self.facts = HostFacts(*content)
             case "failed":
-                message, age = content
-                self.failure = HostFailure(time.monotonic() - age, message)
+                text, age, cause = content
+                failure = HostFailure(time.monotonic() - age, text, Cause(cause))
+                self.told_failure = min(failure, self.told_failure or failure)
             case "ended":
-                self.ended_at = time.monotonic()
-                self.status = content
-        self._on_news()
+                self._note_end(content)
+            case _:
+                self.answers[kind] = content
+        self._news.set()
+
+    def _note_end(self, status: int) -> None:
+        if status and not self._is_stopped:
+            is_asked_to_end = status in (128 + signals.TERMINATION, -signals.TERMINATION)
+            message = f"launch was ended there ({processes.cause_of_end(status)})"
+            if is_asked_to_end or status < 0:
+                self._ending = HostFailure(-inf, message, Cause.LOST if is_asked_to_end else Cause.KILLED)
+            else:
+                self._ending = HostFailure(time.monotonic(), message, Cause.FAILED)
+        self.status = status

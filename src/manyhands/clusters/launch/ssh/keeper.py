@@ -1,43 +1,52 @@
-"""Runs ``launch`` on one host for a supervisor, and lets no process of it outlive the job. This imports no torch.
+"""Runs ``launch`` on one host for a supervisor, and lets no process of it outlive the attempt. This imports no torch.
 
-Both talk in lines of JSON, over standard input and output. So no shell sees a path or an argument.
+Both talk over standard input and output. So no shell sees a path or an argument.
 
 | the supervisor sends | the keeper answers |
 |---|---|
-| | ``ready`` |
-| the `KeeperOrder` | ``checked``, or ``failed`` |
-| the files, if it copies any | ``copied``, or ``failed`` |
-| the `Start` | ``out`` and ``err`` for each line of output, the events of `Supervision`, and at last ``ended`` |
-| the end of the input, or a line `STOP`, then perhaps `KILL` | |
+| | ``ready``, and from then on a ``beat`` every few seconds |
+| ``order`` | ``checked`` |
+| ``fetch``, if it wants the results in the mirror | ``results``, and then these files |
+| ``update``, if it copies the project | ``wanted`` |
+| these files | ``updated`` |
+| ``start`` | ``out`` and ``err`` for each line of output, the events of `Supervision`, and at last ``ended`` |
+| ``tunnel`` | ``tunnel`` |
+| ``alone``, when all other hosts have ended | |
+| the end of the input, or ``stop``, then perhaps ``kill`` | |
+
+Any answer may be ``failed`` instead.
 """
 
 import json
 import os
-import shutil
 import socket
 import subprocess
 import sys
 import threading
 import time
 from concurrent.futures import wait
-from contextlib import ExitStack, suppress
+from contextlib import closing, suppress
 from functools import partial
 from importlib.util import find_spec
 from math import inf
 from tempfile import TemporaryDirectory
-from typing import IO, Any, NamedTuple
+from typing import IO, NamedTuple
 
 from manyhands import __version__
 from manyhands.clusters.launch import supervision
-from manyhands.clusters.launch.ssh import folder_copy
+from manyhands.clusters.launch.checkpoint_log import FileUse, digest_of
+from manyhands.clusters.launch.project import checksums_of
+from manyhands.clusters.launch.ssh.channel import Channel
+from manyhands.clusters.launch.ssh.mirror import JOBS, Mirror, Offer
+from manyhands.clusters.launch.ssh.transfer import send_files
+from manyhands.clusters.launch.ssh.tunnel import TunnelEnd
+from manyhands.clusters.launch.ssh.variables import fitting_this_host
+from manyhands.clusters.launch.supervision import Cause, Role, Supervision
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import main_module, network, processes, signals
 from manyhands.utils.system.threads import in_background
 
 MODULE = "manyhands.clusters.launch.ssh.keeper"
-MARK = b"manyhands-keeper "
-"""comes before each event, because a login script may print too"""
-STOP, KILL = b"stop\n", b"kill\n"
 LEAVING = 15.0
 """seconds that ``launch`` may take to end, beyond the script's grace"""
 LEFTOVERS = 5.0
@@ -48,108 +57,174 @@ LONGEST_LINE = 1 << 20
 
 
 class KeeperOrder(NamedTuple):
-    """What a host must have to take part."""
+    """What a host must have to take part, and what it is asked."""
 
     folders: list[str]
-    """the paths under which a host may know the working folder; for a copy, one path relative to that"""
+    """the paths under which a host may know the working folder; for a mirror, one path relative to that"""
     script: str
     is_module: bool
-    copy_name: str
-    """for the new folder; empty if the host has its own files"""
-    variables: dict[str, str]
     grace: int
+    beat: float
+    """seconds between two signs of life"""
+    variables: dict[str, str]
+    library_variables: dict[str, str]
+    """which a host skips if they do not fit it"""
+    excluded: list[str]
+    mirror: str = ""
+    """its name; empty if the host has its own files"""
+    compared: tuple[str, ...] = ()
+    """files whose checksums the supervisor wants"""
+    last_save: tuple[str, str] | None = None
+    """the path and the digest of the job's newest checkpoint"""
+
+
+class HostFacts(NamedTuple):
+    """The answer to a `KeeperOrder`."""
+
+    client_address: str
+    """from which the host sees ssh come"""
+    server_address: str
+    """at which it is reached"""
+    machine: str
+    """a text that tells it from other machines"""
+    folder: str
+    checksums: dict[str, int]
+    has_last_save: bool
+    has_other_job: bool
+    """whether another job of this user works in the same folder"""
+    skipped_variables: list[str]
 
 
 class Start(NamedTuple):
     arguments: list[str]
     """of ``manyhands launch``"""
-    name: str
-    place: int
+    role: Role
 
 
 class HostKeeper:
-    def __init__(self) -> None:
-        self._orders = open(0, "rb", closefd=False)  # noqa: SIM115 - Python aborts if a thread reads sys.stdin at the exit
-        self._sending = threading.Lock()
+    """``job`` and ``attempt`` are in its command line, where later keepers on this machine can read them."""
+
+    def __init__(self, job: str, attempt: int) -> None:
+        self._job, self._attempt = job, attempt
+        self._channel = Channel(0, 1)
+        self._tunnel = TunnelEnd(self._channel)
+        self._mirror: Mirror | None = None
         self._must_stop, self._must_kill = threading.Event(), threading.Event()
 
     def run(self) -> None:
         try:
-            with ExitStack() as unless_started:
-                order = self._prepare(unless_started)
-                start = Start(*self._read())
-                scratch = _make_scratch()
-                unless_started.pop_all()
+            self._channel.send("ready", __version__)
+            order = KeeperOrder(*self._channel.receive().content)
+            in_background(partial(self._beat, order.beat))
+            self._channel.send("checked", self._check(order))
+            start = self._prepare(order)
+            scratch = _make_scratch()
         except EOFError:
             return
         except UserError as error:
-            self._tell("failed", [str(error), 0.0])
-            self._tell("ended", 2)
+            self._channel.send("failed", [str(error), 0.0, Cause.REFUSED])
+            self._channel.send("ended", 2)
         else:
             with scratch:
                 status = self._launch(order, start, scratch.name)
-            self._tell("ended", status)
+            self._channel.send("ended", status)
 
-    def _read(self) -> Any:
-        line = self._orders.readline()
-        if line == STOP or not line.endswith(b"\n"):
-            raise EOFError
-        return json.loads(line)
-
-    def _tell(self, kind: str, content: object) -> None:
-        """Send an event, or drop it if the supervisor has gone: the script may still print while it saves."""
-        with self._sending:
-            write_unless_gone(1, MARK + json.dumps([kind, content]).encode() + b"\n")
+    def _beat(self, seconds: float) -> None:
+        """Beats also end a connection that the supervisor gave up while this machine was cut off."""
+        while self._channel.send("beat"):
+            time.sleep(seconds)
 
     # ---- before the start
 
-    def _prepare(self, unless_started: ExitStack) -> KeeperOrder:
+    def _check(self, order: KeeperOrder) -> HostFacts:
         """Check this host, and go to the script's folder."""
-        self._tell("ready", None)
-        version, fields = self._read()
-        if version != __version__:
-            raise UserError(f"{sys.executable} has manyhands {__version__}: install {version} there, or give --python")
         if not find_spec("torch"):
             raise UserError(f"{sys.executable} lacks PyTorch: install it there, or name another Python with --python")
-        order = KeeperOrder(*fields)
-        if not order.copy_name:
+        if order.mirror:
+            self._enter_mirror(order)
+        else:
             _enter_own_folder(order)
-        client = os.environ.get("SSH_CONNECTION", "").partition(" ")[0]
-        machine = " ".join([socket.gethostname(), *sorted(network.own_addresses())])
-        self._tell("checked", [client, machine])
-        if order.copy_name:
-            self._enter_copy(order, unless_started)
-            self._tell("copied", os.getcwd())
-        return order
+        client, _, server, *_ = (os.environ.get("SSH_CONNECTION") or "   ").split(" ")
+        keepers = processes.others_running(MODULE)
+        return HostFacts(
+            client_address=client,
+            server_address=server,
+            machine=" ".join([socket.gethostname(), *sorted(network.own_addresses())]),
+            folder=os.getcwd(),
+            checksums=checksums_of(order.compared),
+            has_last_save=bool(order.last_save and _has_file(*order.last_save)),
+            has_other_job=any(other.folder == os.getcwd() and self._job not in other.arguments for other in keepers),
+            skipped_variables=sorted(order.library_variables.keys() - fitting_this_host(order.library_variables)),
+        )
 
-    def _enter_copy(self, order: KeeperOrder, unless_started: ExitStack) -> None:
-        if not self._orders.peek(1):
-            raise EOFError
+    def _enter_mirror(self, order: KeeperOrder) -> None:
         try:
-            root = folder_copy.make_new_folder(order.copy_name)
-            unless_started.callback(shutil.rmtree, root, ignore_errors=True)
-            folder_copy.receive(self._orders, root)
-            folder = root / order.folders[0]
+            self._mirror = Mirror(order.mirror)
+            folder = self._mirror.root / order.folders[0]
             folder.mkdir(parents=True, exist_ok=True)
             os.chdir(folder)
         except OSError as error:
-            raise UserError(
-                f"cannot write the copy into ~/{folder_copy.COPIES} ({error.strerror}): check that folder and the disk"
-            ) from None
+            raise _mirror_failure(error) from None
+
+    def _prepare(self, order: KeeperOrder) -> Start:
+        """Follow the orders about files, until the one to start comes. Raises EOFError if none will."""
+        while True:
+            kind, content, _ = self._channel.receive()
+            if kind not in ("start", "fetch", "update"):
+                raise EOFError
+            self._end_earlier_attempts()
+            if kind == "start":
+                arguments, role = content
+                return Start(arguments, Role(*role))
+            assert self._mirror
+            try:
+                if kind == "fetch":
+                    self._send_results(self._mirror, Offer.read(content), order.excluded)
+                else:
+                    self._update(self._mirror, Offer.read(content))
+            except OSError as error:
+                raise _mirror_failure(error) from None
+            self._enter_mirror(order)  # the user may have deleted the working folder, and made it again
+
+    def _end_earlier_attempts(self) -> None:
+        """A machine that has slept or was cut off may still run the script, which holds its GPUs and writes files."""
+        for other in processes.others_running(MODULE):
+            if other.arguments[:1] == [self._job] and int(other.arguments[1]) < self._attempt:
+                processes.kill_descendants(other.pid)
+
+    def _send_results(self, mirror: Mirror, offer: Offer, excluded: list[str]) -> None:
+        results = mirror.results(offer, excluded)
+        self._channel.send("results", [entry.size for entry in results.values() if entry.is_file])
+        send_files(self._channel, mirror.root, results, lambda _: None)
+
+    def _update(self, mirror: Mirror, offer: Offer) -> None:
+        receiver = mirror.claim(f"{self._job}-{offer.time}")
+        self._channel.send("wanted", mirror.wanted(offer) if receiver else [])
+        if receiver:
+            with closing(receiver):
+                while (message := self._channel.receive()).kind != "sent":
+                    receiver.take(message)
+            mirror.note(offer)
+        else:
+            self._channel.receive()
+        self._channel.send("updated")
 
     # ---- the job
 
     def _launch(self, order: KeeperOrder, start: Start, scratch: str) -> int:
         """Return the exit code of ``launch``, once none of its processes is left."""
         processes.adopt_orphans()
-        signals.on_any_request_to_end(self._must_stop.set)
+        signals.on_any_request_to_end(self._leave)
         (out, to_out), (err, to_err) = os.pipe(), os.pipe()
         events, to_events = (end.detach() for end in socket.socketpair())
+        role = start.role
+        tunnel_port = self._tunnel.listen(role.place) if role.place and role.has_closed_store else 0
         variables = {
             "PATH": os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)]),
             "PWD": os.getcwd(),
+            **fitting_this_host(order.library_variables),
             **order.variables,
-            supervision.VARIABLE: json.dumps(supervision.Supervision(start.name, start.place, to_events, scratch)),
+            supervision.VARIABLE: Supervision(role, to_events, scratch, tunnel_port).save(),
         }
         launch = subprocess.Popen(
             [sys.executable, "-P", "-m", "manyhands", "launch", *start.arguments],
@@ -162,25 +237,37 @@ class HostKeeper:
         for pipe in (to_events, to_out, to_err):
             os.close(pipe)
         relays = [
-            in_background(partial(self._relay_events, os.fdopen(events, "rb"))),
+            in_background(partial(self._relay_events, os.fdopen(events, "rb", closefd=False))),
             in_background(partial(self._relay_output, out, "out")),
             in_background(partial(self._relay_output, err, "err")),
         ]
-        in_background(self._follow_orders)
+        in_background(partial(self._follow_orders, events))
         in_background(partial(self._stop_when_asked, launch, order.grace))
         processes.wait_among_orphans(launch)
         processes.end_descendants(LEFTOVERS)
-        while wait(relays, LEFTOVERS).not_done and self._sending.locked():
+        while wait(relays, LEFTOVERS).not_done and self._channel.is_sending:
             pass  # the user's pager, or a slow link, has not taken the last lines yet
         return launch.returncode
 
-    def _follow_orders(self) -> None:
-        with suppress(OSError):
-            for line in self._orders:
-                self._must_stop.set()
-                if line == KILL:
+    def _leave(self) -> None:
+        """Stop, because this machine shuts down."""
+        in_background(lambda: self._channel.send("failed", ["the machine has shut down", inf, Cause.LOST]))
+        self._must_stop.set()
+
+    def _follow_orders(self, to_launch: int) -> None:
+        with suppress(OSError, EOFError):
+            while True:
+                message = self._channel.receive()
+                if message.kind == "tunnel":
+                    self._tunnel.deliver(message)
+                elif message.kind == "alone":
+                    os.write(to_launch, b".")
+                else:
+                    self._must_stop.set()
+                if message.kind == "kill":
                     self._must_kill.set()
         self._must_stop.set()
+        self._tunnel.close()
 
     def _stop_when_asked(self, launch: subprocess.Popen[bytes], grace: int) -> None:
         self._must_stop.wait()
@@ -189,8 +276,16 @@ class HostKeeper:
         processes.kill_descendants()
 
     def _relay_events(self, events: IO[bytes]) -> None:
+        saved = set()
         for line in events:
-            self._tell(*json.loads(line))
+            kind, content = json.loads(line)
+            if kind == "store":
+                self._tunnel.store_port = content[1]
+            if kind == "file" and self._mirror and (use := FileUse(*content)).is_write and use.path not in saved:
+                saved.add(use.path)
+                with suppress(OSError):
+                    self._mirror.note_saved(use.path)
+            self._channel.send(kind, content)
 
     def _relay_output(self, pipe: int, kind: str) -> None:
         """Send each line. Of those that a progress bar draws over each other, send only a few."""
@@ -201,15 +296,17 @@ class HostKeeper:
                     if line.isspace() or time.monotonic() < drawn + REDRAWING:
                         continue
                     drawn = time.monotonic()
-                self._tell(kind, line.rstrip("\r\n"))
+                self._channel.send(kind, line.rstrip("\r\n"))
 
 
-def write_unless_gone(pipe: int, content: bytes) -> None:
-    """Write all of it, or drop it if the reader has gone."""
-    rest = memoryview(content)
+def _has_file(path: str, digest: str) -> bool:
     with suppress(OSError):
-        while rest:
-            rest = rest[os.write(pipe, rest) :]
+        return digest_of(path) == digest
+    return False
+
+
+def _mirror_failure(error: OSError) -> UserError:
+    return UserError(f"cannot use the copy in ~/{JOBS} ({error.strerror}): check that folder and the disk")
 
 
 def _enter_own_folder(order: KeeperOrder) -> None:
@@ -235,4 +332,4 @@ def _make_scratch() -> TemporaryDirectory[str]:
 
 
 if __name__ == "__main__":
-    HostKeeper().run()
+    HostKeeper(sys.argv[1], int(sys.argv[2])).run()

@@ -1,254 +1,198 @@
-"""The life of a job under ``--ssh``: check all hosts, copy, start, wait, and stop. This imports no torch."""
+"""The life of a job under ``--ssh``: take the machines that answer, run an attempt, and repeat that after a loss."""
 
-import os
-import shutil
-import socket
-import sys
-import threading
-import time
-from collections import defaultdict
 from collections.abc import Callable, Sequence
-from concurrent.futures import wait
-from dataclasses import dataclass
-from functools import partial
-from ipaddress import ip_address
-from math import inf
-from typing import Protocol
+from contextlib import closing
 
-from manyhands.clusters.launch.addresses import name_some
-from manyhands.clusters.launch.ssh import keeper
-from manyhands.clusters.launch.ssh.client import KEEPER, Obstacle, SshClient, last_complaint, leads_to_this_machine
-from manyhands.clusters.launch.ssh.connection import HostFailure, KeeperConnection, SharedOutput
-from manyhands.clusters.launch.ssh.folder_copy import COPIES, FolderCopy
-from manyhands.clusters.launch.ssh.host_list import SshHost
-from manyhands.utils.config.units import format_size
+from manyhands.clusters.launch.checkpoint_log import NOT_RESUMED
+from manyhands.clusters.launch.progress import SavedProgress
+from manyhands.clusters.launch.ssh.attempt import Attempt
+from manyhands.clusters.launch.ssh.connection import KeeperConnection, News, SharedOutput
+from manyhands.clusters.launch.ssh.copying import Copier
+from manyhands.clusters.launch.ssh.job import SshJob
+from manyhands.clusters.launch.ssh.journal import Journal, names_of
+from manyhands.clusters.launch.ssh.machines import PAUSE, Machines
+from manyhands.clusters.launch.ssh.mirror import JOBS
+from manyhands.clusters.launch.ssh.restarts import Decision, Ending, RestartRule
+from manyhands.clusters.launch.supervision import Cause
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.system import network, signals, terminal
-from manyhands.utils.system.processes import cause_of_end
-from manyhands.utils.system.threads import in_background
-
-LOOKUP, CONNECTING = 0.1, 0.7
-"""shares of ``--wait``: to find out which of the names stands for this machine, and for the others to answer"""
-
-
-class LaunchArguments(Protocol):
-    """Writes the arguments of ``manyhands launch`` for each host."""
-
-    def of_first(self, host: SshHost, address: str) -> list[str]:
-        """``address``: at which the others reach this machine; empty if that is not known."""
-
-    def of_other(self, host: SshHost, store: tuple[str, int]) -> list[str]: ...
-
-
-def with_this_machine_first(hosts: Sequence[SshHost], patience: float) -> list[SshHost]:
-    """Return all hosts of the job. A host file usually lists this machine too, which must not take part twice."""
-    if not shutil.which("ssh"):
-        raise UserError("--ssh needs the program ssh: install OpenSSH's client, or use --hosts and --join")
-    lookups = {host: in_background(partial(leads_to_this_machine, host)) for host in hosts}
-    wait(lookups.values(), LOOKUP * patience)
-    own = [host for host, lookup in lookups.items() if lookup.done() and lookup.result()]
-    first = own[0] if own else SshHost(socket.gethostname().partition(".")[0])
-    return [first, *(host for host in hosts if host not in own)]
-
-
-@dataclass(frozen=True, kw_only=True)
-class SshJob:
-    hosts: Sequence[SshHost]
-    """in the order of their ranks; the first is this machine"""
-    fewest_hosts: int
-    """with which the job goes on"""
-    client: SshClient
-    order: keeper.KeeperOrder
-    """for hosts with their own files"""
-    copy: FolderCopy | None
-    arguments: LaunchArguments
+from manyhands.utils.system import shell, signals, terminal
 
 
 class Supervisor:
     def __init__(self, job: SshJob, say: Callable[[str], None]) -> None:
         self._job, self._say = job, say
-        self._news, self._output = threading.Event(), SharedOutput()
-        self._connections: list[KeeperConnection] = []
+        self._news, self._output, self._journal = News(), SharedOutput(), Journal(job.command, say)
+        self._progress = SavedProgress()
+        self._machines = Machines(job, self._journal, self._progress, self._news)
+        self._seats = self._machines.seats
+        self._rule = RestartRule(retries_errors=job.is_persistent)
+        self._copier: Copier | None = None
+        if job.original:
+            self._copier = Copier(job.original, self._journal, self._news, trains_here=bool(job.here))
+        self._first_processes = 0
+        """of the first attempt in which the script has started; 0 until then"""
+        self._is_eventful = False
+        """whether a machine was lost"""
 
     def run(self) -> None:
         """Return when the job has succeeded. Raises UserError if it cannot start, and RunError if it fails."""
+        if others := [host for host in self._job.hosts if host != self._job.here]:
+            self._say(f"connecting to {names_of(others, most=4)}")
+        else:
+            self._journal.warn(f"{self._job.hosts[0].name} is this machine, so the job has no other host")
         try:
-            self._connect()
-            if self._job.copy:
-                self._copy(self._job.copy)
-            self._start()
-            failed = self._watch()
+            self._repeat_attempts()
+        except (UserError, RunError, KeyboardInterrupt) as error:
+            self._journal.end_attempt(str(error) or "interrupted")
+            self._journal.write(f"the job has ended: {str(error) or 'interrupted'}")
+            self._finish(self._how_to_go_on(error))
+            raise
+        if problem := self._finish("the job has finished"):
+            raise RunError(problem)
+
+    def _finish(self, outcome: str) -> str:
+        """Return why the results have not come home; empty if they are here."""
+        try:
+            self._fetch_results()
+        except (UserError, RunError) as error:
+            self._journal.warn(str(error))
+            return str(error)
+        finally:
+            self._journal.sum_up(outcome, is_eventful=self._is_eventful)
+        return ""
+
+    def _repeat_attempts(self) -> None:
+        while True:
+            ending = self._run_attempt(self._machines.gather())
+            self._journal.end_attempt(ending.message)
+            if ending.cause == Cause.FINISHED:
+                return
+            can_spare_host = bool(ending.host and self._seats.can_spare(ending.host))
+            decision = self._rule.decide(ending, can_spare_host=can_spare_host)
+            if decision == Decision.END:
+                raise RunError(ending.message)
+            if ending.host and decision == Decision.RESTART_WITHOUT_HOST:
+                self._seats.bench(ending.host)
+                terminal.warn([f"the job goes on without {ending.message}"], always=True)
+            elif ending.cause != Cause.GROWING:
+                terminal.warn([f"attempt {self._machines.attempts} has ended: {ending.message}"], always=True)
+
+    # ---- one attempt
+
+    def _run_attempt(self, connections: Sequence[KeeperConnection]) -> Ending:
+        attempt = Attempt(self._job, connections, self._output, self._news, self._progress.note)
+        added_arguments = self._arguments_for_restart()
+        try:
+            self._update_files(connections)
+            if not attempt.is_over:
+                trusts_user = bool(added_arguments) or self._job.restart_arguments == []
+                protected = [] if trusts_user else self._progress.checkpoints
+                is_replaceable = self._machines.attempts > 1 or len(self._job.hosts) > self._job.counts[0]
+                self._progress.begin_attempt()
+                attempt.start(added_arguments, protected, is_replaceable=is_replaceable)
+                self._watch(attempt)
         except KeyboardInterrupt:
-            if any(connection.is_started for connection in self._connections):
+            if connections[0].is_started:
                 self._say("stopping all hosts; a second Ctrl-C kills the script")
             raise
         finally:
             with signals.termination_ignored():
-                self._stop()
-        if failed:
-            raise RunError(self._cause_among(failed))
+                attempt.stop()
+        ending = attempt.ending()._replace(has_saved=connections[0].is_started and self._progress.has_advanced)
+        for connection in attempt.lost:
+            self._is_eventful = True
+            self._seats.note_loss(connection.host)
+            if ending.cause == Cause.FINISHED:
+                self._journal.warn(f"{connection.host.name} was lost at the end, but rank 0 has finished")
+        if added_arguments and ending.cause == Cause.FAILED:
+            self._progress.note_failed_resumption()
+        return ending
 
-    def _wait_until(self, condition: Callable[[], object], seconds: float = inf) -> None:
-        deadline = time.monotonic() + seconds
-        while not condition() and time.monotonic() < deadline:
-            self._news.wait(0.2)
-            self._news.clear()
+    def _arguments_for_restart(self) -> Sequence[str]:
+        """Return the arguments that make the script resume, and say how it will go on."""
+        progress, arguments = self._progress, self._job.restart_arguments
+        if not self._first_processes:
+            return ()
+        if arguments and progress.may_have_saved:
+            self._journal.say(f"the script resumes with {shell.join(arguments)}")
+            return arguments
+        if not progress.has_saved:
+            self._journal.warn("manyhands has seen no checkpoint yet, so the script starts as it did at first")
+        return ()
 
-    # ---- before the start
-
-    def _connect(self) -> None:
-        job, (here, *others) = self._job, self._job.hosts
-        if others:
-            self._say(f"connecting to {name_some([host.name for host in others])}")
-        else:
-            terminal.warn([f"{here.name} is this machine, so the job has no other host"], always=True)
-        remote_order = _order_for_copy(job.order, job.copy) if job.copy else job.order
-        self._add(here, [sys.executable, *KEEPER], job.order)
-        for host in others:
-            self._add(host, job.client.command(host), remote_order)
-        first, *remotes = self._connections
-        seconds = CONNECTING * job.client.wait
-        self._wait_until(lambda: all(host.is_checked or host.has_ended for host in remotes), seconds)
-        self._wait_until(lambda: first.is_checked or first.has_ended)
-        self._refuse([host for host in self._connections if host.has_ended or not host.is_checked])
-        self._warn_of_twins()
-
-    def _add(self, host: SshHost, command: Sequence[str], order: keeper.KeeperOrder) -> None:
-        try:
-            self._connections.append(KeeperConnection(host, command, order, self._output, self._news.set))
-        except OSError as error:
-            raise UserError(
-                f"cannot start {command[0]} for {host.name} ({error.strerror}): check that program, and 'ulimit -a'"
-            ) from None
-
-    def _warn_of_twins(self) -> None:
-        names_by_machine = defaultdict(list)
-        for connection in self._connections:
-            names_by_machine[connection.machine].append(connection.host.destination)
-        for names in names_by_machine.values():
-            if len(names) > 1:
-                warning = f"{name_some(names)} are one machine, so their processes share its devices: name it once"
-                terminal.warn([warning], always=True)
-
-    def _copy(self, copy: FolderCopy) -> None:
-        remotes = self._connections[1:]
-        if not remotes:
+    def _update_files(self, connections: Sequence[KeeperConnection]) -> None:
+        if not self._copier or (not self._job.here and not self._copier.fetch(connections[0])):
             return
-        line = f"copying {copy.folder} ({format_size(copy.size)}) into a new folder in ~/{COPIES} on each host"
-        if copy.left_out:
-            line += f", without {name_some(copy.left_out, most=6)}"
-        self._say(line)
-        packed = copy.pack()
-        for connection in remotes:
-            connection.send_files(packed)
-        self._wait_until(lambda: all(host.copy_folder or host.has_ended for host in remotes))
-        self._refuse([host for host in remotes if host.has_ended])
-        self._say(f"{remotes[0].host.name} works in {remotes[0].copy_folder}")
+        if others := [connection for connection in connections if connection.host != self._job.here]:
+            self._copier.update(others, [save.path for save in self._progress.checkpoints])
 
-    def _refuse(self, connections: Sequence[KeeperConnection]) -> None:
-        """Raise UserError if there are any. Each kind of obstacle gets one line, with the remedy for its first host."""
-        obstacles: dict[str, Obstacle] = {}
-        names = defaultdict(list)
-        for connection in connections:
-            obstacle = self._obstacle_of(connection)
-            obstacles.setdefault(obstacle.problem, obstacle)
-            names[obstacle.problem].append(connection.host.name)
-        lines = [f"{', '.join(names[problem])}: {obstacle}" for problem, obstacle in obstacles.items()]
-        for line in lines[:-1]:
-            terminal.tell(terminal.one_line(f"manyhands: error: {line}"), always=True)
-        if lines:
-            raise UserError(lines[-1])
+    def _watch(self, attempt: Attempt) -> None:
+        """Return when the attempt is over, or should end to take in more machines."""
+        self._news.wait_until(lambda: attempt.is_over or attempt.processes)
+        if attempt.processes:
+            self._warn_of_size(attempt.processes)
+        while not attempt.is_over:
+            self._news.wait_until(lambda: attempt.is_over, PAUSE)
+            if self._job.restart_arguments is None and self._progress.has_forgotten:
+                self._journal.warn_once("the script has not loaded its earlier checkpoint, so it has begun again")
+            if not attempt.is_over and self._should_grow(attempt):
+                return
 
-    def _obstacle_of(self, connection: KeeperConnection) -> Obstacle:
-        if connection.failure:
-            return Obstacle(connection.failure.message)
-        if connection.status is None:
-            return self._job.client.explain_silence(connection.host)
-        return self._job.client.explain(connection.host, connection.status, connection.complaints)
+    def _warn_of_size(self, processes: int) -> None:
+        count, most = len(self._seats.members), self._job.counts[-1]
+        change = "That changes the total batch, unless your script divides a fixed one among its ranks"
+        if count < most:
+            self._journal.warn(f"the job runs on {count} of {most} machines. {change}")
+        elif self._first_processes not in (0, processes):
+            self._journal.warn(f"the job now has {processes} processes instead of {self._first_processes}. {change}")
+        self._first_processes = self._first_processes or processes
 
-    def _start(self) -> None:
-        """Start this machine first, because the others need the port of its store."""
-        first, *remotes = self._connections
-        arguments = self._job.arguments
-        first.start(keeper.Start(arguments.of_first(first.host, _own_address(first, remotes)), first.host.name, 0))
-        self._wait_until(lambda: first.store or first.has_ended)
-        if first.store:
-            for place, remote in enumerate(remotes, 1):
-                remote.start(keeper.Start(arguments.of_other(remote.host, first.store), remote.host.name, place))
-
-    # ---- the job and its end
-
-    def _watch(self) -> list[KeeperConnection]:
-        """Wait until the job is over. If it has failed, return the hosts that may know why; otherwise none."""
-        first, staying = self._connections[0], self._connections.copy()
-        is_elastic = self._job.fewest_hosts < len(staying)
-        while True:
-            self._wait_until(
-                lambda: (
-                    any(host.status for host in staying)
-                    or all(host.has_ended for host in staying)
-                    or (is_elastic and first.has_ended)
+    def _should_grow(self, attempt: Attempt) -> bool:
+        """Call the absent machines. If one answers, wait for a moment at which a restart loses least."""
+        newcomers = self._machines.newcomers(lambda: attempt.is_over)
+        if not newcomers or attempt.is_over:
+            return False
+        progress = self._progress
+        if not (progress.has_nothing_to_lose or progress.has_own_checkpoints):
+            if self._job.restart_arguments is None and progress.checkpoints and not progress.resumes:
+                self._journal.warn_once(
+                    f"{names_of(newcomers)} could join, but the script is not known to resume from its checkpoint, so "
+                    "it is not restarted for that. Next time, say how it resumes, with --restart-with"
                 )
-            )
-            failed = next((host for host in staying if host.status), None)
-            if not failed or (is_elastic and first.status == 0):
-                return []
-            if failed is first or len(staying) == self._job.fewest_hosts:
-                return [failed, *(host for host in staying if host is not failed)]
-            staying.remove(failed)
-            terminal.warn([f"the job goes on without {failed.host.name}: {_failure_of(failed).message}"], always=True)
+                return False
+            self._journal.warn_once(f"{names_of(newcomers)} can join after the script's next checkpoint")
+            if not progress.checkpoints:
+                return False
+            saves = progress.finished_saves
+            self._news.wait_until(lambda: attempt.is_over or progress.finished_saves > saves)
+        self._journal.say(f"restarting to take in {names_of(newcomers)}")
+        return True
 
-    def _stop(self) -> None:
-        def have_all_ended() -> bool:
-            return all(connection.has_ended for connection in self._connections if connection.is_started)
+    # ---- the end
 
-        try:
-            for connection in self._connections:
-                connection.stop()
-            self._wait_until(have_all_ended, self._job.order.grace + keeper.LEAVING + 2 * keeper.LEFTOVERS)
-        except KeyboardInterrupt:
-            for connection in self._connections:
-                connection.kill()
-            self._wait_until(have_all_ended, keeper.LEFTOVERS)
-            raise
-        finally:
-            for connection in self._connections:
-                connection.close()
+    def _fetch_results(self) -> None:
+        if self._job.here or not self._first_processes:
+            return
+        first = self._seats.members[0]
+        if not (self._copier and self._job.original):
+            self._journal.say(f"what the script has saved at rank 0 is on {first.name}")
+            return
+        with closing(call := self._machines.call([first])):
+            call.advance()
+            self._news.wait_until(lambda: call.is_complete)
+            if not (call.answering() and self._copier.fetch(call.connections[first])):
+                raise RunError(
+                    f"{first.name} does not answer: the results are in its ~/{JOBS}/{self._job.original.name}"
+                )
 
-    @staticmethod
-    def _cause_among(connections: Sequence[KeeperConnection]) -> str:
-        """Describe the earliest failure. The first connection has ended the job; the others were stopped."""
-        cause = min([connections[0], *(host for host in connections[1:] if host.failure)], key=_failure_of)
-        return f"{cause.host.name}: {_failure_of(cause).message}"
-
-
-def _order_for_copy(order: keeper.KeeperOrder, copy: FolderCopy) -> keeper.KeeperOrder:
-    variables = order.variables.copy()
-    if path := os.environ.get("PYTHONPATH"):
-        variables["PYTHONPATH"] = copy.python_path(path)
-    return order._replace(folders=[copy.working_folder], copy_name=copy.folder.name, variables=variables)
-
-
-def _own_address(first: KeeperConnection, remotes: Sequence[KeeperConnection]) -> str:
-    """Return the private address of this machine from which all hosts see ssh come; empty if there is no such one."""
-    seen = {remote.client_address for remote in remotes}
-    if len(seen) != 1 or not seen <= network.own_addresses():
-        return ""
-    address = ip_address(seen.pop())
-    if address.is_loopback:  # a tunnel looks the same
-        are_all_here = all(remote.machine == first.machine for remote in remotes)
-        return network.LOOPBACK if are_all_here else ""
-    has_chosen_network = os.environ.get("GLOO_SOCKET_IFNAME") not in (None, "", network.loopback_interface())
-    if has_chosen_network or address.is_global or address.version == 6:
-        return ""
-    return str(address)
-
-
-def _failure_of(connection: KeeperConnection) -> HostFailure:
-    if connection.failure:
-        return connection.failure
-    cause = cause_of_end(connection.status)
-    if connection.is_lost:
-        reason = last_complaint(connection.complaints) or cause
-        return HostFailure(-inf, f"the connection is lost ({reason}): check the machine, and start the job again")
-    return HostFailure(connection.ended_at, f"launch was ended there ({cause})")
+    def _how_to_go_on(self, error: BaseException) -> str:
+        command, arguments = list(self._job.command), self._job.restart_arguments
+        if NOT_RESUMED in str(error):
+            command[2:2] = ["--restart-with=RESUME"]
+            return f"to continue, replace RESUME with your script's argument for that: {shell.join(command)} RESUME"
+        if arguments and self._first_processes and self._progress.may_have_saved:
+            if command[-len(arguments) :] != list(arguments):
+                command += arguments
+        elif arguments is None and self._progress.checkpoints and not self._progress.resumes:
+            return f"to go on, add the argument with which your script resumes, if it has one: {shell.join(command)}"
+        return f"to go on, run: {shell.join(command)}"

@@ -91,7 +91,7 @@ class StallWatch:
 
 def _name_of_host(settings: HostSettings) -> str:
     if settings.supervision:
-        return settings.supervision.name
+        return settings.name
     return socket.gethostname() if settings.is_alone else settings.address
 
 

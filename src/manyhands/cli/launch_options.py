@@ -1,0 +1,222 @@
+"""The options of ``manyhands launch``, and the checks of what the user has typed."""
+
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field, fields, replace
+from typing import Annotated
+
+from manyhands.cli.flags import POSITIONAL, parse
+from manyhands.cli.reader import HELP_FLAGS, with_hyphens
+from manyhands.cli.script_command import ScriptCommand, read_shares, split_at_script
+from manyhands.utils.bounds import Bounds, Few, Port
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import main_module, network, signals, terminal
+from manyhands.utils.system.plain import IS_PLAIN, wants_plain
+
+DESCRIPTION = """Run your script on several machines. With --hosts 1, it runs only here.
+
+--ssh starts it here and on the machines that you name, and starts it again if a machine is lost. Without --ssh, the
+machine with --hosts prints a command for the others, and hosts the store in which all meet. The machines test their
+connections and compare their scripts. torchrun's agent then starts one process for each GPU.
+
+Put the options before the script, and the script's own arguments after it.
+
+With --strategy, a script that uses DDP runs on a slow link without a change: manyhands takes the place of PyTorch's
+class DistributedDataParallel. With --balance, its DataLoader gives a slower machine less of each batch.
+
+Ctrl-C and SIGTERM reach the script as SIGTERM, so that it can save. A second Ctrl-C kills it."""
+Seconds = Annotated[int, Bounds(least=1, most=1_000_000)]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Launch:
+    """The options of ``manyhands launch``."""
+
+    first = "--ssh --copy --python --hosts --join --strategy --balance --module --out --address --per-host --emulate"
+    examples = (
+        "manyhands launch --hosts 1 --per-host 2 train.py",
+        "manyhands launch --ssh lab1,me@lab2 --strategy auto train.py",
+        "manyhands launch --ssh hosts.txt --hosts 6 --copy --restart-with=--resume train.py",
+        "manyhands launch --hosts 2 train.py --lr 0.001",
+        "manyhands launch --join 10.0.0.1 train.py --lr 0.001",
+        "manyhands launch --hosts 2 --strategy auto -m tool.train",
+        "manyhands launch --hosts 1:4 --store-only",
+        "manyhands launch --hosts 2 --emulate 100Mbit/s train.py",
+    )
+
+    script: str = field(default="", metadata=POSITIONAL)
+    """your Python file, followed by its own arguments"""
+    module: str = ""
+    """or -m: run this module instead of a script, as python -m does; its own arguments follow"""
+    strategy: str = ""
+    """run a DDP script with auto, all-reduce, all-reduce:compression=eden:2 or streaming-sgd; options follow a colon"""
+    balance: bool = False
+    """divide each batch of a DDP script by the speeds of the hosts; it needs a DistributedSampler and a mean loss"""
+    shares: str = ""
+    """balance in this ratio instead, such as 3,1: one number for each host or each rank, in the order of the ranks"""
+    out: str = ""
+    """write a run folder with this name; needs --strategy, and is on the machine of rank 0"""
+    ssh: str = ""
+    """also run on these machines, through ssh: names such as lab1,me@lab2, or a file with one on each line"""
+    copy: bool = False
+    """with --ssh: keep a copy of the script's folder on each machine, with data and checkpoints"""
+    exclude: str = ""
+    """with --ssh: neither copy nor compare files and folders with these names or paths, such as 'old,data/*.zip'"""
+    restart_with: str | None = None
+    """with --ssh: the script's arguments that make it resume, for a restart, as in --restart-with=--init_from=resume"""
+    not_here: bool = False
+    """with --ssh: do not train on this machine; the first machine of --ssh has rank 0"""
+    open_store: bool = False
+    """with --ssh: let the store listen in the network, for a script that needs the real address in MASTER_ADDR"""
+    python: str = ""
+    """with --ssh: the Python on the other machines, such as '~/venv/bin/python'; default: the same path as here"""
+    env: str = ""
+    """with --ssh: pass on these variables of your shell, such as HF_TOKEN,OMP_NUM_THREADS. PYTHONPATH always travels,
+    and so do NCCL_*, TORCH_* and HF_*, except for secrets"""
+    hosts: str = ""
+    """start a job for so many machines, or for a range such as 1:4 if they may come and go; further machines of --ssh
+    are spares"""
+    join: str = ""
+    """join the job of the machine with this address"""
+    address: str = ""
+    """the address at which the others reach this machine; default: a private one, or the one that leads to --join"""
+    port: Port = 29400
+    """of the store; 0: any free port, which is the default for --hosts 1"""
+    per_host: Few | None = None
+    """processes on this machine; default: one for each GPU, or one; give 1 if the script starts its own"""
+    with_local_rank: bool = False
+    """give each process the argument --local_rank=N, which older scripts need"""
+    skip_checks: bool = False
+    """join without testing the connections, and train even if the ranks seem to resume from different checkpoints"""
+    store_only: bool = False
+    """host only the store, on a machine that stays"""
+    emulate: str = ""
+    """run all hosts on this machine, with a link such as 100Mbit/s, 100Mbit/s,30ms or 100Mbit/s,shared (Linux, root);
+    they work in hosts/0, hosts/1 …"""
+    shared_folder: bool = False
+    """let all emulated hosts work in the current folder"""
+    print: bool = False
+    """print the commands for torchrun and Slurm instead of running the script"""
+    grace: Seconds = 120
+    """seconds from SIGTERM until the script is killed; must be longer than the script's own grace"""
+    wait: Seconds = 20
+    """seconds for which --join tries to reach the store, and --ssh its machines"""
+    timeout: Seconds = 120
+    """seconds after which a store, or a machine of --ssh, that does not answer counts as lost"""
+    quiet: bool = False
+    """print only errors and the script's output"""
+
+    def say(self, line: str) -> None:
+        if not self.quiet:
+            terminal.tell(f"manyhands: {line}", always=True)  # the script may have a --quiet of its own
+
+
+def read_options(argv: Sequence[str]) -> tuple[Launch, ScriptCommand]:
+    switches = HELP_FLAGS | {with_hyphens(f"--{option.name}") for option in fields(Launch) if option.type is bool}
+    own, arguments = split_at_script(argv, switches)
+    if any(word.startswith("--strategy.") for word in own):
+        raise UserError("write the options of a strategy after its name, as in --strategy streaming-sgd:period=4")
+    if "--restart-with" in own[:-1]:  # its value usually begins with a hyphen, which only this form allows
+        index = own.index("--restart-with")
+        own[index : index + 2] = ["=".join(own[index : index + 2])]
+    options = parse(Launch, own, "manyhands launch", DESCRIPTION)
+    if options.balance or options.shares:
+        options = replace(options, balance=True, strategy=options.strategy or "all-reduce")
+    _check(options)
+    _check_script(options)
+    if options.balance and wants_plain():
+        options.say(f"all ranks get equal shares, because {IS_PLAIN}")
+        options = replace(options, balance=False, shares="")
+    return options, ScriptCommand(
+        name=options.module or options.script,
+        is_module=bool(options.module),
+        arguments=arguments,
+        out=options.out or None,
+        balance=options.balance,
+        shares=read_shares(options.shares),
+        with_local_rank=options.with_local_rank,
+    )
+
+
+def _check(options: Launch) -> None:
+    if not (options.hosts or options.join or options.ssh):
+        raise UserError(
+            "before the script, give --hosts N on the first machine and --join ADDRESS on the others, or --ssh HOSTS"
+        )
+    if options.hosts:
+        check_shares(options, read_counts(options.hosts))
+    conflicts = {
+        "store_only": ("join", "emulate", "print", "per_host"),
+        "emulate": ("join", "address", "print"),
+        "ssh": ("join", "emulate", "print", "store_only"),
+    }
+    for name, others in conflicts.items():
+        for other in others:
+            if getattr(options, name) and getattr(options, other):
+                raise UserError(f"--{name} cannot be combined with --{other}: remove one".replace("_", "-"))
+    for name in ("copy", "exclude", "restart_with", "not_here", "open_store", "python", "env"):
+        if getattr(options, name) != getattr(Launch, name) and not options.ssh:
+            flag = with_hyphens(f"--{name}")
+            raise UserError(f"{flag} is for the machines of --ssh: remove it, or add --ssh lab1,lab2")
+    if options.ssh and not signals.can_signal_process():
+        raise UserError("--ssh does not work on Windows: use WSL, or --hosts here and --join on the other machines")
+    if options.shared_folder and not options.emulate:
+        raise UserError("--shared-folder is for emulated hosts: remove it, or add --emulate 100Mbit/s")
+    if options.port == 0 and (options.join or options.print):
+        raise UserError("--join and --print need the number of the store's --port, not 0")
+    if options.print and not network.store_has_libuv():
+        raise UserError("torchrun does not work on Windows: remove --print, and launch starts your script itself")
+    if options.out and not options.strategy:
+        raise UserError("--out needs --strategy: add --strategy auto, or give `out` to distribute in your script")
+
+
+def check_shares(options: Launch, hosts: range) -> None:
+    count = len(read_shares(options.shares))
+    if count and len(hosts) > 1:
+        raise UserError("--shares needs a fixed number of --hosts: use --balance instead")
+    if 0 < count < hosts[0]:
+        raise UserError(f"--shares has {count} numbers for {hosts[0]} hosts: give one for each host, or each rank")
+
+
+def _check_script(options: Launch) -> None:
+    if options.store_only:
+        if name := options.module or options.script:
+            raise UserError(f"--store-only runs no script: remove it, or '{name}'")
+    elif options.module:
+        _check_module(options)
+    elif not options.script:
+        raise UserError("name your script after the options, as in: manyhands launch --hosts 2 train.py")
+    elif options.script in ("python", "python3"):
+        raise UserError(f"name your script without '{options.script}', as in: manyhands launch --hosts 2 train.py")
+    elif not options.print and not os.path.isfile(options.script):
+        if not options.script.endswith(".py") and main_module.may_be_module(options.script):
+            advice = f"to run a module, write -m {options.script}"
+        elif options.ssh and not options.script.endswith(".py"):
+            advice = "check its path, and write the hosts without spaces, as in --ssh lab1,lab2"
+        elif options.hosts == "1" or options.ssh:
+            advice = "check its path"
+        else:
+            advice = "each machine needs its own copy"
+        raise UserError(f"there is no script '{options.script}': {advice}")
+
+
+def _check_module(options: Launch) -> None:
+    if options.module.endswith(".py") and os.path.isfile(options.module):
+        raise UserError(f"'{options.module}' is a script, not a module: remove -m")
+    if not options.print and not main_module.may_be_module(options.module):
+        raise UserError(f"there is no module '{options.module}': check its name, and install it on each machine")
+
+
+def read_counts(text: str) -> range:
+    numbers = re.fullmatch(r"([1-9]\d{0,3})(?::([1-9]\d{0,3}))?", text)
+    if not numbers or not (hosts := range(int(numbers[1]), int(numbers[2] or numbers[1]) + 1)):
+        raise UserError(f"--hosts takes a number from 1 to 9999, or a range such as 1:4, not '{text}'")
+    return hosts
+
+
+def shared_options(options: Launch) -> list[str]:
+    """The options that all hosts of a job should have."""
+    names = [name for name in ("per_host", "grace", "timeout") if getattr(options, name) != getattr(Launch, name)]
+    words = [word for name in names for word in (with_hyphens(f"--{name}"), str(getattr(options, name)))]
+    return [*words, "--skip-checks"] if options.skip_checks else words

@@ -1,0 +1,105 @@
+"""The supervisor's part of ``--copy``: it updates the mirrors, and fetches the results of a first host elsewhere."""
+
+from collections.abc import Collection, Sequence
+from contextlib import closing
+from functools import partial
+
+from manyhands.clusters.launch.addresses import name_some
+from manyhands.clusters.launch.ssh import transfer
+from manyhands.clusters.launch.ssh.channel import Message
+from manyhands.clusters.launch.ssh.connection import KeeperConnection, News
+from manyhands.clusters.launch.ssh.journal import Journal, names_of
+from manyhands.clusters.launch.ssh.mirror import JOBS, Offer, Original
+from manyhands.utils.config.units import format_size
+from manyhands.utils.errors import UserError
+from manyhands.utils.system import terminal
+from manyhands.utils.system.threads import in_background
+
+
+class Copier:
+    """``trains_here``: whether the script writes into the original itself."""
+
+    def __init__(self, original: Original, journal: Journal, news: News, *, trains_here: bool) -> None:
+        self._original, self._journal, self._news = original, journal, news
+        self._trains_here, self._is_first_offer = trains_here, True
+
+    def offer(self, checkpoints: Collection[str] = ()) -> Offer:
+        """List the original. If the script runs elsewhere, what the user deletes meanwhile is not deleted there."""
+        original = self._original
+        offer, survey = original.offer(checkpoints, notes_deletions=self._trains_here or self._is_first_offer)
+        if self._is_first_offer:
+            line = f"each other host keeps a copy of {original.project.folders[0]} in ~/{JOBS}/{original.name}"
+            if survey.left_out:
+                line += f", without {name_some(survey.left_out, most=6)}"
+            self._journal.say(line)
+        if survey.unreadable:
+            self._journal.warn_once(f"--copy leaves out what you may not read: {name_some(survey.unreadable)}")
+        self._is_first_offer = False
+        return offer
+
+    def update(self, connections: Sequence[KeeperConnection], checkpoints: Collection[str]) -> None:
+        """Return when all mirrors are up to date, or one of their hosts has ended."""
+
+        def wait_for_all(answer: str) -> bool:
+            self._news.wait_until(lambda: have_failed() or all(answer in host.answers for host in connections))
+            return not have_failed()
+
+        def have_failed() -> bool:
+            for sending in filter(lambda sending: sending.done(), sendings):
+                if isinstance(error := sending.exception(), OSError):
+                    raise UserError(f"--copy cannot read {error.filename} ({error.strerror}): add it to --exclude")
+            return any(host.has_ended for host in connections)
+
+        offer, sendings = self.offer(checkpoints), []
+        for connection in connections:
+            connection.send("update", offer)
+        if not wait_for_all("wanted"):
+            return
+        parts = {host: {name: offer.entries[name] for name in host.answers["wanted"]} for host in connections}
+        files = {name: entry.size for part in parts.values() for name, entry in part.items() if entry.is_file}
+        if files:
+            hosts = names_of([connection.host for connection, part in parts.items() if part], most=4)
+            self._journal.say(f"sending {name_some(list(files))} ({format_size(sum(files.values()))}) to {hosts}")
+        total = sum(entry.size for part in parts.values() for entry in part.values())
+        with terminal.bar("sending", total, "B") as bar:
+            for connection, part in parts.items():
+                send = partial(transfer.send_files, connection.channel, self._original.root, part, partial(_add, bar))
+                sendings.append(in_background(send))
+            wait_for_all("updated")
+
+    def fetch(self, connection: KeeperConnection) -> bool:
+        """Bring home what the script has written into this host's mirror. Returns False if the host has ended."""
+        errors: list[OSError] = []
+
+        def take(message: Message) -> None:
+            if message.kind == "sent":
+                connection.answers["sent"] = None
+            try:
+                if not errors:
+                    receiver.take(message)
+            except OSError as error:
+                errors.append(error)
+            _add(bar, len(message.payload))
+
+        def announce(message: Message) -> None:
+            if sizes := message.content:
+                bar.move(total=sum(sizes))
+                self._journal.say(
+                    f"fetching the script's files ({format_size(sum(sizes))}) from {connection.host.name}"
+                )
+
+        offer, receiver = self.offer(), transfer.FileReceiver(self._original.root)
+        with closing(receiver), terminal.bar("fetching", None, "B") as bar:
+            connection.handlers.update(dict.fromkeys(transfer.KINDS, take), results=announce)
+            connection.send("fetch", offer)
+            self._news.wait_until(lambda: "sent" in connection.answers or connection.has_ended or errors)
+        if errors:
+            raise UserError(
+                f"cannot write the results into {self._original.root} ({errors[0].strerror}): they are still in "
+                f"~/{JOBS}/{self._original.name} on {connection.host.name}"
+            )
+        return "sent" in connection.answers
+
+
+def _add(bar: terminal.Bar, size: int) -> None:
+    bar.move(bar.completed + size)

@@ -1,0 +1,128 @@
+"""Gathers the machines for each attempt, and notices those that return."""
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from functools import partial
+from math import inf
+
+from manyhands.clusters.launch.progress import SavedProgress
+from manyhands.clusters.launch.ssh.connection import KeeperConnection, News
+from manyhands.clusters.launch.ssh.host_list import SshHost
+from manyhands.clusters.launch.ssh.job import SshJob
+from manyhands.clusters.launch.ssh.journal import Journal, names_of
+from manyhands.clusters.launch.ssh.roll_call import RollCall, describe_obstacles, order_for_others, warnings_about
+from manyhands.clusters.launch.ssh.seats import Seats
+from manyhands.utils.config.units import format_seconds
+from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.system import terminal
+
+PAUSE, REST = 10.0, 180.0
+"""seconds between two calls to a machine that does not answer, and to one that has refused"""
+REBOOT = 5
+"""times ``--timeout`` for which a job without ``--hosts`` waits for a machine"""
+
+
+class Machines:
+    def __init__(self, job: SshJob, journal: Journal, progress: SavedProgress, news: News) -> None:
+        self._job, self._journal, self._progress, self._news = job, journal, progress, news
+        self._checksums = {} if job.original else job.project.checksums()
+        self._order = order_for_others(job, self._checksums)
+        self._resting_until: dict[SshHost, float] = {}
+        self.seats = Seats(job.hosts, job.counts)
+        self.attempts = 0
+        """the number of those that have begun"""
+
+    def call(self, hosts: Sequence[SshHost]) -> RollCall:
+        rested = [host for host in hosts if self._resting_until.get(host, -inf) < time.monotonic()]
+        order = self._order._replace(last_save=self._progress.last_save)
+        return RollCall(self._job, rested, order, self.attempts + 1, self._news)
+
+    def gather(self) -> list[KeeperConnection]:
+        """Wait for enough machines, and return them in the order of their ranks.
+
+        Raises UserError if the first attempt lacks any, and RunError if a later one has waited too long.
+        """
+        limit = inf if self._job.is_persistent else REBOOT * self._job.client.timeout
+        deadline, told = time.monotonic() + limit, ""
+        while True:
+            call, chosen = self.call(self.seats.candidates()), list[SshHost]()
+            try:
+                if chosen := self._choose(call):
+                    return self._seat(call, chosen)
+                missing = self._describe_missing(call)
+            finally:
+                call.close(keeping=chosen)
+            if time.monotonic() > deadline:
+                raise RunError(f"after {format_seconds(limit)}, the job still lacks {missing}")
+            if missing != told:
+                until = "you press Ctrl-C" if limit == inf else f"{format_seconds(limit)} have passed"
+                self._journal.warn(f"until {until}, the job waits for {missing}")
+            told = missing
+            time.sleep(PAUSE)
+
+    def newcomers(self, gives_up: Callable[[], bool]) -> list[SshHost]:
+        """Return the absent machines that answer now, if the job has room for more."""
+
+        def is_decided() -> bool:
+            call.advance()
+            return call.is_complete or gives_up()
+
+        with closing(call := self.call(self.seats.absent())):
+            self._news.wait_until(is_decided)
+            self._note_obstacles(call)
+            return call.answering()
+
+    def _choose(self, call: RollCall) -> list[SshHost]:
+        """Return none if too few answer. Only the first attempt waits for all, so that the user learns of obstacles."""
+
+        def choice() -> list[SshHost]:
+            return self.seats.choose(call.answering(), partial(self._may_lead, call))
+
+        def is_decided() -> bool:
+            call.advance()
+            return call.is_complete or (self.attempts > 0 and len(choice()) == self._job.counts[-1])
+
+        self._news.wait_until(is_decided)
+        chosen = choice()
+        if not chosen and not self.attempts:
+            *lines, last_line = describe_obstacles(call.obstacles())
+            for line in lines:
+                terminal.tell(terminal.one_line(f"manyhands: error: {line}"), always=True)
+            raise UserError(last_line)
+        self._note_obstacles(call)
+        return chosen
+
+    def _may_lead(self, call: RollCall, host: SshHost) -> bool:
+        """Rank 0 stays on the machine that has its checkpoints."""
+        if self._job.here:
+            return host == self._job.here
+        facts = call.connections[host].facts
+        return not self._progress.has_saved or host == self.seats.members[0] or bool(facts and facts.has_last_save)
+
+    def _note_obstacles(self, call: RollCall) -> None:
+        """Name all at the start. Later, it is no news that a lost machine does not answer."""
+        obstacles = call.obstacles()
+        refusals = {host: obstacle for host, obstacle in obstacles.items() if not obstacle.may_pass}
+        for line in describe_obstacles(refusals if self.attempts else obstacles):
+            self._journal.warn_once(f"the job does without {line}")
+        for host in obstacles:
+            self.seats.note_loss(host)
+        self._resting_until.update(dict.fromkeys(refusals, time.monotonic() + REST))
+
+    def _seat(self, call: RollCall, chosen: Sequence[SshHost]) -> list[KeeperConnection]:
+        self.attempts += 1
+        self.seats.seat(chosen)
+        self._journal.begin_attempt(self.attempts, chosen, [host for host in call.answering() if host not in chosen])
+        connections = [call.connections[host] for host in chosen]
+        for warning in warnings_about(connections, self._job, self._checksums):
+            self._journal.warn_once(warning)
+        return connections
+
+    def _describe_missing(self, call: RollCall) -> str:
+        answering = call.answering()
+        silent = [host for host in self._job.hosts if host not in answering]
+        lacking = self._job.counts[0] - len(answering)
+        if lacking <= 0:
+            return f"{self.seats.members[0].name}, which has the checkpoints"
+        return names_of(silent) if lacking == len(silent) else f"{lacking} of {names_of(silent)}"

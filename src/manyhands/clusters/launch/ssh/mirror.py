@@ -1,0 +1,195 @@
+"""``--copy``: the `Original` on the user's machine, and its `Mirror` on each other one.
+
+A mirror gets what differs, and loses what the user has deleted. All else that a script has written there stays.
+"""
+
+import json
+import os
+import shutil
+import socket
+import time
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path, PurePosixPath
+from typing import Any, NamedTuple
+
+from manyhands.clusters.launch.project import OWN_PREFIX, Entry, Listing, Project, Survey, holds_home
+from manyhands.clusters.launch.ssh.transfer import FileReceiver, path_within, remove
+from manyhands.utils.config.units import format_size
+from manyhands.utils.errors import UserError
+from manyhands.utils.system.files import write_private
+
+JOBS = "manyhands-jobs"
+"""the folder for mirrors and journals, in the user's home on each machine"""
+
+
+def name_for(folder: Path) -> str:
+    """Return a name that stands for this folder of this machine."""
+    digest = sha256(os.fsencode(f"{socket.gethostname()}:{folder}")).hexdigest()
+    return f"{folder.name[:50]}-{digest[:8]}"
+
+
+class Offer(NamedTuple):
+    """The state of the original. Its times are those of the user's machine, in nanoseconds."""
+
+    entries: Listing
+    time: int
+    deletions: dict[str, int]
+    """when each path was found to be deleted"""
+    checkpoints: list[str]
+    """files that the first host has saved, which replace those of the other hosts"""
+
+    @classmethod
+    def read(cls, fields: Sequence[Any]) -> "Offer":
+        return cls(read_listing(fields[0]), *fields[1:])
+
+
+def read_listing(fields: dict[str, Any]) -> Listing:
+    return {name: Entry(*entry) for name, entry in fields.items()}
+
+
+DAMAGED = (OSError, ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError)
+"""the errors of a record that is missing or damaged. Without one, a mirror deletes less, and keeps less of its own."""
+
+
+def _read_names(file: Path) -> tuple[set[str], dict[str, int]]:
+    """Return the names that the original has had, and its `Offer.deletions`."""
+    with suppress(*DAMAGED):
+        record = json.loads(file.read_bytes())
+        return set(map(str, record["names"])), {name: int(moment) for name, moment in record["deletions"].items()}
+    return set(), {}
+
+
+def _read_received(file: Path) -> tuple[Listing, int]:
+    """Return the entries and the time of a mirror's last update."""
+    with suppress(*DAMAGED):
+        record = json.loads(file.read_bytes())
+        entries = read_listing(record["entries"])
+        return {name: entry._replace(mode=int(entry.mode)) for name, entry in entries.items()}, int(record["time"])
+    return {}, 0
+
+
+class Original:
+    """The user's project. A mirror keeps the way from the current folder to the script, for relative paths.
+
+    ``script``: a path; empty for a module. Raises UserError if that is not in a folder of its own.
+    """
+
+    def __init__(self, script: str, excluded: Sequence[str]) -> None:
+        self.project = project = Project.of_script(script, excluded)
+        if holds_home(project.folders[0]):
+            raise UserError(f"--copy would copy all of {project.folders[0]}: move the script into a folder of its own")
+        self.root, self.name = project.root, name_for(project.folders[0])
+        if self.root not in project.folders:
+            self.name = name_for(Path.cwd() / project.folders[0].relative_to(self.root))
+        self.working_folder = project.name_of(Path.cwd())
+        self.script = os.path.relpath(Path(script).parent.resolve() / Path(script).name)
+        """relative to the working folder"""
+        self._record = Path.home() / JOBS / f"{OWN_PREFIX}{self.name}.json"
+
+    def python_path(self, own_path: str) -> str:
+        """Return the PYTHONPATH for the working folder of a mirror. Its entries lead to the copied files."""
+        entries, copied = [], self.project.survey().entries
+        for entry in own_path.split(os.pathsep):
+            path = Path(os.path.realpath(entry))
+            is_copied = path in self.project.folders or (self.root in path.parents and self._name(path) in copied)
+            entries.append(os.path.relpath(path) if is_copied else entry)
+        return os.pathsep.join(entries)
+
+    def _name(self, path: Path | str) -> str:
+        return os.path.relpath(path, self.root)
+
+    def offer(self, checkpoints: Collection[str], *, notes_deletions: bool = True) -> tuple[Offer, Survey]:
+        """List the files, and remember their names. ``checkpoints``: paths from the working folder."""
+        survey, now = self.project.survey(), time.time_ns()
+        names, deletions = _read_names(self._record)
+        missing = names - survey.entries.keys()
+        for name in missing if notes_deletions else ():
+            if str(PurePosixPath(name).parent) not in missing and not os.path.lexists(self.root / name):
+                deletions[name] = now
+        with suppress(OSError):
+            write_private(self._record, json.dumps({"names": list(survey.entries), "deletions": deletions}).encode())
+        return Offer(survey.entries, now, deletions, list(map(self._name, checkpoints))), survey
+
+
+class Mirror:
+    """One machine's copy of a project, which is made if it is missing. All methods raise OSError."""
+
+    def __init__(self, name: str) -> None:
+        folder = Path.home() / JOBS / name
+        folder.mkdir(0o700, parents=True, exist_ok=True)
+        self.root = folder.resolve()
+        self._books = self.root / f"{OWN_PREFIX}mirror"
+        self._books.mkdir(exist_ok=True)
+        self._record, self._saved = self._books / "received.json", self._books / "saved"
+
+    def claim(self, token: str) -> FileReceiver | None:
+        """Begin an update. Returns None if another machine that shares this disk has begun the one with this token."""
+        scratch = self._books / f"update-{token}"
+        try:
+            scratch.mkdir()
+        except FileExistsError:
+            return None
+        for leftover in set(self._books.glob("update-*")) - {scratch}:
+            shutil.rmtree(leftover, ignore_errors=True)
+        return FileReceiver(self.root, scratch)
+
+    def wanted(self, offer: Offer) -> list[str]:
+        """Return the names that must be sent. Raises UserError if the disk has no room for them."""
+        received = self._follow_deletions(offer)
+        own = self._saved_here() - set(offer.checkpoints)
+        wanted: dict[str, Entry | None] = {}
+        for name, entry in offer.entries.items():
+            is_in_new_folder = str(PurePosixPath(name).parent) in wanted  # which may be a link until now
+            present = None if is_in_new_folder else Entry.of(self.root / name)
+            is_own_progress = present and name in own and entry.matches(received.get(name))
+            if not entry.matches(present) and not is_own_progress:
+                wanted[name] = present
+            elif present and entry.is_file and present.mode != entry.mode:
+                with suppress(OSError):  # some file systems have no rights
+                    (self.root / name).chmod(entry.mode & 0o777)
+        self._check_room([(offer.entries[name].size, old.size if old else 0) for name, old in wanted.items()])
+        self.note(offer._replace(entries={name: entry for name, entry in received.items() if name not in wanted}))
+        return list(wanted)
+
+    def results(self, offer: Offer, excluded: Sequence[str]) -> Listing:
+        """Return what a script has written here, except where the user's own file has changed too, and except code."""
+        received, results = self._follow_deletions(offer), {}
+        for name, entry in Project(self.root, [self.root], excluded).survey().entries.items():
+            original = offer.entries.get(name)
+            is_new_here = not entry.matches(original) and not entry.matches(received.get(name))
+            may_replace = not original or (original.matches(received.get(name)) and not name.endswith(".py"))
+            if is_new_here and may_replace:
+                results[name] = entry
+        return results
+
+    def note(self, offer: Offer) -> None:
+        """Remember that this mirror has got these entries."""
+        write_private(self._record, json.dumps({"entries": offer.entries, "time": offer.time}).encode())
+
+    def note_saved(self, path: str) -> None:
+        """Remember that the script has saved this file here."""
+        with self._saved.open("ab") as names:
+            names.write(os.fsencode(os.path.relpath(path, self.root)) + b"\0")
+
+    def _saved_here(self) -> set[str]:
+        return set(os.fsdecode(self._saved.read_bytes()).split("\0")) if self._saved.exists() else set()
+
+    def _follow_deletions(self, offer: Offer) -> Listing:
+        """Delete what the user has deleted since the last update. Returns the entries of that update."""
+        received, updated = _read_received(self._record)
+        for name, moment in offer.deletions.items():
+            if moment > updated:
+                with suppress(OSError, ValueError):  # if the way to it is a link, it is not ours
+                    remove(path_within(self.root, name))
+        return received
+
+    def _check_room(self, sizes: Sequence[tuple[int, int]]) -> None:
+        """``sizes``: of each new file, and of the old one, which stays until the new one is whole."""
+        needed = sum(new - old for new, old in sizes) + max((old for _, old in sizes), default=0)
+        if needed > (free := shutil.disk_usage(self.root).free):
+            raise UserError(
+                f"the copy needs {format_size(needed)}, but ~/{JOBS} has room for {format_size(free)}: free some "
+                "space, or leave out large files with --exclude"
+            )

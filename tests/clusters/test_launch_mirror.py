@@ -1,0 +1,176 @@
+"""The mirrors of ``manyhands launch --ssh --copy``."""
+
+import json
+import os
+import secrets
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from manyhands.clusters.launch.project import Project
+from manyhands.clusters.launch.ssh.channel import Message
+from manyhands.clusters.launch.ssh.mirror import Mirror, Offer, Original
+from manyhands.clusters.launch.ssh.transfer import FileReceiver, send_files
+from manyhands.utils.errors import UserError
+
+pytestmark = [pytest.mark.slow, pytest.mark.unix]
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    write(tmp_path / "project", {"train.py": "pass"})
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.chdir(tmp_path / "project")
+    (tmp_path / "home").mkdir()
+    return tmp_path / "project"
+
+
+def write(folder, files):
+    for name, content in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(content)
+
+
+def files_in(folder):
+    files = {path.relative_to(folder).as_posix(): path for path in folder.rglob("*") if path.is_file()}
+    return {name: path.read_text() for name, path in files.items() if not name.startswith(".manyhands-mirror")}
+
+
+def deliver(root, entries, receiver, *, until=None):
+    """``until``: the kind of message before which the power goes."""
+
+    def send(kind, content=None, payload=b""):
+        if kind == until:
+            raise EOFError
+        receiver.take(Message(kind, json.loads(json.dumps(content)), payload))
+        return True
+
+    send_files(SimpleNamespace(send=send), root, entries, lambda _: None)
+
+
+def update(script="train.py", *, excluded=(), checkpoints=(), until=None):
+    """Return the mirror, and the names of what was sent."""
+    original = Original(script, excluded)
+    mirror, offer = Mirror(original.name), Offer.read(json.loads(json.dumps(original.offer(checkpoints)[0])))
+    receiver, wanted = mirror.claim(secrets.token_hex()), mirror.wanted(offer)
+    try:
+        deliver(original.root, {name: offer.entries[name] for name in wanted}, receiver, until=until)
+        mirror.note(offer)
+    except EOFError:
+        receiver._arriving[2].close()
+    return mirror, wanted
+
+
+def test_a_mirror_has_data_and_checkpoints_but_no_environment(project):
+    kept = {".gitignore": "*", "data/é $x.bin": "1", "runs/a/checkpoints/last.pt": "2", "wandb/__init__.py": ""}
+    others = ["env/pyvenv.cfg", "lib/__pycache__/x.pyc", ".git/HEAD", ".manyhands-saving-1/x", "old/x", "data/all.zip"]
+    write(project, kept | dict.fromkeys(others, ""))
+    os.mkfifo(project / "pipe")
+    (project / "train.py").chmod(0o750)
+    mirror, _ = update(excluded=["old", "data/*.zip"])
+    assert files_in(mirror.root) == kept | {"train.py": "pass"}
+    copied, own = (mirror.root / "train.py").stat(), (project / "train.py").stat()
+    assert (copied.st_mode, copied.st_mtime_ns) == (own.st_mode, own.st_mtime_ns)
+
+
+def test_only_changes_are_sent_and_what_the_user_deletes_goes(project):
+    write(project, {"data/x": "1", "old.py": "", "out/rank0": ""})
+    mirror, _ = update()
+    write(mirror.root, {"out/rank1": "", "own.log": "", "data/x": "spoilt"})
+    write(project, {"train.py": "print()"})
+    (project / "old.py").unlink()
+    shutil.rmtree(project / "out")
+    assert update()[1] == ["train.py", "data/x"]
+    assert files_in(mirror.root) == {"train.py": "print()", "data/x": "1", "own.log": ""}
+    write(mirror.root, {"out/rank1": "of the new run"})
+    assert update()[1] == []
+    assert (mirror.root / "out" / "rank1").exists()
+
+
+def test_a_checkpoint_of_another_rank_stays_unless_the_first_host_saves_that_file_too(project):
+    write(project, {"shard1.pt": "old"})
+    mirror, _ = update()
+    write(mirror.root, {"shard1.pt": "newer"})
+    mirror.note_saved(str(mirror.root / "shard1.pt"))
+    assert update()[1] == []
+    assert update(checkpoints=["shard1.pt"])[1] == ["shard1.pt"]
+
+
+def test_an_update_that_breaks_off_leaves_the_old_file_and_is_repeated(project):
+    mirror, _ = update()
+    write(project, {"train.py": "print()"})
+    update(until="whole")
+    assert files_in(mirror.root) == {"train.py": "pass"}
+    update()
+    assert files_in(mirror.root) == {"train.py": "print()"}
+    assert not list(mirror.root.glob(".manyhands-mirror/update-*/*"))
+
+
+def test_nothing_outside_the_mirror_is_touched(project, tmp_path):
+    write(tmp_path, {"outside/x": "theirs", "weights": "linked"})
+    for name, target in {"data": tmp_path / "outside", "model": tmp_path / "weights", "last": "train.py"}.items():
+        (project / name).symlink_to(target)
+    mirror, _ = update()
+    assert [(mirror.root / name).is_symlink() for name in ("data", "model", "last")] == [True, False, True]
+    assert (mirror.root / "last").resolve() == mirror.root / "train.py"
+    (project / "data").unlink()
+    write(project, {"data/x": "ours", "data/y": ""})
+    update()
+    assert files_in(mirror.root / "data") == {"x": "ours", "y": ""}
+    shutil.rmtree(project / "data")
+    (project / "data").symlink_to(tmp_path / "outside")
+    update()
+    assert files_in(tmp_path / "outside") == {"x": "theirs"}
+
+
+def test_machines_with_one_disk_get_the_files_once(project):
+    first, second = Mirror("job"), Mirror("job")
+    assert first.claim("1")
+    assert not second.claim("1")
+
+
+def test_results_come_home_but_replace_nothing_that_the_user_has_changed(project):
+    write(project, {"last.pt": "0", "notes": "0", "gone": "0"})
+    mirror, _ = update()
+    write(mirror.root, {"last.pt": "100", "notes": "theirs", "train.py": "theirs", "out/model.pt": "1"})
+    write(project, {"notes": "mine"})
+    (project / "gone").unlink()
+    offer, _ = Original("train.py", []).offer([], notes_deletions=False)
+    deliver(mirror.root, mirror.results(offer, []), FileReceiver(project))
+    assert files_in(project) == {"last.pt": "100", "notes": "mine", "train.py": "pass", "out/model.pt": "1"}
+
+
+@pytest.mark.parametrize("damage", ["", "[]", '{"entries": {"train', '{"entries": {"a": 1}, "time": "", "names": 1}'])
+def test_damaged_records_cost_no_file(damage, project, tmp_path):
+    update()
+    for record in (tmp_path / "home").rglob("*.json"):
+        record.write_text(damage)
+    assert files_in(update()[0].root) == {"train.py": "pass"}
+
+
+@pytest.mark.parametrize(("here", "script"), [(".", "code/a.py"), ("work", "../code/a.py"), ("code", None)])
+def test_relative_paths_lead_to_the_same_files(here, script, project, monkeypatch):
+    write(project, {"code/a.py": "a", "work/.keep": "", f"{here}/last.pt": "saved"})
+    monkeypatch.chdir(here)
+    script = script or str(Path("a.py").absolute())
+    original, (mirror, _) = Original(script, []), update(script)
+    folder = mirror.root / original.working_folder
+    assert [(folder / name).read_text() for name in (original.script, "last.pt")] == ["a", "saved"]
+
+
+def test_the_home_and_a_full_disk_are_refused_by_name(project, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1))
+    with pytest.raises(UserError, match=r"needs 4 B, .* --exclude"):
+        update()
+    monkeypatch.setenv("HOME", str(project))
+    with pytest.raises(UserError, match="would copy all of"):
+        update()
+
+
+def test_code_and_settings_are_compared_in_subfolders_but_no_data(project, monkeypatch):
+    monkeypatch.setattr("manyhands.clusters.launch.project.CROWDED", 2)
+    others = ["last.pt", "env/pyvenv.cfg", ".idea/a.json", *(f"labels/{number}.json" for number in range(3))]
+    write(project, dict.fromkeys(["configs/model/small.yaml", *others], ""))
+    assert list(Project.of_script("train.py").checksums()) == ["train.py", "configs/model/small.yaml"]

@@ -1,0 +1,167 @@
+"""The decisions between two attempts of ``manyhands launch --ssh``. tests/cli/test_launch_night.py has whole jobs."""
+
+import pytest
+
+from manyhands.clusters.launch.checkpoint_log import FileUse
+from manyhands.clusters.launch.progress import SavedProgress
+from manyhands.clusters.launch.same_start import RankStart, counters_in, difference
+from manyhands.clusters.launch.ssh.host_list import SshHost
+from manyhands.clusters.launch.ssh.restarts import MOST_FAILURES, STABLE, Decision, Ending, RestartRule
+from manyhands.clusters.launch.ssh.seats import Seats
+from manyhands.clusters.launch.supervision import Cause
+
+HOSTS = {name: SshHost(name) for name in "abcde"}
+
+
+def attempt(seats, *, off="", leaders="a"):
+    """Return the names of the next attempt's hosts."""
+    answering = [host for host in seats.candidates() if host.name not in off]
+    for host in seats.members:
+        if host.name in off:
+            seats.note_loss(host)
+    if chosen := seats.choose(answering, lambda host: host.name in leaders):
+        seats.seat(chosen)
+    return "".join(host.name for host in chosen)
+
+
+def test_a_spare_takes_the_rank_of_a_lost_machine_which_returns_as_a_spare():
+    seats = Seats(HOSTS.values(), range(3, 4))
+    assert [attempt(seats, off=off) for off in ("", "b", "", "de", "bcd", "")] == [
+        "abc",
+        "adc",
+        "adc",
+        "abc",
+        "",
+        "aed",
+    ]
+    assert not seats.absent()
+
+
+def test_a_range_shrinks_and_grows():
+    seats = Seats(HOSTS.values(), range(2, 5))
+    assert attempt(seats, off="bd") == "ace"
+    assert seats.absent() == [HOSTS["b"], HOSTS["d"]]
+    assert attempt(seats, off="bcd") == "ae"
+    assert attempt(seats) == "aebd"
+
+
+def test_rank_0_moves_only_to_a_machine_that_may_have_it():
+    seats = Seats(HOSTS.values(), range(3, 4))
+    assert attempt(seats, leaders="abcde") == "abc"
+    assert attempt(seats, off="a") == ""
+    assert attempt(seats, off="a", leaders="c") == "cbd"
+
+
+def test_a_machine_on_which_the_script_fails_is_the_last_resort():
+    seats = Seats(list(HOSTS.values())[:3], range(2, 4))
+    attempt(seats)
+    assert not seats.can_spare(HOSTS["a"])
+    assert seats.can_spare(HOSTS["b"])
+    seats.bench(HOSTS["b"])
+    assert not seats.can_spare(HOSTS["c"])
+    assert attempt(seats) == "ac"
+    assert not seats.absent()
+    assert attempt(seats, off="c") == "ab"
+
+
+def tries(ending, *, retries_errors=True, can_spare_host=False):
+    """Return how many attempts may end in this way, and what follows."""
+    rule = RestartRule(retries_errors=retries_errors)
+    for count in range(1, 100):
+        if (decision := rule.decide(ending, can_spare_host=can_spare_host)) != Decision.RESTART:
+            return count, decision
+    return None
+
+
+@pytest.mark.parametrize(
+    ("ending", "count"),
+    [
+        (Ending(Cause.FAILED, seconds=9), 3),
+        (Ending(Cause.FAILED, seconds=9, has_saved=True), 3),
+        (Ending(Cause.FAILED, seconds=2 * STABLE), MOST_FAILURES),
+        (Ending(Cause.KILLED, seconds=9), 5),
+        (Ending(Cause.KILLED, seconds=9, has_saved=True), MOST_FAILURES),
+        (Ending(Cause.LOST, seconds=9), MOST_FAILURES + 1),
+        (Ending(Cause.REFUSED), 1),
+        (Ending(Cause.STOPPED, seconds=9), 1),
+    ],
+)
+def test_no_failure_is_repeated_for_ever(ending, count):
+    assert tries(ending) == (count, Decision.END)
+
+
+def test_a_job_that_advances_outlives_any_number_of_losses():
+    assert tries(Ending(Cause.LOST, seconds=9, has_saved=True), retries_errors=False) is None
+
+
+def test_an_error_ends_a_job_without_hosts_and_costs_a_spare_otherwise():
+    ending = Ending(Cause.FAILED, host=HOSTS["b"], seconds=9)
+    assert tries(ending, retries_errors=False) == (1, Decision.END)
+    assert tries(ending, can_spare_host=True) == (3, Decision.RESTART_WITHOUT_HOST)
+
+
+def progress_after(*uses):
+    progress = SavedProgress()
+    for action, path, step in uses:
+        progress.note(FileUse(action, 0, path, step=step))
+    return progress
+
+
+START = [("imported", "", 0), ("saved", "features.pt", 0), ("written", "config.bin", 0), ("stepped", "", 1)]
+
+
+def test_caches_settings_and_reports_are_no_checkpoints():
+    progress = progress_after(*START)
+    assert not progress.may_have_saved
+    progress = progress_after(*START, ("written", "metrics.json", 5), ("written", "trainer_state.json", 5))
+    assert [use.path for use in progress.checkpoints] == ["trainer_state.json"]
+
+
+def test_a_checkpoint_is_finished_when_the_training_goes_on():
+    progress = progress_after(*START, ("saved", "model.pt", 5), ("saved", "optimizer.pt", 5))
+    assert not progress.has_advanced
+    progress.note(FileUse("stepped", 0, step=6))
+    assert progress.finished_saves == 1
+
+
+@pytest.mark.parametrize(
+    ("action", "path", "resumes"),
+    [
+        ("sought", "out/step-5/model.pt", True),
+        ("sought", "out/", True),
+        ("loaded", "out/step-5/model.pt", True),
+        ("loaded", "features.pt", False),
+        ("sought", "out", False),  # as os.makedirs does
+    ],
+)
+def test_a_script_resumes_if_it_has_looked_for_its_checkpoint(action, path, resumes):
+    assert progress_after((action, path, 0), *START, ("saved", "out/step-5/model.pt", 5)).resumes == resumes
+
+
+def rank_start(rank, counters=None, sought=(), optimizer_steps=0):
+    return RankStart(rank, counters or {}, list(sought), optimizer_steps)
+
+
+@pytest.mark.parametrize(
+    ("other", "expected"),
+    [
+        (rank_start(1, {"out/last-7.pt": {"step": 7}}), "with step 9, but rank 1 one with step 7"),
+        (rank_start(1, sought=["out/last-9.pt"]), "has not found"),
+        (rank_start(1, sought=["out/"]), "has not found"),
+        (rank_start(1, optimizer_steps=1), "rank 0 continues after step 9, but that of rank 1 begins"),
+        (rank_start(1), None),  # rank 0 loads for all
+        (rank_start(1, {"out/last-1.pt": {"step": 9}}, ["out/"]), None),  # a file for each rank
+        (rank_start(1, {"teacher.pt": {"step": 3}}, optimizer_steps=9), None),
+    ],
+)
+def test_only_ranks_that_have_surely_resumed_differently_stop_a_job(other, expected):
+    first = rank_start(0, {"out/last-9.pt": {"step": 9}}, optimizer_steps=10)
+    for problem in (difference(first, other), difference(other, first)):
+        assert bool(problem) == bool(expected)
+    assert (expected or "") in difference(first, other)
+
+
+def test_counters_are_found_in_the_usual_checkpoints():
+    content = {"EPOCHS_RUN": 8, "iter_num": 3, "global_step": 2, "filters": 4, "epoch_loss": 0.5, 1: 2}
+    assert counters_in(content) == {"EPOCHS_RUN": 8, "iter_num": 3, "global_step": 2}
+    assert counters_in([1]) == {}
