@@ -6,13 +6,15 @@ from textwrap import dedent, fill
 
 SPECIAL = re.compile(r"[*<]|(?<!\w)_|\](?=\()")
 """what Markdown would read as emphasis, HTML or a link"""
+URL = re.compile(r"https://[^\s()]*[\w/]")
 
 
 def from_help(text: str) -> str:
     """Return a help text or docstring as Markdown, in one line."""
     parts = " ".join(text.replace("``", "`").split()).split("`")
     for index in range(0, len(parts), 2):  # the others are code already
-        parts[index] = SPECIAL.sub(lambda special: f"\\{special[0]}", parts[index])
+        escaped = SPECIAL.sub(lambda special: f"\\{special[0]}", parts[index])
+        parts[index] = URL.sub(lambda url: f"<{url[0]}>", escaped)
     return "`".join(parts)
 
 

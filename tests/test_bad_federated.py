@@ -52,7 +52,7 @@ REPLIES = {
     "--strategy.secure --strategy.compression sign": "--strategy.secure does not work with compression: remove",
     "--strategy.secure --workers 1": "--strategy.secure needs at least 2 clients per round",
     "--strategy fedasync --strategy.secure": "remove it, or use fedavg",
-    "--strategy fedbuff --strategy.secure": "this option needs rounds in which all clients start together",
+    "--strategy fedbuff --strategy.secure": "it has no rounds in which all clients start together",
     "--strategy fedbuff --strategy.privacy dp:1,1": "fedbuff cannot use --strategy.privacy",
     "--strategy parameter-server --strategy.aggregation median --strategy.consistency async": "sync or ssp:BOUND",
     "--strategy parameter-server --strategy.aggregation krum:1 --strategy.servers 2": "use --strategy.servers 1",

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from manyhands.nodes.node import Node
 
-_WITHOUT_ROUNDS = "this option needs rounds in which all clients start together"
+_WITHOUT_ROUNDS = "it has no rounds in which all clients start together"
 
 
 @dataclass(frozen=True)
