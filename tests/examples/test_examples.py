@@ -43,6 +43,16 @@ def test_an_image_folder_with_random_transforms(example: Example) -> None:
     assert run.read_last_row()["test_accuracy"] == pytest.approx(accuracy, abs=0.002)
 
 
+@pytest.mark.real_data("fashion-mnist")
+def test_fedcm_writes_the_table_and_the_figure_of_a_paper(example: Example) -> None:
+    names, study = example("fedcm.py", "--rounds", "1", "--samples", "1500")
+    rows = [line.split(" & ") for line in (study.path / "table.tex").read_text().splitlines() if " & " in line]
+    assert [row[0] for row in rows] == ["Method", "FedAvg", "FedProx", "SCAFFOLD", "FedDyn", "FedCM"]
+    runs = [run for run in names["study"].runs if (run.strategy, run.partition_text) == ("fedcm", "iid")]
+    assert f"{100 * sum(run.history[-1]['test_accuracy'] for run in runs) / 3:.2f}" in rows[-1][1]
+    assert (study.path / "accuracy.pdf").read_bytes().startswith(b"%PDF")
+
+
 def test_keras_scores_its_files_as_the_report_does(
     example: Example, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:

@@ -197,6 +197,37 @@ def test_each_client_computes_as_long_as_in_the_plain_loop(loop, tmp_path):
     assert [node["seconds"]["compute"] for node in nodes[:4]] == pytest.approx(busy, rel=1e-5)
 
 
+def fedcm(start, alpha=0.1, steps=3):
+    """Algorithm 2 of the paper, with the server's rate η_l · K, and a local rate that decays."""
+    x, momentum = vector(start.model).double(), 0
+    model = deepcopy(start.model).double()
+    for number in range(start.specification.rounds):
+        lr, changes = 0.1 * 0.8**number, []
+        for client in start.choose(2, "cohort", number):
+            y = x.clone()
+            for _ in range(steps):
+                inputs, targets = start.batch(client)
+                vector_to_parameters(y, model.parameters())
+                loss = F.cross_entropy(model(inputs.double()), targets)
+                gradient = parameters_to_vector(torch.autograd.grad(loss, list(model.parameters())))
+                y = y - lr * (alpha * gradient + (1 - alpha) * momentum)
+            changes.append(y - x)
+        momentum = -sum(changes) / (lr * steps * len(changes))
+        x = x - lr * steps * momentum
+    return x.float()
+
+
+def test_fedcm_equals_its_plain_loop(tmp_path):
+    strategy = f"{EXAMPLES / 'fedcm'}.py:FedCM:fraction=0.5,local_steps=3"
+    specification = replace(specify(feddf), strategy=strategy, rounds=5, schedule="exponential:0.8")
+    start = StartingPoint(specification)
+    run = train(specification, out=tmp_path / "run", quiet=True)
+    ours, theirs = vector(load_model(run).module), fedcm(start)
+    assert (ours - theirs).norm() < 1e-4 * (theirs - vector(start.model)).norm()
+    assert run.history[-1]["bytes"] == 5 * 2 * 3 * MODEL_BYTES
+    check_strategy(specification.strategy, processes=False, rounds=2)
+
+
 def test_the_logged_terms_add_up_to_the_loss(tmp_path):
     row = train(replace(specify(fedproto), partition="iid", batch_size=20), out=tmp_path / "run").history[-1]
     assert row["logged"]["pull"] > 0
