@@ -50,11 +50,11 @@ def test_the_figures_can_be_chosen(fake: ModuleType, tmp_path: Path) -> None:
 def test_a_setting_of_all_distributed_rows_is_written_once(fake, tmp_path):
     fake.write_run(tmp_path / "single", "single", epochs=2)
     for workers in (2, 4):
-        fake.write_run(tmp_path / str(workers), "local-sgd", workers=workers, epochs=2, options={"period": 8})
+        fake.write_run(tmp_path / str(workers), "fedavg", workers=workers, epochs=2, options={"local_epochs": 2})
     contents = Contents.read([tmp_path])
     text = words(write_pdf(contents, tmp_path / "report.pdf", choose(contents.files, ["time_shares"])))
-    assert "All rows but single: period 8." in text
-    assert "(period 8)" not in text
+    assert "All rows but single: local epochs 2." in text
+    assert "(local epochs 2)" not in text
 
 
 def test_names_are_texts_and_not_markup(fake: ModuleType, tmp_path: Path) -> None:

@@ -202,7 +202,7 @@ def find_answers(rows: Sequence[Row], about: str = "", unplaced: Sequence[Label]
                 rows=ranking.rows,
                 sweep=ranking.sweep,
                 unfinished=about_unfinished([*labels_of(own), *unplaced]),
-                missing_baselines=missing_baselines([row.series for row in own if not row.is_federated]),
+                missing_baselines=missing_baselines([row.series for row in own]),
                 apart=with_twins(ranking.apart, own, ranking.rows[0].series.clock) if ranking.rows else ranking.apart,
             )
         )

@@ -27,7 +27,7 @@ def answer_section(solution: SolutionRecord, rows: Sequence[Row]) -> Section:
     finished = [row for row in rows if row.series.strategy == name and row.series.finished]
     finished.sort(key=lambda row: row.series.workers)
     points = list(answer(finished)) or ["No finished run answers this question."]
-    return Section(title=question, blocks=[Sentence(verdict), *each_as("point", points, Priority.SCREEN)])
+    return Section(title=question, blocks=[Sentence(verdict), *each_as("point", points, Priority.ESSENTIAL)])
 
 
 def checks_and_code(solution: SolutionRecord) -> Iterator[Block]:
