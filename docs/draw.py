@@ -13,6 +13,7 @@ import shlex
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -32,6 +33,8 @@ from manyhands.report.results.rows import summary_rows
 from manyhands.runs.reading import RunView
 from manyhands.strategies import STRATEGIES
 from manyhands.strategies.base import DividedModel
+from manyhands.studies.pooled import with_pooled_length
+from manyhands.studies.study import StudyTasks
 from manyhands.trainer.specification import Specification
 
 PAGES = Path(__file__).parent / "reference" / "strategies"
@@ -85,7 +88,8 @@ def specifications(command: str) -> list[Specification]:
         return [parse_specification(words, "manyhands train", "").specification]
     assert verb == "compare", f"{command} makes no runs"
     options = parse(compare.Compare, words, "manyhands compare", "")
-    return list(compare.study_of(options, words).specifications)
+    prepare = partial(StudyTasks().prepare, out=Path())
+    return list(with_pooled_length(compare.study_of(options, words).specifications, prepare))
 
 
 class Runs:

@@ -1,6 +1,7 @@
-"""What docs/how-to/federated.md says can be had, can be had, and nothing is left out."""
+"""The pages on federated learning list all that there is, and quote their example as it is."""
 
 import re
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,8 @@ from manyhands.strategies.cohort import COHORTS
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.updates.aggregation import AGGREGATIONS
 
-TEXT = (Path(__file__).parents[1] / "docs" / "how-to" / "federated.md").read_text()
+ROOT = Path(__file__).parents[1]
+TEXT = (ROOT / "docs/reference/federated-in-detail.md").read_text()
 
 
 def section(heading: str) -> str:
@@ -34,3 +36,11 @@ def first_column(heading: str) -> set[str]:
 )
 def test_tables_are_whole(heading: str, members: set[str]) -> None:
     assert first_column(heading) == members
+
+
+def test_the_guide_quotes_the_example() -> None:
+    fragments = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/federated.md").read_text(), re.DOTALL)
+    example = (ROOT / "examples/fedcm.py").read_text()
+    assert fragments
+    for fragment in fragments:
+        assert fragment in example or textwrap.indent(fragment, "    ") in example
