@@ -228,6 +228,9 @@ def test_a_run_goes_on_if_another_torch_prints_its_norms_differently(endings, tm
     print_norms(endings[0])
     with pytest.raises(KeyboardInterrupt):
         lab.train(specify(), task=make_task(Normed), out=tmp_path / "run", observer=stop_at(2))
+    stored = RunFolder(tmp_path / "run")  # only a run without a rehearsal needs the printed model
+    earlier = ("manyhands", "revisions", "files", "data", "model", "own")
+    stored.update_run(source={key: stored.read_run()["source"][key] for key in earlier})
     print_norms(endings[1], eps=0.1)
     with pytest.raises(UserError, match="the model changed"):
         lab.resume(tmp_path / "run", task=make_task(Normed))
@@ -244,6 +247,6 @@ def test_a_run_with_another_model_cannot_go_on(tmp_path: Path) -> None:
     with pytest.raises(KeyboardInterrupt):
         lab.train(specify(), task=make_task(), out=tmp_path / "run", observer=stop_at(2))
     before = json.loads((tmp_path / "run" / "run.json").read_text())
-    with pytest.raises(UserError, match=r"cannot continue, because .*the model changed"):
+    with pytest.raises(UserError, match=r"cannot continue, because its code changed"):
         lab.resume(tmp_path / "run", task=make_task(Wider))
     assert json.loads((tmp_path / "run" / "run.json").read_text()) == before

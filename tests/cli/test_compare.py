@@ -312,8 +312,8 @@ def test_an_edited_strategy_is_trained_again_and_never_pooled(
     assert main([*argv, "--seed", "0", "1"]) == 0
     told = without_summary(capsys.readouterr().err).splitlines()
     assert told[:2] == [
-        "own-mean seed 0: again, because own_mean.py changed",
-        "own-mean real seed 0: again, because own_mean.py changed",
+        "own-mean seed 0: again, because its code changed: a rehearsal shows a difference in the training loss",
+        "own-mean real seed 0: again, because its code changed: a rehearsal shows a difference in the training loss",
     ]
     assert told[2].startswith("the report does not show 2 other runs in runs/own_mean")
     assert [line[:3] for line in told[3:]] == ["1/4", "2/4", "3/4", "4/4"]

@@ -12,7 +12,6 @@ from torch import Tensor, nn
 
 from briefed import without_summary
 from manyhands import Specification, Task, lab
-from manyhands._compat.earlier_fingerprints import EarlierDigests
 from manyhands._compat.legacy import Legacy
 from manyhands._compat.revisions import REVISIONS, Revision, revised
 from manyhands.learner.adapters import adapt
@@ -25,7 +24,7 @@ from manyhands.studies.grid import StudyPlan
 from manyhands.studies.study import StudyTasks, run_study
 from manyhands.tasks.partition.features import Groups
 from manyhands.trainer.cluster import Processes
-from manyhands.trainer.fingerprint import make_fingerprint
+from manyhands.trainer.recognition.fingerprint import Fingerprint
 from manyhands.utils.errors import UserError
 
 ALL_REDUCE = Specification(task="mnist-mini/logistic", samples=128, test_samples=20, workers=2, epochs=2)
@@ -106,16 +105,15 @@ def test_a_dataset_is_known_again_although_a_release_read_it_whole(tmp_path: Pat
     (run,) = (RunFolder(file.parent) for file in tmp_path.glob("*/run.json"))
     as_of_a_release(run)
     stored = run.read_run()["source"]
-    now = make_fingerprint(specification, lab.prepare(specification, lazy).task, Dense())
+    now = Fingerprint(lab.prepare(specification, lazy)).plain
     assert stored["data"] != now["data"]
 
-    def translated(task: Task) -> Any:
-        experiment = lab.prepare(specification, task)
-        return Legacy({"source": stored}).fingerprint(now, experiment.task, EarlierDigests.of(experiment))
+    def is_known(task: Task) -> bool:
+        return Legacy({"source": stored}).has_data_of(lab.prepare(specification, task).task, stored)
 
-    assert translated(lazy) == stored | {"data": now["data"]}
+    assert is_known(lazy)
     samples[0][40] = 0
-    assert translated(replace(lazy, train=Items())) == stored
+    assert not is_known(replace(lazy, train=Items()))
 
 
 @pytest.mark.slow

@@ -14,8 +14,8 @@ from manyhands import RunView, StartingPoint, Task, UserError, compare, load_tas
 from manyhands.cli.main import main
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.task import Augmentation
-from manyhands.trainer.fingerprint import fingerprint_of
 from manyhands.trainer.preparation import prepare
+from manyhands.trainer.recognition.fingerprint import fingerprint_of
 from own_loop import DATA, Y, assert_same, mlp, specify, stop_after, trained
 
 pytestmark = [pytest.mark.slow, pytest.mark.near_side("no threshold concerns an augmentation")]

@@ -7,8 +7,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from manyhands import RunView, Task, lab, train
 from manyhands._compat.revisions import revised
-from manyhands.trainer.fingerprint import make_fingerprint, own_changes
+from manyhands.trainer.recognition.fingerprint import Fingerprint
 from own_loop import DATA, mlp, sgd, specify
+from verdicts import verdict_on
 
 pytestmark = pytest.mark.slow
 
@@ -27,7 +28,7 @@ def step(model, batch):
 
 def source(way="fedavg", **fields):
     run = lab.prepare(specify(way), Task(**{"model": mlp, **DATA, **fields}))
-    return make_fingerprint(run.specification, run.task, run.architecture.meta_module)
+    return Fingerprint(run).plain
 
 
 @pytest.mark.parametrize(
@@ -46,10 +47,16 @@ def test_a_correction_concerns_only_its_runs(words, concerned, spared):
 
 
 def test_other_sampling_is_a_change_unless_the_run_has_not_recorded_it():
-    before, now = (source(train=DataLoader(ROWS, 8, drop_last=drops)) for drops in (False, True))
-    assert own_changes(before, now) == "the DataLoader changed"
-    del before["sampling"]
-    assert not own_changes(before, now)
+    before, now = (
+        lab.prepare(specify("fedavg"), Task(model=mlp, **DATA | {"train": DataLoader(ROWS, 8, drop_last=drops)}))
+        for drops in (False, True)
+    )
+    assert verdict_on(before, lambda: now).change == "the DataLoader changed"
+
+    def unrecorded(source):
+        return {key: source[key] for key in ("manyhands", "files", "data", "model", "own")}
+
+    assert not verdict_on(before, lambda: now, unrecorded).change
 
 
 def test_a_run_records_that_its_rate_vanishes(tmp_path):

@@ -365,13 +365,13 @@ def test_two_ways_to_write_a_run_are_one_run(tmp_path: Path) -> None:
 def test_other_data_or_another_model_repeat_the_runs_and_say_so(tmp_path: Path) -> None:
     out, own = carry_out(PLANNED[:1], tmp_path / "study"), task()
     for changed, why in (
+        (replace(own, model=partial(torch.nn.Linear, 3, 2, bias=False)), "again, because its code changed"),
         (replace(own, test=own.test.first(30)), "again, because the data changed"),
-        (replace(own, model=partial(torch.nn.Linear, 3, 2, bias=False)), "the data and the model changed"),
     ):
         shown = Shown()
         carry_out(PLANNED[:1], out, shown, changed)
         assert shown.labels == ["all-reduce"]
-        assert shown.told[0].endswith(why), shown.told
+        assert why in shown.told[0], shown.told
         assert len(runs_of(out)) == 1
     shown = Shown()
     carry_out(PLANNED[:1], out, shown)
@@ -476,7 +476,7 @@ def test_a_study_that_cannot_begin_leaves_what_another_has_begun(
 
 
 @pytest.mark.slow
-def test_a_moved_folder_and_a_run_of_an_earlier_version(tmp_path: Path) -> None:
+def test_a_moved_folder_and_a_run_of_an_earlier_version(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = carry_out(PLANNED[:2], tmp_path / "study")
     run = runs_of(out)[0]
     record = run.read_run()
@@ -485,8 +485,8 @@ def test_a_moved_folder_and_a_run_of_an_earlier_version(tmp_path: Path) -> None:
     run.path.rename(out / "01-all-reduce")
     moved, shown = out.rename(tmp_path / "moved"), Shown()
     carry_out(PLANNED[:2], moved, shown)
-    assert shown.labels == ["all-reduce"]
-    assert shown.told[1] == "all-reduce: again, because an earlier version of manyhands did not record its code"
+    assert shown.labels == []
+    assert "the runs of all-reduce are kept, although an earlier version" in capsys.readouterr().err
 
 
 @pytest.mark.slow

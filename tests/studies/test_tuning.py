@@ -149,7 +149,6 @@ def test_without_rates_five_around_the_default_are_tried() -> None:
 @pytest.mark.parametrize(
     ("lists", "words"),
     [
-        ({"strategy.mu": [0.1, 1.0]}, "fedprox has 2 and fedavg only 1: give several --lr"),
         ({"epochs": [1, 2]}, "cannot choose epochs"),
         ({"strategy.nu": [1, 2]}, "perhaps you meant strategy.mu"),
         ({"lr": 0.1}, "needs a list of values for lr"),
@@ -177,3 +176,35 @@ def test_the_seeds_run_with_what_is_best_on_validation_data(tmp_path: Path, caps
         (0.1, 0.1, 1),
     ]
     assert f"lr 0.1: final validation accuracy {100 * last[0.1]['validation_accuracy']:.2f}" in capsys.readouterr().err
+
+
+def tuned(out, methods, grid, **options):
+    """Return the winners by method, and the number of trials in the folder."""
+    setting = {"task": "mnist-mini/logistic", "samples": 100, "test_samples": 20, "workers": 2, "rounds": 1}
+    runs = [Specification(strategy=method, **setting) for method in methods]
+    study = compare_runs(runs, tune=grid, out=out, jobs=1, quiet=True, **options)
+    winners = {trial["method"]: trial["settings"] for trial in study.trials if trial["chosen"]}
+    return study, winners, len(list(out.glob("tuning/*/run.json")))
+
+
+@pytest.mark.slow
+def test_a_new_method_value_or_target_leaves_the_other_trials_alone(tmp_path):
+    rates = {"lr": [0.001, 10]}
+    _, first, trials = tuned(tmp_path, ["fedavg"], rates)
+    assert trials == 2
+    methods, grid = ["fedavg", "fedprox", "fednova"], rates | {"strategy.mu": [0.01, 1]}
+    _, winners, trials = tuned(tmp_path, methods, grid)
+    assert (winners["fedavg"], trials) == (first["fedavg"], 2 + 4 + 4)
+
+    study, later, trials = tuned(tmp_path, methods, grid | {"strategy.mu": [0.01, 0.1, 1]}, target=0.2)
+    assert (later["fedavg"], later["fednova"], trials) == (winners["fedavg"], winners["fednova"], 2 + 6 + 4)
+    assert str(study.table("rounds_to_target", target=0.99)) != str(study.table("rounds_to_target"))
+
+
+@pytest.mark.slow
+def test_a_method_can_have_its_own_grid(tmp_path):
+    grid = {"lr": [0.01, 0.1], "fedprox": {"lr": [0.3], "strategy.mu": [0.01, 0.1, 1]}}
+    study, _, _ = tuned(tmp_path, ["fedavg", "fedprox"], grid)
+    assert [trial["settings"] for trial in study.trials] == ["lr 0.01", "lr 0.1", "mu 0.01", "mu 0.1", "mu 1"]
+    with pytest.raises(UserError, match="a grid for fedprox, but the methods are fedavg"):
+        tuned(tmp_path, ["fedavg"], grid)

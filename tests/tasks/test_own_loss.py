@@ -19,10 +19,10 @@ from manyhands.report.views import write_report
 from manyhands.runs.targets import seconds_to_target
 from manyhands.strategies import FedAvg, Gossip, Single, Strategy
 from manyhands.tasks.partition import Dirichlet
-from manyhands.trainer.fingerprint import make_fingerprint
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import ACCURACY, LOSS
 from regression import Net, largest, squared
+from verdicts import verdict_on
 
 INPUTS = torch.randn(300, 5, generator=torch.Generator().manual_seed(0))
 TARGETS = torch.stack([INPUTS.sum(1), INPUTS[:, 0] * INPUTS[:, 1]], dim=1)
@@ -245,11 +245,10 @@ def test_a_share_is_at_most_one(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_another_loss_or_metric_is_another_run() -> None:
-    def source(**options: Any) -> Any:
-        experiment = lab.prepare(specify(), task(**options))
-        return make_fingerprint(experiment.specification, experiment.task, experiment.architecture.meta_module)["files"]
+    def change(**options: Any) -> Any:
+        return verdict_on(lab.prepare(specify(), task()), lambda: lab.prepare(specify(), task(**options))).change
 
     other = Metric(name="largest error", of=lambda outputs, targets: outputs[:, 0], higher_is_better=False)
-    assert source() == source()
-    assert source() != source(loss=lambda outputs, targets: (outputs - targets).abs().mean(1))
-    assert source() != source(metrics=(other,))
+    assert not change()
+    assert change(loss=lambda outputs, targets: (outputs - targets).abs().mean(1))
+    assert change(metrics=(other,))

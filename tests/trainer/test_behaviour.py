@@ -1,4 +1,4 @@
-"""The digest of a task's behaviour: it leaves no trace, ignores rounding, and loses no run if it is wrong."""
+"""The probe of a task's behaviour: it leaves no trace, ignores rounding, and loses no run if it is wrong."""
 
 import json
 import os
@@ -16,14 +16,14 @@ from torch import nn
 
 import manyhands as mh
 from manyhands import lab
-from manyhands._compat.earlier_fingerprints import EarlierDigests
 from manyhands.cli.main import main
 from manyhands.learner.inspection import behaviour, profiling
 from manyhands.learner.inspection.sketches import Sketch
 from manyhands.report.results.series import collect_series
 from manyhands.runs.folder import RunFolder
-from manyhands.trainer.fingerprint import fingerprint_of, own_changes
+from manyhands.trainer.recognition.fingerprint import fingerprint_of
 from manyhands.utils.observations import differences
+from verdicts import verdict_on
 
 pytestmark = pytest.mark.slow
 
@@ -60,30 +60,17 @@ def test_the_distance_of_sketches_estimates_that_of_their_tensors():
     assert 0.2 < min(ratios) < 1 < max(ratios) < 3
 
 
+def probed_changes(before, after):
+    return differences(before["behaviour"], after["behaviour"])
+
+
 def test_the_message_names_the_cause(monkeypatch):
-    def layers(change=lambda model: None):
-        def make():
-            change(model := nn.Sequential(Net(), nn.BatchNorm1d(2).requires_grad_(False), nn.Linear(2, 2)))
-            return model
+    def edited():
+        monkeypatch.setitem(SETTINGS, "scale", 1.001)
+        return lab.prepare(RUN, task())
 
-        return make
-
-    def changed(before, after):
-        old, new = source(before), source(after)
-        exact = {name: seen for name, seen in old["behaviour"].items() if not name.startswith("the code")}
-        return own_changes(old | {"behaviour": exact, "files": new["files"], "arguments": new["arguments"]}, new)
-
-    plain = task(model=layers())
-    frozen, evaluating = layers(lambda model: model[0].requires_grad_(False)), layers(lambda model: model[1].eval())
-    assert changed(plain, task(model=frozen)) == "the frozen parameters changed"
-    assert changed(plain, task(model=evaluating)) == "the layers in evaluation mode changed"
-    assert (
-        changed(plain, task(model=layers(lambda model: model[2].reset_parameters()))) == "the initial weights changed"
-    )
-    before = source(task())
-    monkeypatch.setitem(SETTINGS, "scale", 1.001)
-    assert own_changes(before, after := source(task())) == "the value of SETTINGS.scale changed"
-    assert "the outputs in evaluation mode" in differences(before["behaviour"], after["behaviour"])
+    verdict = verdict_on(lab.prepare(RUN, task()), edited)
+    assert verdict.change == "its code changed: a rehearsal shows a difference in the outputs in evaluation mode"
 
 
 def test_a_built_in_task_is_known_by_its_name():
@@ -132,7 +119,7 @@ def test_the_probe_changes_no_result_and_no_stream(tmp_path, monkeypatch):
 
 def test_a_dataset_with_generators_is_the_same_after_it_was_used():
     dataset = Noisy()
-    assert not own_changes(source(task(train=dataset)), source(task(train=dataset)))
+    assert not probed_changes(source(task(train=dataset)), source(task(train=dataset)))
 
 
 def test_a_dataset_that_is_changed_in_place_is_noticed():
@@ -160,10 +147,10 @@ def test_so_is_one_label_among_many_but_not_a_cache():
             self.seen[row : row + 1] += 1
             return X[row % 32], self.answers[row]
 
-    changed = own_changes(source(task(train=Many())), source(task(train=Many([100]))))
-    assert changed == "the value of a tensor in the training data changed"
+    changed = probed_changes(source(task(train=Many())), source(task(train=Many([100]))))
+    assert changed == ["the value of a tensor in the training data"]
     caching = Many(caches=True)
-    assert not own_changes(source(task(train=caching)), source(task(train=caching)))
+    assert not probed_changes(source(task(train=caching)), source(task(train=caching)))
 
 
 def test_so_is_a_dropout_that_is_switched_on(monkeypatch):
@@ -182,7 +169,7 @@ MODELS = """
 import json, sys, torch, manyhands as mh
 from torch import nn
 from manyhands import lab
-from manyhands.trainer.fingerprint import fingerprint_of
+from manyhands.trainer.recognition.fingerprint import Fingerprint
 
 torch.set_num_threads(int(sys.argv[1]))
 torch.backends.mkldnn.enabled = sys.argv[1] == "1"
@@ -204,7 +191,7 @@ def halved():
 found = {}
 for model, inputs in ((deep, images), (attention, tokens), (halved, images)):
     task = mh.Task(model=model, train=(inputs, labels), test=(inputs, labels))
-    found[model.__name__] = fingerprint_of(lab.prepare(mh.Specification(strategy="single"), task))
+    found[model.__name__] = Fingerprint(lab.prepare(mh.Specification(strategy="single"), task)).plain
 print(json.dumps(found))
 """
 
@@ -218,7 +205,7 @@ def test_other_threads_and_instructions_change_nothing():
     assert usual["deep"]["behaviour"]["the gradient"] != other["deep"]["behaviour"]["the gradient"]
     for name, before in usual.items():
         assert "the gradient" in before["behaviour"]
-        assert own_changes(before, other[name]) == "", name
+        assert probed_changes(before, other[name]) == [], name
 
 
 def test_other_masks_of_dropout_leave_the_evaluation_to_decide(monkeypatch):
@@ -226,9 +213,9 @@ def test_other_masks_of_dropout_leave_the_evaluation_to_decide(monkeypatch):
         return nn.Sequential(nn.Dropout(), Net())
 
     before = source(task(model=dropping))
-    monkeypatch.setattr(behaviour, "_dropout_mask", lambda: "of another build")
+    monkeypatch.setattr(behaviour, "dropout_mask", lambda: "of another build")
     monkeypatch.setattr(F, "dropout", lambda inputs, p, training, _: inputs * torch.rand(4) if training else inputs)
-    assert not own_changes(before, source(task(model=dropping)))
+    assert not probed_changes(before, source(task(model=dropping)))
     monkeypatch.setitem(SETTINGS, "scale", 2)
     assert "the test loss" in differences(before["behaviour"], source(task(model=dropping))["behaviour"])
 
@@ -249,6 +236,7 @@ def stopped(out, task, run=RUN):
 def falsify(run):
     stored = run.read_run()["source"]
     stored["behaviour"]["the gradient"]["values"] = [9.0] * 4
+    stored["rehearsal"]["exact"]["the trained weights"]["digest"] = "of other code"
     run.update_run(source=stored)
 
 
@@ -261,10 +249,10 @@ def test_a_run_goes_on_after_a_false_alarm_as_the_message_says(tmp_path, monkeyp
     falsify(run := stopped("run", None, named))
     assert main(["train", "--resume", "run", "--trust"]) == 2
     said = capsys.readouterr().err.splitlines()[-1]
-    assert "cannot continue, because the gradient changed" in said
+    assert "cannot continue, because its code changed" in said
     assert main(said.rpartition("run manyhands ")[2].split()) == 0
     assert (run.path / "model.safetensors").read_bytes() == (whole / "model.safetensors").read_bytes()
-    assert "resumed with --unchanged, although the gradient changed" in run.read_run()["warnings"][-1]
+    assert "resumed with --unchanged, although its code changed" in run.read_run()["warnings"][-1]
     assert mh.train(named, out="run") == run.path
     del sys.modules["alarmed"]
 
@@ -294,7 +282,7 @@ def test_a_task_that_never_repeats_itself_goes_on_with_a_warning(tmp_path, capsy
     run = stopped(tmp_path, task(model=unseeded))
     mh.resume(run.path, task=task(model=unseeded))
     assert run.is_finished()
-    assert "another result for the initial weights each time" in capsys.readouterr().err
+    assert "another result in each rehearsal" in capsys.readouterr().err
 
 
 def test_observations_that_only_one_run_has_are_no_difference():
@@ -313,7 +301,7 @@ def test_a_study_does_not_take_the_run_that_another_task_has_begun_meanwhile(tmp
 
     monkeypatch.setattr(mh.lab.Trainer, "run", let_another_command_train)
     monkeypatch.setattr("manyhands.studies.study._train_all", first_only)
-    with pytest.raises(mh.UserError, match=r"another command has begun .* but the gradient changed"):
+    with pytest.raises(mh.UserError, match=r"another command has begun .* but its code changed"):
         mh.compare([RUN], seeds=[0, 1], task=task(), out=tmp_path, jobs=1)
 
 
@@ -331,39 +319,3 @@ def test_a_report_keeps_runs_apart_that_differ_only_in_behaviour(tmp_path, monke
         mh.compare([RUN], seeds=[0, 1], task=task(), out=tmp_path / str(scale), jobs=1)
     series = collect_series([mh.RunView.read(file.parent) for file in sorted(tmp_path.rglob("run.json"))])
     assert [[run.folder.parent.name for run in one.runs] for one in series] == [["1.0", "1.0"], ["2.0", "2.0"]]
-
-
-LAMBDAS = {"step": lambda model, batch: F.cross_entropy(model(batch[0]), batch[1])}
-
-
-def test_a_study_of_an_earlier_release_takes_more_seeds_until_its_code_changes(tmp_path):
-    (old,) = mh.compare([RUN], task=task(**LAMBDAS), out=tmp_path, jobs=1).runs
-    earlier = old.record["source"] | {"files": EarlierDigests.of(lab.prepare(RUN, task(**LAMBDAS))).files}
-    del earlier["behaviour"]
-    assert "the lambda for step" in earlier["files"]
-    RunFolder(old.folder).update_run(source=earlier)
-    study = mh.compare([RUN], seeds=[0, 1], task=task(**LAMBDAS), out=tmp_path, jobs=1)
-    assert study.runs[0].folder == old.folder
-    assert [len(row.series.runs) for row in study.contents.rows] == [2]
-    edited = task(step=lambda model, batch: 2 * F.cross_entropy(model(batch[0]), batch[1]))
-    assert mh.compare([RUN], task=edited, out=tmp_path, jobs=1).runs[0].folder != old.folder
-
-
-# ---- what no step shows
-
-
-def test_a_setting_of_a_method_makes_a_new_run_in_a_study_and_a_warning_in_a_run(tmp_path, monkeypatch, capsys):
-    class Scaled(mh.Strategy):
-        async def worker(self, node):
-            async for batch in node.batches():
-                node.step(SETTINGS["step"] * await node.mean_gradient(batch))
-
-    run = mh.Specification(strategy=Scaled(), workers=2, epochs=1, batch_size=8)
-    monkeypatch.setitem(SETTINGS, "step", 1.0)
-    (first,) = mh.compare([run], task=task(), out=tmp_path, jobs=1).runs
-    monkeypatch.setitem(SETTINGS, "step", 0.5)
-    (second,) = mh.compare([run], task=task(), out=tmp_path, jobs=1).runs
-    assert second.history[-1]["test_loss"] != first.history[-1]["test_loss"]
-    assert "again, because the value of SETTINGS.step changed" in capsys.readouterr().err
-    mh.train(run, task=task(), out=first.folder)
-    assert "goes on, although the value of SETTINGS.step changed" in capsys.readouterr().err

@@ -2,9 +2,9 @@
 
 import importlib
 import runpy
-import subprocess
 import sys
 import textwrap
+from dataclasses import replace
 
 import pytest
 import torch
@@ -73,131 +73,36 @@ def loss(task, out="out"):
 
 
 @pytest.mark.parametrize("part", EDITS)
-def test_an_edit_needs_a_restart_or_a_reload(part, folder):
+def test_the_loaded_code_runs_with_a_warning_until_it_is_reloaded(part, capsys):
     net = importlib.import_module("edited_net")
-    old = loss(task_of(net))
+    before = loss(task_of(net))
     edit(*EDITS[part])
-    for call in (lambda: loss(task_of(net)), lambda: mh.train(RUN, task=task_of(net), out="new")):
-        with pytest.raises(mh.UserError, match=r"edited_net\.py has changed since Python loaded it.*restart Python"):
-            call()
-    assert len(list(folder.glob("**/run.json"))) == 1
+    assert loss(task_of(net)) == loss(task_of(net), "old code") == before
+    assert capsys.readouterr().err.count("edited_net.py has changed since Python loaded it") == 2
     importlib.reload(net)
-    assert loss(task_of(net)) == loss(task_of(net), "fresh") != old
+    assert loss(task_of(net), "old code") == loss(task_of(net), "fresh") != before
+    assert "warning" not in capsys.readouterr().err
 
 
-def test_also_before_the_first_run():
+def test_an_object_from_before_a_reload_runs_with_a_warning(capsys):
     net = importlib.import_module("edited_net")
-    edit(*EDITS["constant"])
-    with pytest.raises(mh.UserError, match="restart Python"):
-        loss(task_of(net))
-
-
-def test_also_if_the_file_is_half_written():
-    net = importlib.import_module("edited_net")
-    edit("def forward", "def (")
-    with pytest.raises(mh.UserError, match="restart Python"):
-        loss(task_of(net))
-
-
-def test_a_class_from_before_a_reload_is_refused():
-    task = task_of(net := importlib.import_module("edited_net"))
+    earlier = task_of(net)
+    before = loss(earlier)
+    importlib.reload(net)
+    assert (loss(earlier), capsys.readouterr().err) == (before, "")
     edit(*EDITS["method"])
     importlib.reload(net)
-    with pytest.raises(mh.UserError, match="restart Python"):
-        loss(task)
+    assert loss(earlier) == before
+    assert "Net has been edited, but runs use an object of its earlier definition" in capsys.readouterr().err
 
 
-def test_so_is_one_with_other_attributes():
-    edit("class Net(torch.nn.Linear):\n", "class Net(torch.nn.Linear):\n    margin = 0.0\n")
-    task = task_of(net := importlib.import_module("edited_net"))
-    importlib.reload(net)
-    loss(task)
-    edit("margin = 0.0", "margin = 0.5")
-    importlib.reload(net)
-    with pytest.raises(mh.UserError, match="restart Python"):
-        loss(task)
-
-
-def test_comments_and_unused_code_need_no_restart(folder):
-    net = importlib.import_module("edited_net")
-    loss(task_of(net))
-    edit("import torch\n", '"""Mine."""\n# more\n\nimport torch\n')
-    edit("red", "blue")
-    loss(task_of(net))
-    assert len(list(folder.glob("out/*/run.json"))) == 1
-
-
-def test_a_study_goes_on_with_the_code_that_it_has_begun_with(monkeypatch):
-    net, run = importlib.import_module("edited_net"), mh.lab.Trainer.run
-
-    def run_and_edit(*arguments, **options):
-        with open("edited_net.py", "w") as file:
-            file.write(NET.replace(*EDITS["method"]))
-        return run(*arguments, **options)
-
-    monkeypatch.setattr(mh.lab.Trainer, "run", run_and_edit)
-    first, second = mh.compare([RUN], seeds=[0, 1], task=task_of(net), out="out", quiet=True, jobs=1).runs
-    assert first.record["source"] == second.record["source"]
-
-
-SCRIPT = """
-import pathlib, torch, manyhands as mh
-x = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
-data = x, (x[:, 0] > 0).long()
-def study(model):
-    task, run = mh.Task(model=model, train=data, test=data), mh.Specification(strategy="single", epochs=1)
-    return mh.compare([run], task=task, out="out", quiet=True, jobs=1).runs[0]
-def edit(name, old, new):
-    pathlib.Path(name).write_text(pathlib.Path(name).read_text().replace(old, new, 1))
-"""
-
-
-def test_a_running_script_is_only_warned_of_its_own_edit(folder, capsys):
-    (folder / "main.py").write_text(
-        NET + SCRIPT + "first = study(Net)\nedit('main.py', 'relu', 'tanh')\nsecond = study(Net)\n"
-    )
-    names = runpy.run_path(str(folder / "main.py"), run_name="__main__")
-    assert names["first"].folder == names["second"].folder
-    assert "main.py has changed since it started: these runs use its earlier code" in capsys.readouterr().err
-
-
-@pytest.mark.parametrize("layout", ["{}", "def main():\n    {}\nmain()"], ids=["top", "main"])
-def test_a_script_may_print_and_take_more_seeds(layout, folder):
-    def run(more, seeds, factor=1):
-        step = "lambda model, batch: FACTORS['a'] * torch.nn.functional.cross_entropy(model(batch[0]), batch[1])"
-        task = f"mh.Task(model=Net, train=data, test=data, step={step})"
-        call = f"mh.compare([mh.Specification(strategy='single', epochs=1)], task={task}, seeds={seeds}, out='out')"
-        setting = f"FACTORS = {{}}\nFACTORS.update(a={factor})\n"
-        (folder / "main.py").write_text(NET + SCRIPT + setting + layout.format(more + call))
-        runpy.run_path(str(folder / "main.py"), run_name="__main__")
-        return len(list(folder.glob("out/*/run.json")))
-
-    assert [run("", [0]), run("print('begins'); ", [0, 1]), run("", [0], factor=2)] == [1, 2, 3]
-
-
-def python(text):
-    ended = subprocess.run([sys.executable, "-B", "-c", text], capture_output=True, text=True)
-    return ended.stdout + ended.stderr
-
-
-@pytest.mark.parametrize("part", ["method", "constant"])
-def test_an_edit_before_manyhands_is_imported(part):
-    edits = f"import pathlib\npathlib.Path('edited_net.py').write_text({NET.replace(*EDITS[part])!r})"
-    assert "restart Python" in python(f"import edited_net\n{edits}\n{SCRIPT}\nstudy(edited_net.Net)")
-
-
-@pytest.mark.needs("IPython")
-def test_autoreload_needs_no_restart():
-    cells = [
-        f"%load_ext autoreload\n%autoreload 2\n{SCRIPT}\nfrom edited_net import Net\nruns = [study(Net)]",
-        "import os\nedit('edited_net.py', 'relu', 'tanh'), os.utime('edited_net.py', (3e9, 3e9))",
-        "runs.append(study(Net))",
-        "edit('edited_net.py', '1.0', '2.0'), os.utime('edited_net.py', (4e9, 4e9))",
-        "runs += [study(Net), study(Net)]\nprint('losses:', len({run.history[-1]['test_loss'] for run in runs}))",
-    ]
-    shell = "import IPython, traitlets.config\nconfig = traitlets.config.Config({'HistoryManager': {'enabled': False}})"
-    said = python(f"{shell}\nshell = IPython.InteractiveShell.instance(config=config)\n[*map(shell.run_cell, {cells})]")
-    assert "losses: 3" in said, said
+def test_real_processes_get_the_loaded_code_too(folder):
+    task = task_of(importlib.import_module("edited_net"))
+    before = loss(task)
+    edit(*EDITS["method"])
+    run = mh.RunView.read(mh.train(replace(RUN, cluster="processes"), task=task, out="real", quiet=True))
+    assert run.history[-1]["test_loss"] == pytest.approx(before, rel=1e-5)
+    assert "edited_net.py has changed" in run.record["source"]["outdated"][0]
 
 
 # ---- one name in several folders

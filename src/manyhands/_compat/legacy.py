@@ -1,6 +1,7 @@
 """`Legacy`: what a stored run keeps of the release that began it."""
 
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -10,9 +11,9 @@ import numpy as np
 from torch.utils.data import Subset
 
 from manyhands._compat import revisions
-from manyhands._compat.earlier_fingerprints import EarlierDigests
 from manyhands._compat.earlier_guesses import assigned_buffers, left_bytes_alone
 from manyhands._compat.stored_tables import stored_table, with_stored_columns
+from manyhands.runs.folder import RunFolder
 from manyhands.runs.shorter import are_of_one_run
 from manyhands.tasks.classes import as_given
 from manyhands.tasks.data import ClientDatasets, class_names
@@ -24,8 +25,9 @@ from manyhands.tasks.sources import Items
 from manyhands.tasks.task import Guess, Metric, Task
 from manyhands.trainer.cluster import Sites
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.fingerprint import data_digest
 from manyhands.trainer.overrides import ResumeOverrides
+from manyhands.trainer.recognition.data import data_digest
+from manyhands.trainer.records import partition_json
 from manyhands.trainer.specification import Specification
 from manyhands.updates.eden import Eden
 from manyhands.utils.config.json_files import Json
@@ -185,20 +187,28 @@ class Legacy:
             stored = stored | {"evaluate_untrained": today["evaluate_untrained"]}
         return stored
 
-    def fingerprint(self, today: Json, task: Task, earlier: EarlierDigests) -> Json | None:
-        """The stored fingerprint, with the digests of ``today`` for all that differs only in its form."""
-        stored: Json | None = self.record.get("source")
-        if stored and "behaviour" not in stored:
-            stored = stored | {"files": earlier.files_as_today(stored["files"], today["files"])}
-        if stored and stored["model"] == earlier.model:
-            stored = stored | {"model": today["model"]}
-        if stored and stored["data"] != today["data"] and _has_earlier_digest(stored, task):
-            return stored | {"data": today["data"]}
-        return stored
+    def has_data_of(self, task: Task, stored: Json) -> bool:
+        """Whether a ``stored`` fingerprint has the digest of this task's data in an earlier form."""
+        return _has_earlier_digest(stored, task) or any(
+            stored["data"] == data_digest(other, task.train.digest, task.test.digest)
+            for other in _with_stored_classes(task, self.record)
+        )
 
-    def fingerprint_for(self, experiment: Experiment, today: Json) -> Json | None:
-        """The stored `fingerprint`, to compare with the one that an experiment has ``today``."""
-        return self.fingerprint(today, experiment.task, EarlierDigests.of(experiment))
+    def has_other_division(self, folder: RunFolder, experiment: Callable[[], Experiment]) -> bool:
+        """Whether the workers had other numbers of samples, or of each class. An earlier run has stored no more."""
+        with suppress(UserError):
+            if (prepared := experiment()).task.has_data:
+                before, now = folder.read_json("partition.json").get("counts", []), partition_json(prepared)["counts"]
+                if np.shape(before) == np.shape(now):
+                    return bool(before != now)
+                return len(before) == len(now) and list(map(sum, before)) != list(map(sum, now))
+        return False
+
+    @staticmethod
+    def in_other_torch(layers: str) -> str:
+        """Return a model as another version of PyTorch prints it. Older ones print a norm layer without ``bias``."""
+        without_bias, norms = re.subn(r"(affine=\w+), bias=\w+", r"\1", layers)
+        return without_bias if norms else re.sub(r"(affine=)(\w+)", r"\1\2, bias=\2", layers)
 
     def revised(self, specification: Specification, experiment: Experiment) -> str:
         """The fixes since the stored run that concern it, in words; empty if there are none.
@@ -208,14 +218,22 @@ class Legacy:
         model = experiment.architecture.meta_module
         return revisions.revised(self.record, revisions.revisions_of(specification, experiment.task, model))
 
-    def correction(self, today: Json) -> str:
+    def correction(self, today: Json, folder: RunFolder) -> str:
         """Why a run with the fingerprint ``today`` may give other results than the stored one; empty if it does not."""
-        if change := revisions.revised(self.record, today["revisions"]):
-            return change
-        has_own_code = today["files"] or self.record["specification"]["task"].startswith("custom/")
-        if has_own_code and "source" not in self.record:
-            return "an earlier version of manyhands did not record its code"
-        return ""
+        concerning = list(today["revisions"])
+        is_earlier = "division" not in (self.record.get("source") or {})
+        if is_earlier and "strategy" in today["names"] and folder.is_finished():
+            concerning += [] if folder.read_last_row()["samples"] else [revisions.OWN_STEPS]
+        return revisions.revised(self.record, concerning)
+
+
+def _with_stored_classes(task: Task, record: Json) -> list[Task]:
+    """The task with the classes that an earlier release may have guessed, if you have named none."""
+    count = (record.get("understood") or {}).get("classes")
+    if not (isinstance(task.classes, Guess) or not task.classes):
+        return []
+    counts = {2, count} if isinstance(count, int) else {2}
+    return [replace(task, classes=Guess(map(str, range(count)))) for count in counts]
 
 
 def _has_earlier_digest(stored: Json, task: Task) -> bool:

@@ -20,6 +20,7 @@ from manyhands.optim.optimizers import FromTask
 from manyhands.strategies.fedbuff import FedBuff
 from manyhands.strategies.federated import Federated
 from manyhands.strategies.scaffold import Scaffold
+from manyhands.strategies.subclasses import overrides
 from manyhands.tasks.partition.features import Groups, read_groups
 from manyhands.trainer.cluster import Sites
 from manyhands.trainer.specification import Specification
@@ -393,6 +394,13 @@ def _scores_pairs(specification: Specification, task: "Task", model: "nn.Module"
     return task.scores_pairs and not {"labels", "pairs"}.isdisjoint(task.corrected)
 
 
+def _own_steps(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    """Their simulated time was that of a plain step. `Legacy` finds the runs whose samples were not counted."""
+    strategy = specification.strategy
+    is_measured = specification.cluster.clock == "simulated" and not overrides(type(strategy), "local_passes")
+    return _own_strategy(specification, task, model) and is_measured and traits_of(strategy).own_step is not None
+
+
 def _eden(specification: Specification, task: "Task", model: "nn.Module") -> bool:
     return specification.strategy.compression.name == "eden"
 
@@ -459,6 +467,8 @@ SLICES = 43
 """a run that began before this revision goes on gathering, because slices would add the noise of a second rounding"""
 UNWRAPPED = 44
 """a run that began before this revision keeps the wrappers of its model, because its files have their names"""
+OWN_STEPS = 45
+"""it also concerns the runs that have trained without counting any samples"""
 SCORED_PAIRS = 48
 """a run that began before this revision keeps its classes and what it scores, so that its rows can be compared"""
 SEEN_WRAPPERS = 49
@@ -515,7 +525,9 @@ REVISIONS: dict[int, Revision] = {
     CODED_LABELS: Revision("finds the classes of yes-or-no models, and of labels in other forms", _corrects("labels")),
     SLICES: Revision("lets more than two workers with eden average slices, and sends its buckets directly", _eden),
     UNWRAPPED: Revision("saves a model without the wrapper of torch.compile or DataParallel", _corrects("wrappers")),
-    45: Revision("measures the local steps of your own strategies, and checks their training options", _own_strategy),
+    OWN_STEPS: Revision(
+        "measures the local steps of your own strategies, and checks their training options", _own_steps
+    ),
     46: Revision("takes the mean gradient as SCAFFOLD's variate, with any optimizer", _took_variates_from_distance),
     47: Revision("includes the task's scheduler in node.lr", _hid_scheduler),
     SCORED_PAIRS: Revision("scores the outputs and labels that torch's loss has got", _scores_pairs),
@@ -537,6 +549,7 @@ def revised(record: Mapping[str, Any], now: Iterable[int]) -> str:
     before = set(record.get("source", {}).get("revisions", ()))
     if before - REVISIONS.keys():
         return "a later version of manyhands began it"
-    new = [REVISIONS[number] for number in sorted({*now} - before)]
+    known = before.union(record.get("source", {}).get("other_revisions", ()))
+    new = [REVISIONS[number] for number in sorted({*now} - known)]
     changes = [*record.get("corrections", ()), *(one.change for one in new if not one.excepts(record))]
     return f"manyhands now {', and '.join(changes)}" if changes else ""

@@ -11,6 +11,7 @@ from manyhands.own_loop.suitability import obstacle
 from manyhands.strategies.auto import AUTO
 from manyhands.tasks.partition import Iid
 from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.recognition.own_parts import definitions
 from manyhands.trainer.specification import Specification
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.system import shell
@@ -69,7 +70,7 @@ def _call(start: str, options: Json) -> str:
 def lines_for(run: Specification, question: Question, epochs: int) -> Json:
     """The commands for the simulation and for real processes, and the calls for a loop that needs so many epochs."""
     strategy = str(run.strategy)
-    for definition in question.source(run)["own"]:
+    for definition in definitions(run):
         if definition.endswith(f":{type(run.strategy).__qualname__}"):
             strategy = definition + strategy.removeprefix(run.strategy.name)
     options = {

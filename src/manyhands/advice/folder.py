@@ -184,7 +184,7 @@ def _key(question: Question, device: Device | None) -> str:
     code = []
     for setting in {type(one.strategy): one for one in settings}.values():
         with suppress(UserError):  # it is impossible, so its code does not matter
-            code.append(question.source(replace(question.base, strategy=setting.strategy, workers=setting.workers)))
+            code.append(question.code_of(replace(question.base, strategy=setting.strategy, workers=setting.workers)))
     parts: list[object] = [question.digest, question.base.to_json(), code, link, settings, question.target]
     parts += [question.per_host, question.slow, device and device.profile.digest]
     return hashlib.sha256(repr(parts).encode()).hexdigest()[:16]

@@ -17,12 +17,11 @@ from manyhands.tasks.metrics import require_direction
 from manyhands.tasks.partition import Iid
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.edited_code import check_loaded_code
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.fingerprint import fingerprint_of, make_fingerprint
 from manyhands.trainer.preparation import Preparations
+from manyhands.trainer.recognition.fingerprint import Fingerprint
+from manyhands.trainer.recognition.own_parts import own_values
 from manyhands.trainer.specification import Specification
-from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import Measure
 from manyhands.utils.observations import roughly
@@ -66,7 +65,7 @@ class Question:
                 replace(self.base, workers=workers, batch_size=batch_size)  # this checks both
         if (rank := max(Simulated(slow=self.slow).slow_factors(), default=0)) >= max(self._counts):
             raise UserError(f"--slow names worker {rank}, but the workers are 0 … {max(self._counts) - 1}")
-        check_loaded_code(self.alone)
+        Fingerprint(self.alone).warn_if_outdated()
         require_direction(self.alone.task.metrics[0])
         self.metric.check_target(self.target, "--target")
 
@@ -117,10 +116,9 @@ class Question:
         """A digest of the code, the data and the options of one worker."""
         return digest_of(self.alone)
 
-    def source(self, run: Specification) -> Json:
-        """The code and the data of a run of the task; see `make_fingerprint`."""
-        source = make_fingerprint(run, self.alone.task, self.alone.architecture.meta_module)
-        return source | {"behaviour": roughly(source["behaviour"])}
+    def code_of(self, run: Specification) -> str:
+        """A digest of what the classes of yours in a run of the task do; empty if it has none."""
+        return digest_of(Experiment(run.resolved(), self.alone.task)) if own_values(run) else ""
 
     def settings(self) -> list[Setting]:
         """All that may be recommended. One worker and DDP are always among them, and no worker is without a client."""
@@ -175,7 +173,11 @@ def usual_batch_size(task: Task, name: str, workers: int) -> int:
 
 def digest_of(experiment: Experiment) -> str:
     """What two runs share if they have the same options, code and data, wherever their profile is."""
-    source = fingerprint_of(experiment)
+    fingerprint = Fingerprint(experiment)
+    source = fingerprint.plain
     options = experiment.specification.to_json()
     del options["cluster"]["profile"]
-    return identity(options | roughly(source["behaviour"]), source)
+    observed = source["behaviour"] | source["options"]
+    if fingerprint.has_own_code:
+        observed |= fingerprint.rehearsal.get("exact", {}) | {"the rates": fingerprint.schedule}
+    return identity(options | roughly(observed), source)

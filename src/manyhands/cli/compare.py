@@ -73,7 +73,7 @@ added or changed, such as more seeds or a strategy in your own file."""
 
 BESIDE_FROM = (
     "--seed, --rounds, --samples, --evaluate-every, --device, --out, --target, --network, "
-    "--jobs, --ray, --export, --pdf, --title, --author, --text, --data-dir, --json, --quiet"
+    "--jobs, --unchanged, --ray, --export, --pdf, --title, --author, --text, --data-dir, --json, --quiet"
 )
 """the options that --from allows"""
 OF_THE_SIMULATION = ("profile", "racks", "uplink")
@@ -149,6 +149,8 @@ class Compare(Training, Compared):
     """Python file of a study (see studies/); also allows --seed, --rounds, --samples, --evaluate-every and --device"""
     jobs: Count | None = None
     """simulated runs to compute side by side; default: one per core. It changes no result"""
+    unchanged: bool = False
+    """keep the stored runs, although a rehearsal shows that your code behaves differently"""
     print: Scheduler | None = None
     """print a job file for this scheduler, which shares the runs among machines, and train nothing here"""
     ray: bool = False
@@ -200,7 +202,8 @@ def run(argv: Sequence[str]) -> int:
         from manyhands.studies.conformance.solutions import with_solutions
 
         plan = with_solutions(plan, options.exercise)
-    train_and_show(plan, options, shlex.join(["manyhands", "compare", *argv]))
+    repeating = [word for word in argv if word != "--unchanged"]  # that would also hide later edits
+    train_and_show(plan, options, shlex.join(["manyhands", "compare", *repeating]))
     return 0
 
 
@@ -210,7 +213,9 @@ def train_and_show(plan: StudyPlan, options: Compare, command: str) -> None:
 
     out, output = _folder(options), options.output
     try:
-        study = run_and_report(plan, out, command=command, data_dir=output.data_dir, jobs=options.jobs)
+        study = run_and_report(
+            plan, out, command=command, data_dir=output.data_dir, jobs=options.jobs, unchanged=options.unchanged
+        )
     except KeyboardInterrupt:
         raise KeyboardInterrupt("run the same command again to continue") from None
     viewers = export([run.folder for run in study.runs], options.export, out.parent)

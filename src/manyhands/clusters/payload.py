@@ -19,7 +19,9 @@ from torch import UntypedStorage
 from torch.storage import TypedStorage
 
 from manyhands.tasks.shapes import hooks_on, with_hooks
+from manyhands.utils.config.loaded_source import is_edited
 from manyhands.utils.config.own_code import is_yours
+from manyhands.utils.config.own_files import loaded_files
 from manyhands.utils.errors import UserError, brief
 
 LARGE = 2**16
@@ -67,6 +69,11 @@ class _Packer(cloudpickle.Pickler):  # type: ignore[misc]
         self.known = known
         self.storages: dict[int, tuple[int, UntypedStorage]] = {}
 
+    @cached_property
+    def _has_edited_files(self) -> bool:
+        """Whether another process would import other code than this one runs."""
+        return any(is_edited(vars(module)) for module in loaded_files().values())
+
     def pack(self, value: Any) -> Payload:
         self.dump(value)
         storages = [storage.cpu() for _, storage in self.storages.values()]  # type: ignore[no-untyped-call]
@@ -95,7 +102,9 @@ class _Packer(cloudpickle.Pickler):  # type: ignore[misc]
                 return NotImplemented
             if isinstance(value, _Cached) and (named.__module__ == "__main__" or local):
                 return _cached, (named.__wrapped__, named.cache_parameters())
-            if not _can_be_imported(named.__module__):
+            is_imported = named.__module__ != "__main__" and named.__module__ in sys.modules
+            is_outdated = is_imported and is_yours(named.__module__) and self._has_edited_files
+            if is_outdated or not _can_be_imported(named.__module__):
                 cloudpickle.register_pickle_by_value(sys.modules[named.__module__])
         return super().reducer_override(value)
 

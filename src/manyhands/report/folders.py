@@ -17,10 +17,13 @@ from manyhands.runs.reading import DAMAGED, NOT_BEGUN, RunView, StudyView, find_
 from manyhands.trainer.specification import with_defaults
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
+from manyhands.utils.measures import LOSS
 
 _OF_RUNS = ("run.json", "study.json")
 _OWN_RUNS = ("runs", "study")
 """the folders in which a benchmark and an advice keep the runs that they have made"""
+_OF_THE_RUN = ("seed", "epochs", "rounds")
+"""options that a run does not take from its series. It may have grown since"""
 _OF_SERIES = ("specification", "source", "corrections", "metrics", "clock")
 """the fields of ``run.json`` that decide to which series a run belongs"""
 
@@ -104,16 +107,33 @@ def studies_at(paths: Iterable[Path], runs: Sequence[RunView]) -> list[StudyView
 
 
 def as_recognised(studies: Iterable[StudyView], runs: Sequence[RunView]) -> list[RunView]:
-    """Give all seeds of a study's series one fingerprint. Those of earlier releases have another form."""
+    """Give all seeds of a study's series one fingerprint, and the names and options with which it has planned them.
+
+    A study keeps a run if only a name has changed, or if an earlier release has given its fingerprint another form.
+    """
     views = {run.folder.resolve(): run for run in runs}
     for study in studies:
-        for series in study.record.get("series", ()):
+        planned = study.record.get("series", ())
+        for place, series in enumerate(planned):
             seeds = [folder for name in series["seeds"] if (folder := (study.folder / name).resolve()) in views]
             sources = [views[folder].record["source"] for folder in seeds if views[folder].behaviour is not None]
-            if sources:
-                for folder in seeds:
-                    views[folder] = replace(views[folder], record=views[folder].record | {"source": sources[0]})
+            shared = {"source": sources[0]} if sources else {}
+            if sources and any(other["specification"] == series["specification"] for other in planned[:place]):
+                shared["source"] = sources[0] | {"arguments": {"namesake": str(place)}}
+            for folder in seeds:
+                views[folder] = replace(views[folder], record=_as_planned(views[folder].record, series) | shared)
     return [views[run.folder.resolve()] for run in runs]
+
+
+def _as_planned(record: Json, series: Json) -> Json:
+    if "metrics" not in series:  # an earlier release has kept only runs with the same options
+        return record
+    stored = record["specification"]
+    record = record | {"specification": series["specification"] | {key: stored.get(key) for key in _OF_THE_RUN}}
+    measured = {LOSS.name, *(metric["name"] for metric in record.get("metrics", ()))}
+    if all(metric["name"] in measured for metric in series["metrics"]):
+        return record | {"metrics": series["metrics"]}
+    return record
 
 
 def absent_runs(studies: Iterable[StudyView], runs: Sequence[RunView]) -> tuple[list[RunView], list[Label]]:

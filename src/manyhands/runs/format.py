@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from typing import Any, Literal, NotRequired, TypedDict
 
 from manyhands.utils.bounds import Count, Finite, NotNegative, Positive, Whole, WithinOne
-from manyhands.utils.observations import Observations
+from manyhands.utils.observations import Observation, Observations
 
 FORMAT = 2
 """of all stored files. `manyhands.runs.migrations` reads older ones; newer ones are refused"""
@@ -78,17 +78,64 @@ class EvaluationsRecord(TypedDict):
     eager: bool
 
 
+class MiniatureRecord(TypedDict):
+    """The size of a rehearsal; see `manyhands.trainer.recognition.miniature`."""
+
+    seed: int
+    workers: int
+    cohort: int
+    """the workers that take part in a round"""
+    length: int
+    """in epochs or rounds"""
+    batches: int
+    """of a worker; every other worker has one more"""
+    batch_size: int
+    tested: int
+    """the number of test samples"""
+    shortened: dict[str, int]
+    """options of the strategy, such as a period"""
+
+
+class RehearsalRecord(TypedDict, total=False):
+    """See `manyhands.trainer.recognition.rehearsal`. It has only a ``problem`` if the run could not be rehearsed."""
+
+    size: MiniatureRecord
+    exact: Observations
+    rough: Observations
+    logged: Observations
+    dropout: str
+    problem: str
+
+
 class SourceRecord(TypedDict):
-    """See `manyhands.trainer.fingerprint`."""
+    """See `manyhands.trainer.recognition.fingerprint`."""
 
     manyhands: str
     revisions: NotRequired[list[int]]
+    other_revisions: NotRequired[list[int]]
+    """those that were known and did not concern the run. A harmless edit of your code may change that"""
     files: dict[str, str]
+    """digests of some settings of the task; earlier releases also have those of your code here"""
     arguments: NotRequired[dict[str, str]]
+    """only from earlier releases"""
     data: str
+    division: NotRequired[str]
+    samples: NotRequired[Observations]
     model: str
     own: list[str]
+    names: NotRequired[dict[str, str]]
+    options: NotRequired[Observations]
+    versions: NotRequired[list[str]]
     behaviour: NotRequired[Observations]
+    machine: NotRequired[str]
+    rehearsal: NotRequired[RehearsalRecord]
+    schedule: NotRequired[Observation]
+
+
+class RecognisedRecord(TypedDict):
+    """``recognised.json``: the later fingerprints of a run, the oldest first."""
+
+    fingerprints: list[SourceRecord]
 
 
 class MetricRecord(TypedDict):
@@ -419,6 +466,7 @@ class SeriesRecord(TypedDict):
     specification: SpecificationRecord
     seeds: dict[str, Whole]
     """by the name of the run's folder"""
+    metrics: NotRequired[list[MetricRecord]]
 
 
 ExerciseName = Literal["ring", "central", "decentral", "averaging"]
@@ -734,6 +782,7 @@ def identity(specification: Mapping[str, Any] | None, source: Mapping[str, Any] 
         return ""
     parts = [source.get("revisions", []), source["data"], source["model"], sorted(source["files"].values())]
     parts += sorted(source.get("arguments", {}).values())
+    parts += source.get("versions", [])
     return hashlib.sha256(json.dumps([specification, parts], sort_keys=True).encode()).hexdigest()[:16]
 
 

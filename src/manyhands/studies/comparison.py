@@ -19,11 +19,10 @@ from manyhands.runs.format import TrialRecord
 from manyhands.runs.reading import RunView
 from manyhands.runs.run_summary import RunSummary
 from manyhands.studies.grid import StudyPlan, title, with_seeds
-from manyhands.studies.search import search
+from manyhands.studies.search import SearchLists, search
 from manyhands.trainer.specification import Specification
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.keywords import explaining_keywords
-from manyhands.utils.config.lists import Lists
 from manyhands.utils.config.values import accept
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import jupyter, terminal
@@ -105,6 +104,7 @@ class Study:
         rows: Sequence[str] | str = (),
         bold: bool = False,
         math: bool = False,
+        target: float | None = None,
     ) -> ResultsTable:
         """A table for a paper: a row for each method, with the mean and standard deviation over its seeds.
 
@@ -119,12 +119,19 @@ class Study:
         marks the winners. ``labels`` renames methods, columns and values, as in ``{"fedavg": "FedAvg"}``. With
         ``math``, what your labels have between dollar signs stays LaTeX.
 
+        ``target`` replaces that of the study in columns such as ``rounds_to_target``. Nothing is trained for it.
+
         Raises UserError for an unknown name, and lists all known ones.
         """
         names = [columns] if isinstance(columns, str) else accept("columns", tuple[str, ...], columns)
         chosen = [rows] if isinstance(rows, str) else accept("rows", tuple[str, ...], rows)
         by = by if isinstance(by, str) else accept("by", tuple[str, ...], by)
-        return results_table(self.contents.rows, names, labels or {}, by=by, chosen=chosen, bold=bold, math=math)
+        contents = self.contents
+        if (target := accept("target", float | None, target)) is not None:
+            for run in self.runs:
+                run.headline.check_target(target, "target")
+            contents = replace(contents, target=target)
+        return results_table(contents.rows, names, labels or {}, by=by, chosen=chosen, bold=bold, math=math)
 
     @overload
     def figure(
@@ -160,12 +167,14 @@ def compare(
     data_dir: Path | str | None = None,
     jobs: int | None = None,
     quiet: bool = False,
-    tune: bool | Lists = False,
+    tune: bool | SearchLists = False,
+    unchanged: bool = False,
 ) -> Study:
     """Train all runs, and write a report about them. If you give ``seeds``, each run trains once with each seed.
 
     The folder ``out`` keeps the runs, and a repeated call trains only those that are missing. So you can continue after
-    an interruption, or add runs. If you change the code of a strategy, its runs are trained again.
+    an interruption, or add runs. A run is trained again if you change its data, or if a short rehearsal shows that
+    your code behaves differently. With ``unchanged``, such runs are kept, and stand for the new code from now on.
 
     ``name`` is the title of the report. The report leads with the time to the accuracy ``target`` if you give one, and
     else with the training time. It also gives these times for each of the ``networks``, such as ``home-dsl`` and
@@ -177,7 +186,8 @@ def compare(
 
     With ``tune``, each method's hyperparameters are first tuned on validation data. Every method gets the same number
     of trials. Pass the values to try, as in ``tune={"lr": [0.01, 0.1], "strategy.period": [2, 8]}``. ``tune=True``
-    tries five learning rates.
+    tries five learning rates. A method can have its own grid, as in ``tune={"fedprox": {"strategy.mu": [0.1, 1]}}``. A
+    later call with another method or target does not change what the methods in the folder were tuned to.
 
     Raises UserError, before anything is trained, if a run is impossible. If a run fails during its training, the other
     runs continue. Check the ``status`` of each run in the study's ``runs``.
@@ -205,7 +215,8 @@ def compare(
         tuning=search(values_to_try, specifications) if tune else None,
     )
     with terminal.silenced(quiet), jupyter.interruptible(lambda _: "To continue the study, run the cell again."):
-        return run_and_report(described, Path(out), task=task, data_dir=Path(data_dir) if data_dir else None, jobs=jobs)
+        data_dir = Path(data_dir) if data_dir else None
+        return run_and_report(described, Path(out), task=task, data_dir=data_dir, jobs=jobs, unchanged=unchanged)
 
 
 def run_and_report(
@@ -216,6 +227,7 @@ def run_and_report(
     task: "Task | None" = None,
     data_dir: Path | None = None,
     jobs: int | None = None,
+    unchanged: bool = False,
 ) -> Study:
     """Compute what is missing of a study, and write its report, which shows the ``command`` that repeats it."""
     from manyhands.studies.networks import parse_network
@@ -242,6 +254,7 @@ def run_and_report(
             tell=terminal.tell,
             retime=retime_for if networks else None,
             when_idle=preload,
+            unchanged=unchanged,
         )
 
     prepare = partial(tasks.prepare, out=out)

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from itertools import product
 from math import isfinite, log
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 from manyhands.learner.lora import Lora
 from manyhands.learner.mesh import Mesh
@@ -18,7 +18,7 @@ from manyhands.tasks.partition import Iid, Partition
 from manyhands.trainer.cluster import CLUSTERS, Cluster, Processes, Simulated, Sites
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.traits import traits_of
-from manyhands.utils.config.json_files import flatten
+from manyhands.utils.config.json_files import Json, flatten
 from manyhands.utils.config.own_code import errors_name_the_line
 from manyhands.utils.config.own_files import run_file
 from manyhands.utils.config.values import write
@@ -400,6 +400,13 @@ class Tuning:
     validation: float | None = None
     """the share of the training samples to hold out if a run has no validation data. Without this share, such a run is
     refused"""
+
+    has_equal_budgets: ClassVar[bool] = True
+    """whether a study refuses stages that give its methods different numbers of trials"""
+
+    def after(self, earlier: Sequence[Json]) -> "Tuning":
+        """Return the tuning for a folder that has trials already, with these specifications."""
+        return self
 
     def __post_init__(self) -> None:
         if not isinstance(self.stages, list | tuple) or not self.stages or not all(map(callable, self.stages)):

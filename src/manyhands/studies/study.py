@@ -2,40 +2,37 @@
 
 import json
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Protocol
 
-from manyhands._compat.earlier_fingerprints import EarlierDigests
-from manyhands._compat.legacy import Legacy
-from manyhands.plugins.tabular.defaults import with_clipping
-from manyhands.plugins.tabular.model import TableModel
-from manyhands.runs.folder import RunFolder, disk_errors, free_path, read_record
-from manyhands.runs.format import StudyRecord, identity, timestamp, without_memory
+from manyhands.runs.folder import RunFolder, disk_errors, read_record
+from manyhands.runs.format import StudyRecord, timestamp
 from manyhands.runs.migrations import NewerFormatError, stamped
 from manyhands.runs.shorter import copy_state
 from manyhands.studies.grid import StudyPlan, factors, labels
 from manyhands.studies.jobs import count_jobs, side_by_side
+from manyhands.studies.kept import KeptRuns, Match
 from manyhands.studies.left_out import mark_left_out, other_options
+from manyhands.studies.planned import PlannedRun, TaskOfRuns
 from manyhands.tasks.labels import LabelScore
-from manyhands.tasks.names import is_fine_tuning, plain_name
+from manyhands.tasks.names import is_fine_tuning
 from manyhands.tasks.partition import Iid, Partition
 from manyhands.tasks.registry import load_task, outline_task, recorded_task
 from manyhands.tasks.task import Task
 from manyhands.trainer.callback import Observer
 from manyhands.trainer.checks import check_compared, check_loss
 from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.edited_code import check_loaded_code
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.fingerprint import fingerprint_of, own_changes
-from manyhands.trainer.growth import Growth, with_stored_length
-from manyhands.trainer.preparation import Preparations
+from manyhands.trainer.growth import Growth
+from manyhands.trainer.recognition.data import forget_readings
+from manyhands.trainer.recognition.verdict import StoredRun, warning_of
 from manyhands.trainer.run_record import describe_copy
-from manyhands.trainer.specification import Specification, with_defaults
+from manyhands.trainer.specification import Specification
 from manyhands.trainer.trainer import Trainer, describe_failure
 from manyhands.utils.errors import BusyError, RunError, UserError
 from manyhands.utils.measures import ACCURACY
@@ -62,18 +59,19 @@ class StudyTasks:
 
     def __init__(self, task: Task | None = None, data_dir: Path | None = None, target: float | None = None) -> None:
         self._task, self._data_dir, self._target = task, data_dir, target
-        self._known: dict[tuple[object, ...], Preparations] = {}
-        self.has_begun = False
-        """whether runs have been planned. Later ones go on with the same code, even if you edit its files"""
+        self._known: dict[tuple[object, ...], TaskOfRuns] = {}
+        self.warned: set[str] = set()
+        """the warnings about kept runs that have been printed"""
 
-    def of(self, run: Specification, out: Path) -> Preparations:
+    def of(self, run: Specification, out: Path) -> TaskOfRuns:
         """What prepares a run in the folder ``out`` of a study."""
         key = run.task, run.augment, out if is_fine_tuning(run.task) else None
         if key not in self._known:
             task = self._task or _load(run.task, run.augment, self._data_dir, out)
             if self._target is not None:
                 task = replace(task, study_target=self._target)
-            self._known[key] = Preparations(task, keeps_loaded=False)
+            forget_readings(task)
+            self._known[key] = TaskOfRuns(task)
         return self._known[key]
 
     def prepare(self, run: Specification, out: Path) -> Experiment:
@@ -92,16 +90,19 @@ def run_study(
     tell: Callable[[str], None] = lambda line: None,
     retime: Retime | None = None,
     when_idle: Callable[[], None] = lambda: None,
+    unchanged: bool = False,
 ) -> RunFolder:
     """Make the folder ``out`` contain a finished run of each specification of the study; compute only what is missing.
 
     Several commands can do this at the same time, also on several machines that share the folder. Each computes runs on
     which no other command is working. If one is killed, the others take over its runs.
 
-    A run is known by its content: its specification, and its data and code (`manyhands.trainer.fingerprint`). Finished
+    A run is known by its content: its options, its data and a rehearsal (`manyhands.trainer.recognition`). Finished
     runs in the folder stay as they are, and an interrupted one continues from its last checkpoint. A run is trained
     again if a fix of manyhands concerns it (`manyhands._compat.revisions`). Runs that no longer belong to the study
     stay in the folder, but reports leave them out. So do damaged runs, which are trained again in a new folder.
+
+    With ``unchanged``, runs are also kept if a rehearsal shows that their code behaves differently.
 
     ``jobs``: simulated runs to compute side by side; None chooses. Runs on real processes come last, one after another,
     because their times are measured. ``when_idle`` is called if the last runs side by side leave a core free.
@@ -121,10 +122,12 @@ def run_study(
     _warn_of_namesakes(planned)
     folder, names = RunFolder(out), labels([one.with_true_workers for one in planned])
     begun = folder.is_begun("study")
-    kept = _Kept.read(out, planned)
+    kept = KeptRuns(out, planned, unchanged=unchanged)
     if begun:
         _keep_if_damaged(folder, tell)
-    runs = [_Run(one, kept.folder_for(one), name) for one, name in zip(planned, names, strict=True)]
+    runs = [
+        _Run(one, kept.folder_for(one), name, kept.matches.get(one)) for one, name in zip(planned, names, strict=True)
+    ]
     for run in runs:
         if not run.folder.is_begun():
             check_loss(run.planned.task)
@@ -136,8 +139,12 @@ def run_study(
     for run in runs:
         if not run.folder.path.exists() and (shorter := kept.shorter(run.planned)):
             run.grow_from(shorter)
-    for line in kept.news(runs):
+    for line in _news(kept, runs):
         tell(line)
+    _accept_kept(runs, tasks.warned)
+    for run in runs:
+        if not run.folder.is_begun():
+            run.planned.fingerprint.to_json()  # rehearses each series here, and not in each process that trains a seed
     while left := [run for run in runs if run.is_free()]:
         with watching(len(left)) as display:
             _train_all(left, jobs and min(jobs, most_processes()), display, when_idle)
@@ -154,43 +161,42 @@ def task_to_time(name: str, partition: Partition, data_dir: Path | None) -> Task
     return outline_task(name) if isinstance(partition, Iid) else load_task(name, data_dir)
 
 
-def _plan(study: StudyPlan, tasks: StudyTasks, out: Path) -> "list[_Planned]":
+def _plan(study: StudyPlan, tasks: StudyTasks, out: Path) -> list[PlannedRun]:
     """The distinct runs of a study; raises UserError if one is impossible."""
-    wanted = [_Planned.of(one, tasks.of(one, out), checks_code=not tasks.has_begun) for one in study.specifications]
-    tasks.has_begun = True
+    forget_readings(None, *study.specifications)
+    wanted = [PlannedRun.of(one, tasks.of(one, out)) for one in study.specifications]
     wanted = _as_stored(wanted, study.target, out)
     check_compared([(one.specification, one.task) for one in wanted])
     for one in wanted:
+        one.fingerprint.warn_if_outdated()
         one.task.metrics[0].check_target(study.target, "--target")
     chosen = [one for one in wanted if one.specification.strategy.name == "auto"]  # their runs say why they are chosen
-    return list({one.identity: one for one in [*wanted, *chosen]}.values())
+    return list({(one.series, one.content["seed"]): one for one in [*wanted, *chosen]}.values())
 
 
-def _as_stored(planned: "list[_Planned]", target: float | None, out: Path) -> "list[_Planned]":
+def _as_stored(planned: list[PlannedRun], target: float | None, out: Path) -> list[PlannedRun]:
     """Plan the runs with the scores and the wrappers that they have in the folder, so that none is trained again.
 
     Stored runs without an accuracy are trained again if the study asks for one, or if a new run needs the classes.
     """
-    records = list(_Kept.read(out, ()).records.values())
+    records = KeptRuns(out).stored
     stored = [
         (one, record)
         for one in planned
         for record in records
-        if _OF_SCORES_AND_WRAPPERS & {*one.task.corrected} or Legacy(record).has_labels_or_wrappers
+        if _OF_SCORES_AND_WRAPPERS & {*one.task.corrected} or record.legacy.has_labels_or_wrappers
         if one.has_options_of(record) and not _is_among(one, records)
     ]
     if not stored:
         return planned
-    newest = {one.preparations: record for one, record in sorted(stored, key=lambda pair: pair[1].get("created", ""))}
+    newest = {
+        one.preparations: record for one, record in sorted(stored, key=lambda pair: pair[1].record.get("created", ""))
+    }
     earlier = {
-        today: Preparations(Legacy(record).restore_scores_and_wrappers(today.task), keeps_loaded=False)
-        for today, record in newest.items()
+        today: TaskOfRuns(record.legacy.restore_scores_and_wrappers(today.task)) for today, record in newest.items()
     }
     with suppress(UserError):
-        again = [
-            _Planned.of(one.specification, earlier.get(one.preparations, one.preparations), checks_code=False)
-            for one in planned
-        ]
+        again = [PlannedRun.of(one.specification, earlier.get(one.preparations, one.preparations)) for one in planned]
         pairs = [(old.task, new.task) for old, new in zip(again, planned, strict=True)]
         if target is not None and any(_is_scored(new) and not _is_scored(old) for old, new in pairs):
             return planned
@@ -201,7 +207,7 @@ def _as_stored(planned: "list[_Planned]", target: float | None, out: Path) -> "l
     return planned
 
 
-def _is_among(run: "_Planned", records: Sequence[dict[str, Any]]) -> bool:
+def _is_among(run: PlannedRun, records: Sequence[StoredRun]) -> bool:
     return any(run.has_options_of(record) and not run.why_not(record) for record in records)
 
 
@@ -233,9 +239,9 @@ def _load(name: str, augment: bool, data_dir: Path | None, out: Path) -> Task:
     return load_task(name, data_dir, augment=augment)
 
 
-def _warn_of_namesakes(planned: "Sequence[_Planned]") -> None:
+def _warn_of_namesakes(planned: Sequence[PlannedRun]) -> None:
     """Say so if runs have the same options, and differ only in their code or in the attributes of an object."""
-    first: dict[str, _Planned] = {}
+    first: dict[str, PlannedRun] = {}
     again = [one for one in planned if first.setdefault(json.dumps(one.content, sort_keys=True), one) is not one]
     terminal.warn(
         [
@@ -248,9 +254,9 @@ def _warn_of_namesakes(planned: "Sequence[_Planned]") -> None:
 
 def _in_series(runs: "Sequence[_Run]") -> "list[list[_Run]]":
     """Group the runs that differ only in their seed."""
-    groups: defaultdict[str, list[_Run]] = defaultdict(list)
+    groups: defaultdict[Hashable, list[_Run]] = defaultdict(list)
     for run in runs:
-        groups[identity(run.planned.content | {"seed": 0}, run.planned.source)].append(run)
+        groups[run.planned.series].append(run)
     return list(groups.values())
 
 
@@ -278,6 +284,7 @@ def _write_record(folder: RunFolder, study: StudyPlan, command: str, runs: "Sequ
             {
                 "specification": series[0].planned.content,
                 "seeds": {run.folder.path.name: run.planned.content["seed"] for run in series},
+                "metrics": [metric.to_json() for metric in series[0].planned.task.metrics],
             }
             for series in _in_series(runs)
         ],
@@ -321,78 +328,48 @@ def _keep_if_damaged(folder: RunFolder, tell: Callable[[str], None]) -> None:
         tell(f"{file} is damaged: the study writes a new one, and keeps it as {folder.set_aside(file).name}")
 
 
-@dataclass(frozen=True, kw_only=True)
-class _Planned:
-    """A run that belongs to the study."""
+def _accept_kept(runs: "Sequence[_Run]", warned: set[str]) -> None:
+    """Let the runs that are kept be known by today's fingerprints too, and say what is not certain about them."""
+    names: defaultdict[str, list[str]] = defaultdict(list)
+    for run in runs:
+        if run.match and run.folder.is_begun():
+            StoredRun(run.folder).accept(run.planned.fingerprint, run.match.verdict)
+            if warning := warning_of(run.match.verdict):
+                names[warning].append(run.planned.specification.strategy.name)
+    lines = [f"the runs of {', '.join(dict.fromkeys(methods))} are {warning}" for warning, methods in names.items()]
+    terminal.warn([line for line in lines if line not in warned], always=True)
+    warned.update(lines)
 
-    specification: Specification
-    as_stored: Specification
-    """with the defaults of its task"""
-    content: dict[str, Any]
-    """that specification as ``run.json`` has it"""
-    source: dict[str, Any]
-    earlier_digests: EarlierDigests
-    task: Task
-    """as the run uses it"""
-    preparations: Preparations
-    """with the task as the study has loaded it"""
 
-    @classmethod
-    def of(cls, specification: Specification, preparations: Preparations, *, checks_code: bool) -> "_Planned":
-        """Raises UserError if the specification is impossible."""
-        task = preparations.task
-        if isinstance(task.original_model, TableModel) and not task.optimizer:
-            if not (task.classes or specification.optimizer or specification.lr):
-                specification = with_clipping(specification)
-            specification = specification.resolved()  # the other defaults for a table would favour some strategies
-        experiment = preparations.prepare(specification)
-        if checks_code:
-            check_loaded_code(experiment)
-        content = json.loads(json.dumps(experiment.specification.to_json()))
-        used = replace(experiment.task, model=task.model)  # a model that was loaded need not stay in memory
-        return cls(
-            specification=specification,
-            as_stored=experiment.specification,
-            content=content,
-            source=fingerprint_of(experiment),
-            earlier_digests=EarlierDigests.of(experiment),
-            task=used,
-            preparations=preparations,
-        )
-
-    @cached_property
-    def identity(self) -> str:
-        return identity(without_memory(with_defaults(self.content)), self.source)
-
-    @property
-    def with_true_workers(self) -> Specification:
-        """The specification for labels and names: a task with few clients lowers the default number of workers."""
-        return replace(self.specification, workers=self.content["workers"])
-
-    def has_options_of(self, record: dict[str, Any]) -> bool:
-        return Legacy(record).options(self.content) == self.content
-
-    def why_not(self, record: dict[str, Any]) -> str:
-        """Why a stored run with the same options is not this one: ``mine.py changed``; empty if it is."""
-        legacy = Legacy(record)
-        stored = legacy.fingerprint(self.source, self.task, self.earlier_digests)
-        return (stored and own_changes(stored, self.source)) or legacy.correction(self.source)
-
-    @property
-    def name(self) -> str:
-        """The name of a new folder: ``gossip-topology=complete-x8-seed0-3f2a9c``."""
-        one = self.with_true_workers
-        real = "-real" if one.cluster.clock == "real" else ""
-        return f"{plain_name(str(one.strategy))[:60]}{real}-x{one.size}-seed{one.seed}-{self.identity[:6]}"
+def _news(kept: KeptRuns, runs: "Sequence[_Run]") -> Iterator[str]:
+    """Yield lines about what is there already, what is trained again, and what the report leaves out."""
+    missing = [run for run in runs if not run.folder.is_finished()]
+    if finished := len(runs) - len(missing):
+        yield f"{finished} of {len(runs)} runs are already in {kept.out}"
+    if grown := sum(run.has_grown for run in runs):
+        yield f"{grown} of {len(runs)} runs continue from shorter ones in {kept.out}"
+    yield from kept.damaged.values()
+    for run in missing:
+        if run.why_not_grown:
+            yield f"{run.label}: from the start; {run.why_not_grown}"
+        elif not run.has_grown and (reason := kept.why_again(run.planned)):
+            yield f"{run.label}: again, because {reason}"
+    known = {run.folder.path for run in runs}
+    if others := [stored.record["specification"] for stored in kept.stored if stored.folder.path not in known]:
+        some = "1 other run" if len(others) == 1 else f"{len(others)} other runs"
+        options = other_options(others, [run.planned.content for run in runs])
+        yield f"the report does not show {some} in {kept.out}, with {options or 'earlier code or data'}"
 
 
 @dataclass(eq=False)
 class _Run:
     """A planned run in its folder."""
 
-    planned: _Planned
+    planned: PlannedRun
     folder: RunFolder
     label: str
+    match: Match | None
+    """the stored run that it is, or that it is made from"""
     tried: bool = False
     twins: Sequence[RunFolder] = ()
     has_grown: bool = False
@@ -405,7 +382,8 @@ class _Run:
 
     def train(self, observer: Observer | None) -> None:
         """Train, or continue from the last checkpoint. A run that fails says so in its folder."""
-        trainer, shared = Trainer(self.folder.path, observer=observer, quiet=True), self.planned.preparations
+        trainer = Trainer(self.folder.path, observer=observer, quiet=True, fingerprint=self.planned.fingerprint)
+        shared = self.planned.preparations
         try:
             trainer.run(trainer.prepare(self.planned.specification, shared.task, shared=shared), twins=self.twins)
         except RunError:
@@ -417,30 +395,35 @@ class _Run:
 
     def check_if_of_others(self) -> None:
         """Raise UserError if another command has begun this run meanwhile, with a task that behaves differently."""
-        if not self.tried and self.folder.is_begun() and (change := self.planned.why_not(self.folder.read_run())):
+        if self.tried or self.match or not self.folder.is_begun():
+            return
+        if change := self.planned.why_not(StoredRun(self.folder)):
             raise UserError(f"another command has begun {self.folder.path}, but {change}: run this one again")
 
-    def take_over(self, other: RunFolder, retime: Retime) -> None:
+    def take_over(self, other: Match, retime: Retime) -> None:
         """Make this run from the same one on another network. If that is impossible, it is left to be trained."""
         path, cluster = self.folder.path, self.planned.specification.cluster.require(Simulated)
         with suppress(UserError, OSError), TemporaryDirectory(prefix=".", dir=path.parent) as scratch:
-            retime(other, cluster, self.planned.preparations.task, Path(scratch, path.name))
+            retime(other.run.folder, cluster, self.planned.preparations.task, Path(scratch, path.name))
             Path(scratch, path.name).rename(path)  # commands that share the study must not see half of it
+            self.match = other
 
-    def grow_from(self, shorter: RunFolder) -> None:
+    def grow_from(self, match: Match) -> None:
         """Make this run a stopped one, from a copy of a shorter run. If that is impossible, note why."""
-        path, shared = self.folder.path, self.planned.preparations
+        path, shared, today = self.folder.path, self.planned.preparations, self.planned.fingerprint
+        shorter, is_declared = match.run.folder, bool(match.verdict.overruled)
         try:
-            prepared = Trainer(shorter.path).prepare(self.planned.specification, shared.task, shared=shared)
+            trainer = Trainer(shorter.path, unchanged=is_declared, fingerprint=today)
+            prepared = trainer.prepare(self.planned.specification, shared.task, shared=shared)
             with shorter.locked(), disk_errors(path), TemporaryDirectory(prefix=".", dir=path.parent) as scratch:
-                if not (growth := Growth.of(shorter, prepared)):
+                if not (growth := Growth.of(shorter, prepared, match.run.options_for(today))):
                     return
                 copy = Path(scratch, path.name)
                 copy_state(shorter, copy, describe_copy(shorter.read_run(), path))
                 growth.apply(RunFolder(copy))
                 with suppress(OSError):  # another command that shares the study was faster
                     copy.rename(path)
-            self.has_grown = bool(growth.checkpoint)
+            self.match, self.has_grown = match, bool(growth.checkpoint)
         except UserError as error:
             self.why_not_grown = error.problem
 
@@ -461,104 +444,3 @@ class _Run:
             with suppress(BusyError), self.folder.locked():  # another command may have taken over
                 if not self.folder.is_finished():
                     self.folder.update_run(status="failed", error=str(error))
-
-
-@dataclass(frozen=True, kw_only=True)
-class _Kept:
-    """The runs that are already in the folder ``out`` of a study, by identity."""
-
-    out: Path
-    runs: Mapping[str, RunFolder]
-    records: Mapping[Path, dict[str, Any]]
-    """the ``run.json`` of each folder, the latest last"""
-    damaged: Mapping[Path, str]
-    """the folders of runs that cannot be read or cannot continue, each with a line that says so"""
-
-    @classmethod
-    def read(cls, out: Path, planned: Sequence[_Planned]) -> "_Kept":
-        """Raises UserError if a run has a newer format."""
-        runs, records, damaged = {}, {}, {}
-        for file in sorted(out.glob("*/run.json"), key=lambda file: file.stat().st_mtime_ns):
-            run = RunFolder(file.parent)
-            try:
-                record = run.read_run()
-                if run.is_finished():
-                    run.read_last_row()
-                elif not run.is_busy() and run.has_progress():
-                    run.read_last_checkpoint()
-            except NewerFormatError:
-                raise
-            except UserError as error:
-                damaged[run.path] = f"{error.problem}: the study leaves that folder as it is"
-                continue
-            record["specification"] = with_defaults(record["specification"])
-            for one in planned:
-                if one.has_options_of(record) and not one.why_not(record):
-                    runs[one.identity] = run
-            records[run.path] = record
-        return cls(out=out, runs=runs, records=records, damaged=damaged)
-
-    def folder_for(self, planned: _Planned) -> RunFolder:
-        """The folder of a run, or a new one. All commands that share the study choose the same."""
-
-        def is_free(path: Path) -> bool:
-            if path in self.records and not planned.has_options_of(self.records[path]):  # it has grown there
-                return False
-            try:
-                run = RunFolder(path)
-                if run.is_begun() and planned.why_not(run.read_run()):  # the name does not depend on the behaviour
-                    return False
-            except UserError:  # what is left of a run without its run.json
-                return False
-            return path not in self.damaged
-
-        return self.runs.get(planned.identity) or RunFolder(free_path(self.out / planned.name, is_free))
-
-    def on_other_network(self, planned: _Planned) -> RunFolder | None:
-        """A finished run that differs only in its network. None with faults, which can depend on the time."""
-        cluster = planned.specification.cluster
-        if not isinstance(cluster, Simulated) or planned.specification.faults:
-            return None
-        for path, record in self.records.items():
-            stored = record["specification"]
-            there = stored["cluster"] | {"bandwidth": cluster.bandwidth, "latency": cluster.latency}
-            moved = record | {"specification": stored | {"cluster": there}}
-            if record.get("status") == "finished" and planned.has_options_of(moved) and not planned.why_not(record):
-                return RunFolder(path)
-        return None
-
-    def shorter(self, planned: _Planned) -> RunFolder | None:
-        """The run that has come furthest of those that differ only in having fewer epochs or rounds."""
-        longer, progress = planned.as_stored, {}
-        for path, record in self.records.items():
-            stored, run = with_stored_length(longer, record), RunFolder(path)
-            is_shorter = stored is not None and stored.total < longer.total and not planned.why_not(record)
-            if is_shorter and not run.is_busy() and (history := run.read_history()):
-                progress[path] = history[-1]["completed"]
-        return RunFolder(max(progress, key=progress.__getitem__)) if progress else None
-
-    def news(self, runs: Sequence[_Run]) -> Iterator[str]:
-        """Lines about what is there already, what is trained again, and what the report leaves out."""
-        missing = [run for run in runs if not run.folder.is_finished()]
-        if finished := len(runs) - len(missing):
-            yield f"{finished} of {len(runs)} runs are already in {self.out}"
-        if grown := sum(run.has_grown for run in runs):
-            yield f"{grown} of {len(runs)} runs continue from shorter ones in {self.out}"
-        yield from self.damaged.values()
-        for run in missing:
-            if run.why_not_grown:
-                yield f"{run.label}: from the start; {run.why_not_grown}"
-            elif not run.has_grown and (reason := self.why_again(run.planned)):
-                yield f"{run.label}: again, because {reason}"
-        known = {run.folder.path for run in runs} | self.damaged.keys()
-        if others := [record["specification"] for path, record in self.records.items() if path not in known]:
-            some = "1 other run" if len(others) == 1 else f"{len(others)} other runs"
-            options = other_options(others, [run.planned.content for run in runs])
-            yield f"the report does not show {some} in {self.out}, with {options or 'earlier code or data'}"
-
-    def why_again(self, planned: _Planned) -> str:
-        """Why a run is repeated that the folder has already; empty if it is new, or continues."""
-        if run := self.runs.get(planned.identity):
-            return "it failed" if run.read_run().get("status") == "failed" else ""
-        same = list(filter(planned.has_options_of, self.records.values()))
-        return planned.why_not(same[-1]) if same else ""

@@ -1,4 +1,4 @@
-"""Chooses the settings of each method of a study: on validation data, with another seed, and with equal budgets."""
+"""Chooses the settings of each method of a study: on validation data, and with another seed."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -14,12 +14,13 @@ from manyhands.runs import reading
 from manyhands.runs.client_models import forget_clients
 from manyhands.runs.folder import TUNING, RunFolder
 from manyhands.runs.format import TrialRecord
-from manyhands.runs.reading import RunView
+from manyhands.runs.reading import RunView, StudyView
 from manyhands.runs.targets import crossing
 from manyhands.studies.grid import ScoredOn, StudyPlan, Tuning, differences, distinct, with_seeds
 from manyhands.tasks.metrics import require_direction
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.specification import Specification
+from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError, UserError
 
 SEED = 100
@@ -35,7 +36,9 @@ def tune(study: StudyPlan, out: Path, run: RunStudy, tell: Callable[[str], None]
     A method is a group of runs that differ only in their seed. If the study has a target, trials stop there and the
     fastest wins, because the report ranks by this time. The trials are a study of their own, in a folder inside
     ``out``, so they continue after an interruption. Raises UserError, before anything is trained, if methods get
-    different numbers of trials, and RunError if all trials of a method fail.
+    different numbers of trials from its stages, and RunError if all trials of a method fail.
+
+    The folder keeps the target with which its tuning began, so a new one repeats no trial, and changes no winner.
     """
     if not study.tuning:
         return study
@@ -44,17 +47,22 @@ def tune(study: StudyPlan, out: Path, run: RunStudy, tell: Callable[[str], None]
     assert study.tuning
     seed = next(seed for seed in count(SEED) if all(one.seed != seed for one in study.specifications))
     methods = with_seeds(study.specifications, [seed])
-    best = {method: _first_trial(method, study.tuning.task, study.target, prepare) for method in methods}
-    _check_budgets(list(best.values()), study.tuning)
+    earlier = _earlier_trials(out / TUNING)
+    tuning, target = study.tuning.after(earlier), _target_of_trials(study, earlier, tell)
+    best = {method: _first_trial(method, tuning.task, target, prepare) for method in methods}
+    if tuning.has_equal_budgets:
+        _check_budgets(list(best.values()), tuning)
     scored_on: ScoredOn = "validation as test" if study.tuning.task else "validation"
     tried: dict[Specification, tuple[Specification, ...]] = dict.fromkeys(methods, ())
     results: dict[Specification, RunView] = {}
-    for number, stage in enumerate(study.tuning.stages, 1):
-        proposed = _checked([stage(best[method]) for method in methods])
+    for number, stage in enumerate(tuning.stages, 1):
+        proposed = _checked([stage(best[method]) for method in methods], tuning)
         for method, new in zip(methods, proposed, strict=True):
             tried[method] = distinct([*tried[method], *(one.resolved() for one in new)])
         part = f", stage {number} of {len(study.tuning.stages)}" if len(study.tuning.stages) > 1 else ""
-        tell(f"tuning{part}: trials per method: {len(proposed[0])}, on validation data, with seed {seed}")
+        fewest, most = min(map(len, proposed)), max(map(len, proposed))
+        counts = f"{fewest} to {most}" if fewest < most else most
+        tell(f"tuning{part}: trials per method: {counts}, on validation data, with seed {seed}")
         specifications = distinct(list(chain(*tried.values())))
         trials = StudyPlan(name=f"{study.name}: tuning", specifications=specifications, scored_on=scored_on)
         results = _results(trials, out / TUNING, run)
@@ -86,6 +94,29 @@ def tune(study: StudyPlan, out: Path, run: RunStudy, tell: Callable[[str], None]
     return replace(study, specifications=distinct(runs), tuning=None, trials=tuple(records))
 
 
+def _earlier_trials(folder: Path) -> list[Json]:
+    """The specifications of the trials that a folder has, after those that were last planned in it."""
+    specifications = []
+    with suppress(UserError):
+        specifications += [series["specification"] for series in StudyView.read(folder).record.get("series", ())]
+    for file in sorted(folder.glob("*/run.json"), key=lambda file: -file.stat().st_mtime_ns):
+        with suppress(UserError):  # the study of the trials reports damaged ones
+            specifications.append(RunFolder(file.parent).read_run()["specification"])
+    return specifications
+
+
+def _target_of_trials(study: StudyPlan, earlier: Sequence[Json], tell: Callable[[str], None]) -> float | None:
+    """The target at which trials stop, unless their method has its own: that of any earlier trials."""
+    own_targets = {run.until for run in study.specifications}
+    targets = [trial.get("until") for trial in earlier if trial.get("until") not in own_targets - {None}]
+    if None not in own_targets or not targets or targets[0] == study.target:
+        return study.target
+    goal = "the final score" if targets[0] is None else f"the time to {targets[0]:g}"
+    tell(f"the methods stay tuned for {goal}; to tune them anew, choose another folder")
+    target: float | None = targets[0]
+    return target
+
+
 def _validated(
     runs: Sequence[Specification], tuning: Tuning, prepare: Prepare, tell: Callable[[str], None]
 ) -> tuple[Specification, ...]:
@@ -111,7 +142,7 @@ def _check_budgets(firsts: Sequence[Specification], tuning: Tuning) -> None:
     """Go through all stages without training, as if some trial of each had won; see `_checked`."""
     proposed: list[Sequence[Specification]] = [[first] for first in firsts]
     for stage in tuning.stages:
-        proposed = _checked([_after_any(stage, trials) for trials in proposed])
+        proposed = _checked([_after_any(stage, trials) for trials in proposed], tuning)
         proposed = [[one.resolved() for one in trials] for trials in proposed]
 
 
@@ -156,12 +187,12 @@ def _first_trial(method: Specification, task: str, target: float | None, prepare
     return replace(trial, optimizer=chosen.optimizer) if experiment.task.optimizer else trial
 
 
-def _checked(trials: list[Sequence[Specification]]) -> list[Sequence[Specification]]:
+def _checked(trials: list[Sequence[Specification]], tuning: Tuning) -> list[Sequence[Specification]]:
     """What a stage has returned for each method."""
     for own in trials:
         if not isinstance(own, list | tuple) or not own or not all(isinstance(one, Specification) for one in own):
             raise UserError(f"a stage of TUNING must return a list of at least one Specification, not {own!r:.60}")
-        if len(own) != len(trials[0]):
+        if tuning.has_equal_budgets and len(own) != len(trials[0]):
             raise UserError(
                 f"TUNING must give all methods the same number of trials, but {trials[0][0].strategy} has "
                 f"{len(trials[0])} and {own[0].strategy} has {len(own)}: let a method without the option try more "

@@ -160,7 +160,7 @@ class Samples(Source):
         """The inputs and the extra ones, in the order in which the model takes them."""
         return self.inputs, *self.extra
 
-    @cached_property
+    @property
     def digest(self) -> str:
         """A short text that is the same for the same samples."""
         text = hashlib.sha256()
@@ -290,6 +290,12 @@ class Items(Source):
 
     def __len__(self) -> int:
         return len(self.places)
+
+    def forget(self) -> None:
+        """Forget all that has been read, because the dataset may have been changed in place."""
+        self._examples.clear()
+        for name in ("_labels", "_read_targets", "repeats", "is_random", "in_memory"):
+            vars(self).pop(name, None)
 
     def select(self, places: Indices) -> "Items":
         selected = replace(self, places=self.places[places])
@@ -422,7 +428,7 @@ class Items(Source):
         """Whether the same seed gives the same items. A dataset with a random generator of its own does not."""
         return self._digest_of(self.probed[:4]) == self._digest_of(self.probed[:4])
 
-    @cached_property
+    @property
     def digest(self) -> str:
         """A digest of all items if they are in memory; otherwise of their number, a few items, and listed labels."""
         if isinstance(self.dataset, Columns | list):

@@ -137,6 +137,9 @@ class Task:
     acting: Acting | None = None
     """for reinforcement learning: how the workers collect rollouts. The training samples are then empty, and the test
     samples are the seeds of episodes (`manyhands.acting_task`)"""
+    version: int | str = ""
+    """change this to train stored runs again after an edit that a rehearsal cannot see, such as one that acts only in
+    round 100. A strategy of your own can have a ``version`` too"""
 
     # The task and the preparation of a run fill these in.
     clients: tuple[str, ...] = field(default=(), repr=False)
@@ -461,6 +464,14 @@ class Task:
             return self._with_train(self.train.select(places), places)
         train = self.train.first(count)
         return self._with_train(train, np.arange(len(train)))
+
+    def with_samples(self, train: Indices, test: Indices, validation: Indices | None) -> "Task":
+        """A copy of the task with the samples at these positions, which may repeat. They belong to no clients."""
+        validating = None if self.validation is None or validation is None else self.validation.select(validation)
+        no_groups = dict.fromkeys(("test_groups", "validation_groups"))
+        return self._with_train(
+            self.train.select(train), train, test=self.test.select(test), validation=validating, clients=(), **no_groups
+        )
 
     def _with_train(self, train: Source, places: Indices, **changes: Any) -> "Task":
         """A copy of the task with some of its training samples, which were at these positions."""

@@ -50,11 +50,9 @@ def length_in_words(specification: Specification) -> str:
     return f"1 {unit}" if total == 1 else f"{total} {unit}s"
 
 
-def with_stored_length(specification: Specification, record: Json) -> Specification | None:
-    """Return the specification of a stored run that differs from this one only in its length; otherwise None."""
-    wanted = specification.to_json()
-    stored = Legacy(record).options(wanted)
-    changed = changed_options(stored, wanted)
+def with_stored_length(specification: Specification, stored: Json) -> Specification | None:
+    """Return the specification of a run whose ``stored`` options differ only in the length; otherwise None."""
+    changed = changed_options(stored, specification.to_json())
     if not changed or {*changed} - {"--epochs", "--rounds"}:
         return None
     other = replace(specification, epochs=stored.get("epochs"), rounds=stored.get("rounds"))
@@ -71,13 +69,13 @@ class Growth:
     """the epochs or rounds of the checkpoint from which it goes on; None if it repeats its only evaluation period"""
 
     @classmethod
-    def of(cls, folder: RunFolder, prepared: Experiment) -> Self | None:
+    def of(cls, folder: RunFolder, prepared: Experiment, options: Json) -> Self | None:
         """Check a run that may be a shorter one of this experiment. Raises UserError if it is, but cannot grow.
 
-        Returns None if its length is the same, or if it has made no progress.
+        ``options``: see `StoredRun.options_for`. Returns None if its length is the same, or if it has made no progress.
         """
         record = folder.read_run()
-        shorter = with_stored_length(prepared.specification, record)
+        shorter = with_stored_length(prepared.specification, options)
         if not (shorter and (folder.is_finished() or folder.has_progress())):
             return None
         if shorter.total >= prepared.specification.total:  # another command has let it grow meanwhile

@@ -21,6 +21,7 @@ from manyhands.trainer.earlier_privacy import uncounted_runs_warnings, with_earl
 from manyhands.trainer.earlier_runs import earlier_runs, other_split_warnings
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.own_strategy import must_earn_epsilon, privacy_warnings
+from manyhands.trainer.recognition.own_parts import is_in_files
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification, own_code, read_specification, with_defaults
 from manyhands.trainer.stability import warnings
@@ -81,8 +82,7 @@ def describe_run(runtime: Runtime, fingerprint: Json, backend_entries: Json, pat
         record["has_default_metrics"] = True
     if late_statistics := beginning.statistics:
         record["late_statistics"] = list(late_statistics)
-    is_in_files = all(name.endswith(".py") or " " in name for name in fingerprint["files"])  # and not in a notebook
-    if is_in_files and not specification.task.startswith("custom/"):
+    if is_in_files(specification) and not specification.task.startswith("custom/"):
         record["command"] = command_for(record, "--from", path / "run.json")
     return record
 

@@ -1,7 +1,7 @@
 """`Trainer`: the life of a run, on any cluster."""
 
 import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -20,13 +20,14 @@ from manyhands.trainer.callback import Observer, as_callback, check_observer
 from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.chosen_layers import layer_warnings
 from manyhands.trainer.display import RunBar, SummaryCallback
-from manyhands.trainer.edited_code import check_loaded_code
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.fingerprint import fingerprint_of
 from manyhands.trainer.growth import Growth, complete_growth, length_in_words, refusal, with_stored_length
 from manyhands.trainer.own_strategy import privacy_warnings
 from manyhands.trainer.preparation import Preparations, prepare
-from manyhands.trainer.recognition import adopt_behaviour, check_same_task
+from manyhands.trainer.recognition.data import forget_readings
+from manyhands.trainer.recognition.fingerprint import Fingerprint
+from manyhands.trainer.recognition.going_on import check_same_run, note_going_on
+from manyhands.trainer.recognition.verdict import StoredRun, Verdict
 from manyhands.trainer.run_record import (
     changed_options,
     describe_copy,
@@ -38,6 +39,7 @@ from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.understood import understood
 from manyhands.trainer.writer import Run
+from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.errors import LateChange, RunError, UserError
 from manyhands.utils.system import jupyter, launcher, terminal
@@ -58,7 +60,8 @@ class Trainer:
 
     ``out`` is the folder of the run; the default is a new one in ``runs/``. A ``backend`` trains in place of
     the usual one of the cluster, which still checks the run. Without an ``observer``, the run shows its summary and
-    progress, unless it is ``quiet``. With ``unchanged``, a stored run goes on even if its task behaves differently.
+    progress, unless it is ``quiet``. With ``unchanged``, a stored run goes on even if its code behaves differently.
+    A study gives the ``fingerprint`` by which it has chosen the folder.
     """
 
     def __init__(
@@ -69,6 +72,7 @@ class Trainer:
         observer: Observer | None = None,
         quiet: bool = False,
         unchanged: bool = False,
+        fingerprint: Fingerprint | None = None,
     ) -> None:
         check_observer(observer)
         self._out = Path(out) if out else None
@@ -76,6 +80,10 @@ class Trainer:
         self._observer = observer
         self._quiet = quiet
         self._unchanged = unchanged
+        self._given_fingerprint = fingerprint
+        self._fingerprints: dict[Experiment, Fingerprint] = {}
+        self._verdict: tuple[Fingerprint, Verdict] | None = None
+        """on the run that `prepare` has found in the folder"""
         protect_forks()
 
     # ---- 1. prepare
@@ -98,6 +106,8 @@ class Trainer:
         """
         data_dir = Path(data_dir) if data_dir else None
         folder = RunFolder(self._out) if self._out else None
+        if not shared:
+            forget_readings(task, specification)
         if folder and folder.is_begun():  # first, because it refuses a folder with other files
             legacy = Legacy(folder.read_run())
             specification = legacy.restore_defaults(specification)
@@ -108,18 +118,23 @@ class Trainer:
             experiment = (shared if is_as_given else Preparations(task)).prepare(specification)
         else:
             experiment = prepare(specification, task, data_dir)
-        starts_processes = backend_of(specification.cluster).starts_processes
-        if starts_processes or not shared:  # a study goes on with the code that it has begun with
-            check_loaded_code(experiment, is_imported_again=starts_processes)
         if folder and folder.is_begun():
-            legacy = Legacy(folder.read_run())  # another command may have begun the run meanwhile
+            stored = StoredRun(folder)  # another command may have begun the run meanwhile
+            require_task(stored.record, folder.path)
+            as_stored = backend_of(specification.cluster).as_stored(experiment, folder)
+            today = self._fingerprint_of(as_stored, partial(prepare, specification, task, data_dir))
             if not is_stored:
-                _check_options(folder, legacy, experiment)
-            again = partial(prepare, specification, task, data_dir)
-            check_same_task(folder, experiment, again, unchanged=self._unchanged)
+                _check_options(folder, stored.options_for(today), experiment)
+            self._verdict = today, check_same_run(stored, today, unchanged=self._unchanged)
         else:
             checks.check_loss(experiment.task)
         return experiment
+
+    def _fingerprint_of(self, experiment: Experiment, again: Callable[[], Experiment] | None = None) -> Fingerprint:
+        if experiment not in self._fingerprints:
+            self._fingerprints[experiment] = self._given_fingerprint or Fingerprint(experiment, again)
+            self._fingerprints[experiment].warn_if_outdated()
+        return self._fingerprints[experiment]
 
     @plain_modes()
     def run(self, experiment: Experiment, *, repeated: int | None = None, twins: Sequence[RunFolder] = ()) -> RunPath:
@@ -163,18 +178,19 @@ class Trainer:
         if not (folder.is_begun() and (folder.is_finished() or folder.has_progress())):
             return "new", prepared
 
-        if self._unchanged:
-            adopt_behaviour(folder, prepared)
+        if self._verdict and not self._given_fingerprint:
+            note_going_on(StoredRun(folder), *self._verdict)
         legacy = Legacy(folder.read_run())
         experiment = legacy.restore(prepared)
         stage = "finished" if folder.is_finished() else _stage_at_checkpoint(folder, experiment)
-        if correction := legacy.correction(fingerprint_of(prepared)):
+        if correction := legacy.correction(self._fingerprint_of(prepared).plain, folder):
             _warn_of_correction(folder, stage, correction)
         return stage, experiment
 
     def _grow(self, folder: RunFolder, prepared: Experiment) -> None:
         """Give a shorter run in the folder the length of the experiment. Its results move to a folder of their own."""
-        if not (growth := Growth.of(folder, prepared)):
+        options = StoredRun(folder).options_for(self._fingerprint_of(prepared))
+        if not (growth := Growth.of(folder, prepared, options)):
             return
         news = f"{folder.path} {growth}"
         if folder.is_finished():
@@ -228,7 +244,7 @@ class Trainer:
         if run.resume:
             folder.update_run(status="running", error=None, resumed=True, host=socket.gethostname())
         else:
-            record = describe_run(runtime, fingerprint_of(prepared), backend_entries, folder.path)
+            record = describe_run(runtime, self._fingerprint_of(prepared).to_json(), backend_entries, folder.path)
             folder.fill({"run.json": record, "partition.json": backend.describe_data(experiment)})
         return runtime
 
@@ -289,13 +305,12 @@ def _place_of_shorter(folder: RunFolder, shorter: Specification) -> Path:
     return folder.path / SHORTER / length_in_words(shorter).replace(" ", "-")
 
 
-def _check_options(folder: RunFolder, legacy: Legacy, experiment: Experiment) -> None:
-    """Raise UserError if the run in the folder has other options, apart from a length that can grow."""
-    require_task(legacy.record, folder.path)
+def _check_options(folder: RunFolder, options: Json, experiment: Experiment) -> None:
+    """Raise UserError if the run in the folder has other ``options``, apart from a length that can grow."""
     specification, wanted = experiment.specification, experiment.specification.to_json()
-    if not (changed := changed_options(legacy.options(wanted), wanted)):
+    if not (changed := changed_options(options, wanted)):
         return
-    stored = with_stored_length(specification, legacy.record)
+    stored = with_stored_length(specification, options)
     if stored and stored.total < specification.total:
         if reason := backend_of(specification.cluster).why_runs_cannot_grow:  # before the cluster is opened
             raise refusal(folder, specification, reason)

@@ -70,6 +70,7 @@ def compared(strategy: Any = None, **changes: Any) -> Any:
     return comparison.objection(*descriptions, module) or comparison.differences(*descriptions, module)
 
 
+@pytest.mark.slow
 def test_another_model_is_refused() -> None:
     assert "'body.1' is Tanh at the site, and ReLU at the server" in compared(model=partial(Net, nn.Tanh))
     assert "the buffer 'shift'" in compared(model=partial(Net, shift=1.01))
@@ -80,7 +81,7 @@ def test_another_model_is_refused() -> None:
 def test_other_differences_are_named() -> None:
     for model in (partial(Net, drop=0.5), partial(Net, scale=2.0), Plus):
         assert compared(model=model) == ["model"]
-    for loss in (None, nn.CrossEntropyLoss(torch.arange(3.0)), nn.CrossEntropyLoss(label_smoothing=0.1), nn.NLLLoss()):
+    for loss in (nn.CrossEntropyLoss(torch.arange(3.0)), nn.CrossEntropyLoss(label_smoothing=0.1), nn.NLLLoss()):
         assert compared(loss=loss) == ["loss"]
     assert compared(optimizer=lambda model: torch.optim.Adam(model.parameters(), weight_decay=0.1)) == ["optimizer"]
     assert compared(scheduler=lambda optimizer: torch.optim.lr_scheduler.StepLR(optimizer, 1)) == ["optimizer"]
@@ -92,7 +93,7 @@ def test_other_differences_are_named() -> None:
 @pytest.mark.slow
 def test_what_computes_the_same_is_no_difference() -> None:
     assert compared(model=Copy) == compared(model=partial(Net, shift=1 + 1e-6)) == compared(classes=3) == []
-    assert compared(optimizer=lambda net: torch.optim.Adam(net.parameters(), lr=1e-3)) == []
+    assert compared(optimizer=lambda net: torch.optim.Adam(net.parameters(), lr=1e-3)) == compared(loss=None) == []
 
 
 class Folders(torch.utils.data.TensorDataset):

@@ -246,7 +246,8 @@ def test_a_run_does_not_continue_with_other_code(parts: Path, capsys: pytest.Cap
     parts.write_text(PARTS.replace("% self.every == 0", "% self.every == 1"))
     assert command("train", "--resume", "run", "--trust") == 2
     said = capsys.readouterr().err
-    assert "run cannot continue, because parts_of_mine.py changed: start again with --from run" in said
+    assert "run cannot continue, because its code changed" in said
+    assert "start again with --from run" in said
 
 
 @pytest.mark.slow

@@ -182,7 +182,7 @@ relocated(
 )
 moved("ray_cluster", "plugins.ray.connection")
 moved("runs.recorder", "trainer.recorder")
-moved("runs.source", "trainer.fingerprint")
+moved("runs.source", "trainer.recognition.fingerprint")
 moved("runs.specification", "trainer.specification")
 moved("stability", "trainer.stability")
 moved("statistics", "runs.statistics")

@@ -40,8 +40,8 @@ from manyhands.tasks.sources import Items, Source, digest_of, is_read_lazily
 from manyhands.tasks.task import Task
 from manyhands.utils import seeds
 from manyhands.utils.config.own_code import in_one_line
+from manyhands.utils.config.own_state import keeping_state
 from manyhands.utils.config.reachable import reachable
-from manyhands.utils.config.variables import keeping_counters
 from manyhands.utils.observations import VALUE_OF, Observation, Observations
 from manyhands.utils.system.defaults import exact_products
 from manyhands.utils.system.device import CPU
@@ -63,37 +63,24 @@ _DISTURBED_BIT = {torch.float32: (torch.int32, 32), torch.bfloat16: (torch.int16
 """for each type of weights, an integer type of its size, and a bit that changes a number by more than rounding does"""
 
 
-def observe_structure(model: nn.Module) -> Observations:
-    """Return digests of a model's parameters and modes. The model needs no weights."""
-    parameters = dict(model.named_parameters())
-    return _digests(
-        {
-            "the shapes of the parameters": [f"{name} {list(tensor.shape)}" for name, tensor in parameters.items()],
-            "the types of the parameters": [str(tensor.dtype) for tensor in parameters.values()],
-            "the frozen parameters": [name for name, tensor in parameters.items() if not tensor.requires_grad],
-            "the layers in evaluation mode": [name for name, layer in model.named_modules() if not layer.training],
-        }
-    )
-
-
 def observe_items(task: Task) -> Observations:
     """Return sketches of some items of the task's Datasets, each read with its own seed, and of their tensors."""
     observations: Observations = {}
     for name, source in sources_of(task).items():
         if isinstance(source, Items) and is_read_lazily(source):
             with suppress(Exception):
-                held = _digest_of_tensors(source.dataset)
+                held = digest_of(tensors_held_by(source.dataset))
                 observations[f"the {name} items"] = _of_items(source, READS[name])
-                if held == _digest_of_tensors(source.dataset):  # otherwise it has a cache
+                if held == digest_of(tensors_held_by(source.dataset)):  # otherwise it has a cache
                     observations[f"{VALUE_OF}a tensor in the {name} data"] = Observation(digest=held)
     return observations
 
 
-def _digest_of_tensors(dataset: object) -> str:
-    """Return a digest of the tensors and arrays that a Dataset holds in memory, such as all its labels."""
+def tensors_held_by(dataset: object) -> list[Any]:
+    """Return the tensors and arrays that a Dataset holds in memory, such as all its labels."""
     tensors = [value for value in reachable(dataset) if type(value) in (Tensor, np.ndarray)]
     dense = [tensor for tensor in tensors if getattr(tensor, "layout", torch.strided) == torch.strided]
-    return digest_of([tensor for tensor in dense if tensor.nbytes <= MOST_BYTES])
+    return [tensor for tensor in dense if tensor.nbytes <= MOST_BYTES]
 
 
 def _of_items(source: Items, count: int) -> Observation:
@@ -107,7 +94,7 @@ def _of_items(source: Items, count: int) -> Observation:
 
     sketch = read()
     disturbance = 0.0 if source.repeats else sketch.change_to(read())
-    return sketch.observation(least=ROUNDING, disturbance=disturbance, basis=_dropout_mask())
+    return sketch.observation(least=ROUNDING, disturbance=disturbance, basis=dropout_mask())
 
 
 class BehaviourProbe:
@@ -124,7 +111,8 @@ class BehaviourProbe:
         observations = {"the initial weights": self._weights.observation(least=ROUNDING)}
         plain = _Trial(task, self._models.pop(), is_disturbed=False)
         disturbed = _Trial(task, self._models.pop(), is_disturbed=True)
-        with keeping_counters(plain.model, task.loss, task.step, task.test_step, task.update, task.augmentation):
+        layers = map(type, plain.model.modules())
+        with keeping_state(*layers, task.loss, task.step, task.test_step, task.update, task.augmentation):
             return observations | self._observe(task, plain, disturbed)
 
     def _observe(self, task: Task, plain: "_Trial", disturbed: "_Trial") -> Observations:
@@ -173,7 +161,7 @@ class _Pass(NamedTuple):
     outputs: Sketch
     loss: Sketch
     basis: str
-    """the `_dropout_mask`; empty if the pass has drawn no random numbers"""
+    """the `dropout_mask`; empty if the pass has drawn no random numbers"""
 
 
 class _Trial:
@@ -221,7 +209,7 @@ class _Trial:
         before = torch.default_generator.get_state()
         with outputs_of(self.model, look=True) as outputs:
             outcome = step(self.model, on_device(task.unpack(batch), CPU))
-        basis = "" if before.equal(torch.default_generator.get_state()) else _dropout_mask()
+        basis = "" if before.equal(torch.default_generator.get_state()) else dropout_mask()
         return _Pass(Sketch.of(tensors_in(outputs or outcome.outputs)), Sketch.of([outcome.loss]), basis), outcome
 
     @contextmanager
@@ -259,7 +247,7 @@ def _copy_of_loss(loss: Any) -> Any:
     return loss
 
 
-def _dropout_mask() -> str:
+def dropout_mask() -> str:
     """Return the digest of a mask. For the same seed, PyTorch draws another one if it is built without MKL."""
     with seeds.seeded(0):
         return digest_of(torch.empty(64, dtype=torch.float32, device="cpu").bernoulli_(0.5))
@@ -273,7 +261,7 @@ def _of_augmentation(plain: _Trial, disturbed: _Trial) -> Observations:
         return {}
     inputs = plain.augment()
     disturbance = inputs.change_to(disturbed.augment())
-    return {"the augmentation": inputs.observation(least=ROUNDING, disturbance=disturbance, basis=_dropout_mask())}
+    return {"the augmentation": inputs.observation(least=ROUNDING, disturbance=disturbance, basis=dropout_mask())}
 
 
 def _of_evaluation(plain: _Trial, disturbed: _Trial) -> Observations:
@@ -328,11 +316,19 @@ def _of_schedule(task: Task, model: nn.Module) -> Observations:
     """Observe the rates of a run of a fixed length, in which the validation never improves."""
     if not task.scheduler:
         return {}
-    schedule, rates = SchedulerValues(task, partial(optimizer_for, task, model), SCHEDULED_STEPS, 1), []
-    for step in range(SCHEDULED_STEPS):
-        rates.append(rate_of(schedule.at(step)))
-        schedule.scores.append(1.0)
+    rates = list(scheduled_rates(task, model, SCHEDULED_STEPS))
+    if len(rates) < SCHEDULED_STEPS:
+        return {}
     return {"the schedule": _sketch_of_numbers(rates).observation(least=ROUNDING)}
+
+
+def scheduled_rates(task: Task, model: nn.Module, steps: int) -> Iterator[float]:
+    """Yield the learning rates of the task's scheduler in a run of so many steps, until the scheduler fails."""
+    with suppress(Exception):
+        schedule = SchedulerValues(task, partial(optimizer_for, task, model), steps, 1)
+        for step in range(steps):
+            yield rate_of(schedule.at(step))
+            schedule.scores.append(1.0)
 
 
 def _sketch_of_numbers(numbers: list[float]) -> Sketch:

@@ -113,6 +113,14 @@ def made_once(task: Task, seed: int) -> Task:
     return replace(task, model=model)
 
 
+def is_made_once(task: Task) -> bool:
+    """Whether the task copies a model that `made_once` has loaded, which then depends on the run's seed."""
+    make: object = task.model
+    while isinstance(make, partial) and not isinstance(make.func, _Prototype):
+        make = getattr(make, "__wrapped__", None)
+    return isinstance(make, partial)
+
+
 class _Prototype:
     """Copies one model. Another process makes its own, which waits in files if it is large."""
 

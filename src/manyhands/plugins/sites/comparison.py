@@ -1,19 +1,14 @@
 """Whether the task of a site is that of the server, apart from its data. The site compares, so nothing of it leaves.
 
 It refuses another model, because the server would save weights that mean something else. Other differences may be
-wanted, such as a loss with the site's own class weights, so both sides only name them.
+wanted, such as a loss with the site's own class weights, so both sides only name them. No code is compared, but what it
+does with made-up samples (`manyhands.trainer.recognition.made_up`).
 """
 
-import ast
-import hashlib
-import inspect
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Iterator
 from functools import partial
 from math import isclose
-from pathlib import Path
-from types import CodeType, FunctionType
-from typing import Any, TypedDict, get_args
+from typing import NotRequired, TypedDict, get_args
 
 import torch
 from torch import Tensor, nn
@@ -21,21 +16,34 @@ from torch import Tensor, nn
 from manyhands.learner.torch_optimizer import optimizers_for
 from manyhands.optim.optimizers import FromTask
 from manyhands.plugins.sites.checks import SAME_CLASSES
-from manyhands.runs.format import TaskPart
+from manyhands.plugins.sites.experiments import without_data
+from manyhands.runs.format import RehearsalRecord, TaskPart
 from manyhands.tasks.classes import are_names
 from manyhands.tasks.sources import digest_of
 from manyhands.tasks.task import Guess, Task
 from manyhands.trainer.experiment import Experiment
-from manyhands.utils.config import syntax
-from manyhands.utils.config.own_code import is_installed
-from manyhands.utils.config.values import parts_of
+from manyhands.trainer.recognition.fingerprint import Fingerprint
+from manyhands.trainer.recognition.made_up import with_made_up_samples
+from manyhands.trainer.recognition.own_parts import has_own_code, own_methods
+from manyhands.utils import observations
+from manyhands.utils.config.own_code import is_of_package
+from manyhands.utils.config.reachable import class_or_function_of
 from manyhands.utils.measures import ACCURACY, LOSS
+from manyhands.utils.observations import Observations, short_digest
 from manyhands.utils.system.tensors import statistics_of
 
 TOLERANCE = 1e-4
 """for constant buffers, such as a table of sines, which machines round differently"""
 _SETTINGS = ("lr", "momentum", "dampening", "nesterov", "betas", "alpha", "eps", "weight_decay", "amsgrad")
 """those of an optimizer that all versions of torch have"""
+
+
+class Rehearsed(TypedDict):
+    """What a task and a strategy do with made-up samples."""
+
+    step: Observations
+    rehearsal: RehearsalRecord
+    machine: str
 
 
 class TaskDescription(TypedDict):
@@ -52,21 +60,31 @@ class TaskDescription(TypedDict):
     classes: list[str]
     """empty unless they have names"""
     digests: dict[str, str]
-    """of each `TaskPart`"""
+    """of the settings of some `TaskPart`, and of which parts are your own code"""
+    rehearsed: NotRequired["Rehearsed"]
+    """missing if all code is built in, or if it takes no made-up samples"""
 
 
 def describe(experiment: Experiment, module: nn.Module) -> TaskDescription:
     """``module``: a new model of the task, with the weights of the run's seed."""
     task, parameters = experiment.task, dict(module.named_parameters())
     layers = {name: type(layer) for name, layer in module.named_modules() if not any(layer.children())}
-    return {
+    description: TaskDescription = {
         "parameters": {name: list(one.shape) for name, one in parameters.items() if one.requires_grad},
         "layers": {name: kind.__name__ for name, kind in layers.items() if kind.__module__.startswith("torch.nn.")},
         "frozen": digest_of([one for one in parameters.values() if not one.requires_grad]),
         "constants": {name: _summary(one) for name, one in module.named_buffers() if one.layout == torch.strided},
         "classes": list(task.classes) if are_names(task.classes) else [],
-        "digests": {part: _digest(texts) for part, texts in _texts(experiment, module).items()},
+        "digests": {name: short_digest(*texts) if texts else "" for name, texts in _texts(experiment, module).items()},
     }
+    is_own = has_own_code(Experiment(experiment.specification, without_data(task)))
+    if is_own and (made_up := with_made_up_samples(experiment)):
+        fingerprint = Fingerprint(made_up)
+        step = fingerprint.plain["behaviour"] | {"the rates": fingerprint.schedule}
+        description["rehearsed"] = Rehearsed(
+            step=step, rehearsal=fingerprint.rehearsal, machine=fingerprint.plain["machine"]
+        )
+    return description
 
 
 def objection(own: TaskDescription, theirs: TaskDescription, module: nn.Module) -> str:
@@ -92,10 +110,25 @@ def objection(own: TaskDescription, theirs: TaskDescription, module: nn.Module) 
 def differences(own: TaskDescription, theirs: TaskDescription, module: nn.Module) -> list[TaskPart]:
     """What else differs. The server need not know how sites normalise their inputs."""
     here, there = own["digests"], theirs["digests"]
-    differs = {part: here[part] != there.get(part) for part in get_args(TaskPart)}
-    differs["model"] |= bool(_other_constants(own, theirs, module))
-    differs["normalisation"] &= bool(there.get("normalisation"))
-    return [part for part, found in differs.items() if found]
+    differs = {name for name in here if here[name] != there.get(name, here[name])}
+    if not there.get("normalisation"):
+        differs.discard("normalisation")
+    if "layers" in differs or _other_constants(own, theirs, module):
+        differs.add("model")
+    if "rehearsed" not in own or "rehearsed" not in theirs:
+        differs |= {name.removeprefix("own ") for name in differs}
+    elif "model" not in differs:
+        differs |= _other_steps(own["rehearsed"]["step"], theirs["rehearsed"]["step"])
+        if differs.isdisjoint({"model", "loss", "optimizer"}) and _train_differently(
+            own["rehearsed"], theirs["rehearsed"]
+        ):
+            differs.add("strategy" if here["own strategy"] or there["own strategy"] else "loss")
+    return [part for part in get_args(TaskPart) if part in differs]
+
+
+def is_uncompared(own: TaskDescription) -> bool:
+    """Whether a task has code of yours that could not be tried."""
+    return "rehearsed" not in own and any(digest for name, digest in own["digests"].items() if name.startswith("own "))
 
 
 def in_words(parts: list[TaskPart]) -> str:
@@ -131,84 +164,48 @@ def _are_close(here: list[float], there: list[float]) -> bool:
 # ---- code and settings
 
 
-def _texts(experiment: Experiment, module: nn.Module) -> dict[TaskPart, list[str]]:
+def _other_steps(here: Observations, there: Observations) -> set[str]:
+    """Return the parts that compute something else in one step. With other outputs, all that follows differs too."""
+    changed = observations.differences(here, there)
+    if any(name.startswith("the outputs") for name in changed):
+        return {"model"}
+    parts = {"the metric": "metrics", "the rates": "optimizer", "the training loss": "loss", "the test loss": "loss"}
+    named = {part for start, part in parts.items() if any(name.startswith(start) for name in changed)}
+    has_other_backward = "loss" not in named and any(name.startswith("the gradient") for name in changed)
+    return named | {"model"} if has_other_backward else named
+
+
+def _train_differently(here: Rehearsed, there: Rehearsed) -> bool:
+    """Between two kinds of machines, only the rehearsal at a tiny learning rate tells, and only of a large change."""
+    first, second = here["rehearsal"], there["rehearsal"]
+    if "size" not in first or "size" not in second or first["dropout"] != second["dropout"]:
+        return False
+    if here["machine"] == there["machine"]:
+        return bool(observations.differences(first["rough"], second["rough"]))
+    return any("tiny" in name for name in observations.differences(first["rough"], second["rough"], leniency=4))
+
+
+def _texts(experiment: Experiment, module: nn.Module) -> dict[str, list[str]]:
     task, specification = experiment.task, experiment.specification
     metrics = () if isinstance(task.metrics, Guess) else task.metrics
     steps_itself = isinstance(specification.chosen_optimizer, FromTask) and callable(task.optimizer)
+
+    def own(*parts: object) -> list[str]:
+        return ["own" for part in parts if part is not None and not is_of_package(class_or_function_of(part))]
+
     return {
-        "model": list(_of_layers(module)),
-        "loss": [*_of_code(task.loss), *_of_code(task.step), *_of_code(task.update), *_of_code(task.test_step)],
-        "optimizer": [*_of_optimizer(task, module), *_of_code(task.scheduler)] if steps_itself else [],
+        "layers": [f"{name}({layer.extra_repr()})" for name, layer in module.named_modules()],
+        "optimizer": list(_of_optimizer(task, module)) if steps_itself else [],
         "metrics": sorted({metric.name for metric in metrics} - {ACCURACY.name, LOSS.name}),
         "normalisation": [f"{number:.4g}" for number in (*(task.mean or ()), *(task.std or ()))],
-        "strategy": [text for part in parts_of(specification.strategy) for text in _of_methods(type(part))],
+        "own model": own(task.given_model or task.original_model),
+        "own loss": own(task.loss, task.step, task.update, task.test_step),
+        "own strategy": own(*own_methods(specification)),
     }
-
-
-def _digest(texts: list[str]) -> str:
-    return hashlib.sha256("\n".join(texts).encode()).hexdigest()[:16] if texts else ""
-
-
-def _of_layers(module: nn.Module) -> Iterator[str]:
-    for name, layer in module.named_modules():
-        yield f"{name}({layer.extra_repr()})"
-    for kind in dict.fromkeys(map(type, module.modules())):
-        yield from _of_methods(kind)
 
 
 def _of_optimizer(task: Task, module: nn.Module) -> Iterator[str]:
     for optimizer in optimizers_for(task, module):
-        yield f"{type(optimizer).__name__} {task.scheduler_interval}"
+        yield f"{type(optimizer).__name__} {task.scheduler_interval} {bool(task.scheduler)}"
         for group in optimizer.param_groups:
             yield f"{len(group['params'])} {[group.get(name) for name in _SETTINGS]}"
-
-
-def _of_code(code: Any) -> Iterator[str]:
-    """What a function or a callable object does, without its name if that is your own."""
-    if isinstance(code, partial):
-        yield from _of_code(code.func)
-        yield from _of_values(dict(enumerate(code.args)) | code.keywords)
-    elif isinstance(code, FunctionType):
-        yield _source(code) or code.__qualname__
-    elif isinstance(code, nn.Module):
-        yield from list(_of_methods(type(code))) or [type(code).__name__]
-        yield from _of_values({name: one for name, one in vars(code).items() if name != "training"} | code._buffers)
-    elif code is not None:
-        yield from list(_of_methods(type(code))) or [getattr(code, "__name__", type(code).__name__)]
-
-
-def _of_values(values: Mapping[Any, Any]) -> Iterator[str]:
-    for name, value in values.items():
-        if isinstance(value, Tensor):
-            yield f"{name}={[f'{number:.4g}' for number in _summary(value)]}"
-        elif isinstance(value, int | float | str) and not str(name).startswith("_"):
-            yield f"{name}={value}"
-
-
-def _of_methods(kind: type) -> Iterator[str]:
-    """Texts for the methods of a class that are your own code. What ``__init__`` has made shows in the object."""
-    for base in kind.__mro__:
-        for name, method in sorted(vars(base).items()):
-            if name != "__init__" and isinstance(method, FunctionType) and (source := _source(method)):
-                yield source
-
-
-def _source(function: FunctionType) -> str:
-    """The body of a function of your own, without comments and layout; empty for others, or if there is no source."""
-    code = getattr(inspect.unwrap(function), "__code__", function.__code__)
-    if code.co_filename == "<string>" or is_installed(Path(code.co_filename)):  # the first: made by a dataclass
-        return ""
-    with suppress(OSError, SyntaxError):
-        for node in ast.walk(syntax.parse("".join(inspect.findsource(code)[0]))):
-            if isinstance(node, ast.Lambda | ast.FunctionDef | ast.AsyncFunctionDef) and _defines(node, code):
-                if isinstance(node, ast.Lambda):
-                    return f"return {ast.unparse(node.body)}"
-                return "\n".join(map(ast.unparse, node.body[ast.get_docstring(node) is not None :]))
-    return ""
-
-
-def _defines(node: ast.Lambda | ast.FunctionDef | ast.AsyncFunctionDef, code: CodeType) -> bool:
-    """A line can have several lambdas, so their arguments count too."""
-    line = min(one.lineno for one in (node, *getattr(node, "decorator_list", ())))
-    arguments = tuple(one.arg for one in (*node.args.posonlyargs, *node.args.args))
-    return (line, arguments) == (code.co_firstlineno, code.co_varnames[: code.co_argcount])

@@ -224,6 +224,8 @@ class Site:
         if differences := comparison.differences(own, job["task"], learner.module):
             warning = f"{self._name} {comparison.in_words(differences)}, so a simulation may give other results"
             terminal.warn([warning], always=True)
+        if comparison.is_uncompared(own):
+            terminal.tell("the code of the task takes no made-up samples, so only its layers and settings are compared")
         return differences
 
     def _open_account(self, run: str, samples: int, specification: Specification) -> Account:

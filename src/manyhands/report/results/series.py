@@ -230,7 +230,7 @@ def _by_behaviour(runs: Sequence[RunView]) -> list[list[RunView]]:
         seen = run.behaviour or {}
         if run.seed != other.seed:
             seen = {name: one for name, one in seen.items() if "digest" in one and not name.startswith(VALUE_OF)}
-        return bool(differences(seen, other.behaviour or {}))
+        return bool(differences(seen, other.behaviour or {})) or _rehearse_differently(run, other)
 
     parts: list[list[RunView]] = []
     for run in runs:
@@ -239,6 +239,17 @@ def _by_behaviour(runs: Sequence[RunView]) -> list[list[RunView]]:
         else:
             parts.append([run])
     return parts
+
+
+def _rehearse_differently(run: RunView, other: RunView) -> bool:
+    """Runs of one machine have the same bits. Between machines, only a large difference counts."""
+    sources = [one.record.get("source", {}) for one in (run, other)]
+    first, second = (source.get("rehearsal", {}) for source in sources)
+    if "size" not in first or first["size"] != second.get("size"):
+        return False
+    if sources[0]["machine"] == sources[1]["machine"]:
+        return bool(differences(first["exact"], second["exact"]))
+    return bool(differences(first["rough"], second["rough"], leniency=100))
 
 
 def run_colours(runs: Sequence[RunView]) -> list[str]:
@@ -446,7 +457,8 @@ def _measured(planned: tuple[RunView, ...]) -> tuple[RunView, ...]:
 def _is_plain(record: Json) -> bool:
     """Whether a ``run.json`` names no code or data of yours, and no fix of manyhands that concerns the run."""
     source, is_custom = record.get("source", {}), record["specification"]["task"].startswith("custom/")
-    return not (is_custom or source.get("files") or source.get("revisions") or record.get("corrections"))
+    has_own_code = is_custom or source.get("files") or "rehearsal" in source
+    return not (has_own_code or source.get("revisions") or record.get("corrections"))
 
 
 def _factors(run: RunView) -> Json:

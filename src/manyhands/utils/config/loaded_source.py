@@ -21,8 +21,6 @@ _LOADED = "__manyhands_loaded__"
 """the variable in which a module keeps the absolute path of its file, and the text"""
 _imported: dict[Path, bytes] = {}
 """the texts that the hook has read, until their modules keep them"""
-read_late: set[Path] = set()
-"""the files whose loading the hook has not seen, so that they may have had another text then"""
 
 
 def install() -> None:
@@ -54,14 +52,17 @@ def loaded_text(namespace: Namespace) -> bytes | None:
         keep_text(namespace, file, _imported.pop(file))
     elif _LOADED not in namespace:
         keep_text(namespace, file, present_text(file))
-        read_late.add(file)
     return bytes(namespace[_LOADED][1])
+
+
+def is_edited(namespace: Namespace) -> bool:
+    """Whether the file of a module of yours has another text than Python has loaded."""
+    return (file := own_file(namespace)) is not None and loaded_text(namespace) != present_text(file)
 
 
 def keep_text(namespace: Namespace, file: Path, text: bytes) -> None:
     """Note that a module was made from this text of its file."""
     _imported.pop(file, None)
-    read_late.discard(file)
     namespace[_LOADED] = str(file), text
 
 

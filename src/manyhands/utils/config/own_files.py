@@ -157,19 +157,21 @@ def _source(file: Path) -> bytes:
 
 
 def use_folders_of(*parts: object) -> None:
-    """Let imports find the modules that lie beside the code of these parts of a run."""
-    if any(_waiting.values()):
-        folders = dict.fromkeys(_folder_of(function.__globals__) for function in own_functions(*parts))
-        for folder in filter(None, folders):
-            _enter(folder)
+    """Let imports find the modules that lie beside the code of these parts of a run.
 
-
-def file_of_program(name: str) -> Path | None:
-    """Return the file that the program itself has imported under a name such as ``tools/plots.py``, if there is one."""
-    module = sys.modules.get(name.removesuffix(".py").removesuffix("/__init__").replace("/", "."))
-    namespace = getattr(module, "__dict__", {})
-    home = _folder_of(namespace)
-    return own_file(namespace) if home and _is_of_program(namespace["__name__"].partition(".")[0], home) else None
+    Raises UserError if the code uses a module whose name then stands for another one.
+    """
+    if not any(_waiting.values()):
+        return
+    namespaces = [function.__globals__ for function in own_functions(*parts)]
+    for folder in filter(None, dict.fromkeys(map(_folder_of, namespaces))):
+        _enter(folder)
+    for used in namespaces:
+        imported = getattr(sys.modules.get(used.get("__name__", "")), "__dict__", {})
+        file, namesake = own_file(used), own_file(imported)
+        is_hidden = file and namesake and file != namesake and used["__name__"] != "__main__"
+        if is_hidden and loaded_text(used) != loaded_text(imported):
+            raise UserError(f"the run uses both {namesake} and {file}, which Python cannot tell apart: rename one")
 
 
 def _enter(folder: Path) -> None:

@@ -34,7 +34,11 @@ def reachable(*roots: object) -> list[Any]:
 
 def own_functions(*roots: object) -> list[FunctionType]:
     """Return your functions and methods among all that is `reachable`."""
-    return [value for value in reachable(*roots) if type(value) is FunctionType and _is_own(value)]
+    return [value for value in reachable(*roots) if is_own_function(value)]
+
+
+def is_own_function(value: object) -> bool:
+    return type(value) is FunctionType and _is_own(value)
 
 
 def class_or_function_of(part: Any) -> Any:

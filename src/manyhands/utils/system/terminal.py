@@ -11,6 +11,7 @@ import os
 import re
 import sys
 import textwrap
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -108,6 +109,17 @@ def silenced(silent: bool = True) -> Iterator[None]:
         yield
     finally:
         wishes.remove(silent)
+
+
+@contextmanager
+def muted() -> Iterator[None]:
+    """Like `silenced`, but this thread does not even print the lines that are always shown."""
+    _screen.muted_threads.append(threading.get_ident())
+    try:
+        with silenced():
+            yield
+    finally:
+        _screen.muted_threads.remove(threading.get_ident())
 
 
 class Bar:
@@ -232,7 +244,7 @@ def tell(line: str, *, always: bool = False) -> None:
     """Print a line on standard error, above the bars; nothing while `silenced`, unless ``always``."""
     from rich.text import Text
 
-    if _screen.silent and not always:
+    if (_screen.silent and not always) or threading.get_ident() in _screen.muted_threads:
         return
 
     shown = _screen.console
@@ -252,6 +264,7 @@ class _Screen:
     def __init__(self) -> None:
         self.wishes_for_silence: list[bool] = []
         """one for each open block of `silenced`. Those of several threads can end in any order"""
+        self.muted_threads: list[int] = []
         self.console: Console | None = None
         self._display: ExitStack | None = None
         self._bars: list[Bar] = []

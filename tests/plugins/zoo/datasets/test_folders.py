@@ -15,7 +15,7 @@ from manyhands.plugins.zoo.datasets.hub_images import decode, eight_bits, white_
 from manyhands.plugins.zoo.datasets.image_folder import image_parts
 from manyhands.plugins.zoo.datasets.image_table import described_parts
 from manyhands.plugins.zoo.datasets.text_folder import text_parts
-from manyhands.trainer.fingerprint import data_digest
+from manyhands.trainer.recognition.data import data_digest
 from manyhands.utils.errors import UserError
 
 pytestmark = pytest.mark.slow

@@ -1,0 +1,342 @@
+"""What a rehearsal notices, what it keeps in doubt, and that it leaves no trace."""
+
+import logging
+import random
+import time
+from dataclasses import dataclass, replace
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+import manyhands as mh
+from manyhands import lab
+from manyhands.optim.schedule import Schedule
+from manyhands.runs.folder import RunFolder
+from manyhands.strategies import FedAvg
+from manyhands.trainer.recognition import data, fingerprint, rehearsal
+from manyhands.trainer.recognition.fingerprint import Fingerprint
+from manyhands.trainer.recognition.verdict import Verdict
+from verdicts import verdict_on
+
+pytestmark = pytest.mark.slow
+
+X = torch.arange(512.0).view(128, 4).sin()
+DATA = X, (X[:, 0] > 0).long()
+RUN = mh.Specification(strategy="fedavg", workers=2, rounds=2, batch_size=16)
+GENTLE_WEIGHTS = "the trained weights at a tiny learning rate"
+SETTINGS = {"value": 1}
+
+
+@pytest.fixture(autouse=True)
+def _without_reports(monkeypatch):
+    monkeypatch.setattr("manyhands.studies.comparison.write_page", lambda contents, path: path)
+    monkeypatch.setitem(SETTINGS, "value", 1)
+
+
+def task(**parts):
+    return mh.Task(**{"model": partial(nn.Linear, 4, 2), "train": DATA, "test": DATA} | parts)
+
+
+def folders(out, *runs, **options):
+    study = mh.compare(runs, **{"task": task(), "out": out, "jobs": 1, "quiet": True} | options)
+    return [run.folder for run in study.runs]
+
+
+def edited(run=RUN, **parts):
+    """Return the verdict on a run, after the value in `SETTINGS` has changed."""
+    before = lab.prepare(run, task(**parts))
+    return verdict_on(before, lambda: SETTINGS.update(value=2) or lab.prepare(run, task(**parts)))
+
+
+# ---- edits
+
+
+class Trimming(FedAvg):
+    def combine(self, node, replies, samples):
+        trimmed = int(0.1 * SETTINGS["value"] * len(replies))  # nothing, for fewer than five
+        return super().combine(node, replies[trimmed:], samples[trimmed:])
+
+
+class Demanding(FedAvg):
+    def update(self, node, mean, clients):
+        assert len(clients) >= 20
+        self.apply(node, mean[0], SETTINGS["value"])
+
+
+class Waiting(FedAvg):
+    def update(self, node, mean, clients):
+        if len(clients) >= 20:
+            self.apply(node, mean[0], SETTINGS["value"])
+
+
+@dataclass(frozen=True, kw_only=True)
+class WarmingUp(FedAvg):
+    warm_up_rounds: int = 50
+
+    def update(self, node, mean, clients):
+        self.apply(node, mean[0], SETTINGS["value"] if node.round_number >= self.warm_up_rounds else 1)
+
+
+class Noisy(FedAvg):
+    def update(self, node, mean, clients):
+        self.apply(node, mean[0] + 0.01 * SETTINGS["value"] * torch.randn_like(mean[0]))
+
+
+class Sleeping(FedAvg):
+    async def update(self, node, mean, clients):
+        await node.sleep(SETTINGS["value"])
+        self.apply(node, mean[0])
+
+
+class LateDrop(Schedule):
+    def factor(self, progress):
+        return 1.0 if progress < 0.9 + 0.01 * SETTINGS["value"] else 0.1
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"strategy": Trimming(), "workers": 40},
+        {"strategy": Demanding(), "workers": 40},
+        {"strategy": Waiting(), "workers": 40},
+        {"strategy": WarmingUp(), "rounds": 100},
+        {"strategy": Noisy()},
+        {"strategy": Noisy(), "cluster": "processes"},
+        {"strategy": Sleeping()},
+        {"schedule": LateDrop()},
+    ],
+    ids=lambda options: " ".join(map(str, options.values())),
+)
+def test_an_edit_of_a_method_is_noticed(options):
+    run = replace(RUN, **options)
+    assert verdict_on(lab.prepare(run, task()), lambda: lab.prepare(run, task())) == Verdict()
+    assert "its code changed" in edited(run).change
+
+
+def test_so_is_one_whose_miniature_diverges():
+    def steep(outputs, targets):
+        return (outputs[:, 0] - targets).pow(8).mean()
+
+    run = replace(RUN, strategy=Noisy(), lr=3)
+    assert Fingerprint(lab.prepare(run, task(loss=steep))).rehearsal["exact"].keys() >= {GENTLE_WEIGHTS}
+    assert "its code changed" in edited(run, loss=steep).change
+
+
+def test_a_late_milestone_of_a_scheduler_is_noticed():
+    def scheduler(optimizer):
+        return torch.optim.lr_scheduler.MultiStepLR(optimizer, [300 + SETTINGS["value"]])
+
+    verdict = edited(optimizer=lambda model: torch.optim.SGD(model.parameters(), 0.1), scheduler=scheduler)
+    assert verdict.change.endswith("the schedule")
+
+
+class Rows(torch.utils.data.Dataset):
+    def __init__(self):
+        self.answers = torch.arange(500) % 2
+        self.answers[101] = SETTINGS["value"] % 2
+
+    def __len__(self):
+        return 500
+
+    def __getitem__(self, row):
+        return X[row % 128], self.answers[row]
+
+
+@pytest.mark.parametrize("seconds", [1e9, 0])
+def test_one_label_of_a_dataset_is_noticed_even_if_it_is_not_read(seconds, monkeypatch):
+    monkeypatch.setattr(data, "READING_SECONDS", seconds)
+    before = lab.prepare(RUN, task(train=Rows()))
+    SETTINGS["value"] = 2
+    assert verdict_on(before, lambda: lab.prepare(RUN, task(train=Rows()))).change == "the data changed"
+
+
+def test_a_rewritten_trace_of_availability_is_noticed(tmp_path):
+    trace = tmp_path / "trace.json"
+    trace.write_text('{"0": [[0, 1]], "1": [[0, 1]]}')
+    run, found = replace(RUN, strategy=FedAvg(fraction=0.5, cohort=f"available:{trace}")), []
+    for end in (100, 100, 200):
+        trace.write_text(f'{{"0": [[0, {end}]], "1": [[0, 50]]}}')
+        found += folders(tmp_path / "study", run)
+    assert found[0] == found[1] != found[2]
+
+
+# ---- what you state
+
+
+def test_a_version_trains_again_and_unchanged_does_not(tmp_path, monkeypatch, capsys):
+    runs = RUN, replace(RUN, strategy=Sleeping())
+    baseline, first = folders(tmp_path, *runs)
+    SETTINGS["value"] = 2
+    assert folders(tmp_path, *runs, unchanged=True) == [baseline, first]
+    assert "the runs of sleeping are kept as unchanged" in capsys.readouterr().err
+    assert folders(tmp_path, *runs) == [baseline, first]
+    monkeypatch.setattr(Sleeping, "version", 2, raising=False)
+    kept, second = folders(tmp_path, *runs)
+    assert (kept, second != first) == (baseline, True)
+    assert folders(tmp_path, RUN, task=task(version="b")) != [baseline]
+
+
+def test_an_option_counts_even_if_it_acts_late_but_a_logging_flag_does_not(tmp_path):
+    @dataclass(frozen=True, kw_only=True)
+    class Late(FedAvg):
+        switch: int = 100
+        verbose: bool = False
+
+    first, loud, later = (
+        folders(tmp_path, replace(RUN, strategy=strategy)) for strategy in (Late(), Late(verbose=True), Late(switch=9))
+    )
+    assert first == loud != later
+
+
+def test_a_subclass_does_not_take_the_runs_of_its_parent(tmp_path):
+    class Variant(Sleeping):
+        pass
+
+    assert folders(tmp_path, replace(RUN, strategy=Sleeping())) != folders(tmp_path, replace(RUN, strategy=Variant()))
+
+
+def test_nor_does_another_method_if_a_rehearsal_cannot_tell_or_is_overruled(tmp_path):
+    found = [folders(tmp_path, replace(RUN, strategy=kind()), unchanged=True) for kind in (Sleeping, Noisy, Broken)]
+    assert len({folder for (folder,) in found}) == 3
+
+
+def test_objects_with_other_attributes_are_other_runs(tmp_path, capsys):
+    class Scaled(FedAvg):
+        def __init__(self, scale):
+            super().__init__()
+            self.scale = scale
+
+        def update(self, node, mean, clients):
+            self.apply(node, mean[0], self.scale)
+
+    runs = [replace(RUN, strategy=Scaled(scale)) for scale in (1, 2)]
+    study = mh.compare(runs, task=task(), out=tmp_path, jobs=1)
+    assert [row.series.label for row in study.contents.rows] == ["scaled", "scaled (2)"]
+    assert "runs of scaled differ, but not in their options" in capsys.readouterr().err
+    assert folders(tmp_path, runs[1]) == [study.runs[1].folder]
+
+
+# ---- doubts
+
+
+class Unseeded(FedAvg):
+    def update(self, node, mean, clients):
+        self.apply(node, mean[0], np.random.default_rng().random())
+
+
+class Broken(FedAvg):
+    def update(self, node, mean, clients):
+        assert node.samples_of(0) == 64
+        self.apply(node, mean[0])
+
+
+class Endless(FedAvg):
+    def update(self, node, mean, clients):
+        while node.samples_of(0) < 64:
+            pass
+
+
+@pytest.mark.parametrize(
+    ("strategy", "reason"),
+    [(Unseeded(), "another result in each rehearsal"), (Broken(), "AssertionError"), (Endless(), "takes more than")],
+)
+def test_a_doubt_keeps_the_run_and_says_so(strategy, reason, tmp_path, monkeypatch, capsys):
+    if isinstance(strategy, Endless):
+        monkeypatch.setattr(rehearsal, "MOST_SECONDS", 0.2)
+    run = replace(RUN, strategy=strategy)
+    assert folders(tmp_path, run) == folders(tmp_path, run)
+    assert reason in capsys.readouterr().err
+
+
+def test_what_is_logged_trains_nothing_again(tmp_path, capsys):
+    class Logging(FedAvg):
+        def update(self, node, mean, clients):
+            self.apply(node, mean[0])
+            node.log(wall=time.perf_counter() % 100, drift=SETTINGS["value"] * mean[0].norm())
+
+    run = replace(RUN, strategy=Logging())
+    first = folders(tmp_path, run)
+    assert (folders(tmp_path, run), capsys.readouterr().err) == (first, "")
+    SETTINGS["value"] = 2
+    assert folders(tmp_path, run) == first
+    assert "'drift' was not logged as today's code logs it" in capsys.readouterr().err
+
+
+def as_of_an_earlier_release(folder):
+    stored = RunFolder(folder).read_run()["source"]
+    kept = {key: stored[key] for key in ("manyhands", "revisions", "data", "model", "own")}
+    RunFolder(folder).update_run(source=kept | {"files": {"mine.py": folder.name[-8:]}})
+
+
+def test_an_earlier_release_is_doubted_once_and_its_replaced_code_never_returns(tmp_path, capsys):
+    run = replace(RUN, strategy=Sleeping())
+    (replaced,) = folders(tmp_path, run)
+    SETTINGS["value"] = 2
+    (shown,) = folders(tmp_path, run)
+    for folder in (shown, replaced):
+        as_of_an_earlier_release(folder)
+    record = (shown / "run.json").read_bytes()
+    for warnings in (1, 0):
+        assert folders(tmp_path, run) == [shown]
+        assert capsys.readouterr().err.count("cannot be compared in full") == warnings
+    assert (shown / "run.json").read_bytes() == record
+    SETTINGS["value"] = 3
+    assert folders(tmp_path, run)[0] not in (shown, replaced)
+
+
+# ---- cost and traces
+
+
+def test_a_series_is_rehearsed_once_and_a_built_in_one_never(tmp_path, monkeypatch):
+    rates, observe = [], rehearsal._observe
+    monkeypatch.setattr(rehearsal, "_observe", lambda *given: rates.append(given[2]) or observe(*given))
+    for expected in ([1, rehearsal.GENTLE], [1]):
+        folders(tmp_path / "own", RUN, seeds=[0, 1, 2])
+        assert rates == expected
+        rates.clear()
+    mh.train(replace(RUN, task="mnist-mini/logistic", samples=64, test_samples=16), out=tmp_path / "run", quiet=True)
+    assert not rates
+
+
+SEEN, GENERATOR, CALLS = [], np.random.default_rng(0), 0
+
+
+class Stateful(FedAvg):
+    memory = {}  # noqa: RUF012
+    total = torch.zeros(())
+
+    def local_loss(self, model, batch, local):
+        global CALLS
+        CALLS += 1
+        return F.cross_entropy(model(batch[0]), batch[1]) * (1 + CALLS / 100)
+
+    def update(self, node, mean, clients):
+        print("round")
+        logging.getLogger("mine").warning("round")
+        SEEN.append(len(clients))
+        self.memory["last"] = mean[0] + self.memory.get("last", 0)
+        self.total.add_(GENERATOR.random() + random.random() + np.random.rand())
+        self.apply(node, self.memory["last"] + 0.01 * torch.randn(()), float(self.total))
+
+
+def test_a_rehearsal_leaves_no_trace(tmp_path, monkeypatch, capsys, caplog):
+    def outcome(out):
+        global CALLS, GENERATOR
+        torch.manual_seed(0), np.random.seed(0), random.seed(0)
+        CALLS, GENERATOR, rows = 0, np.random.default_rng(0), []
+        SEEN.clear(), Stateful.memory.clear(), Stateful.total.zero_(), caplog.clear()
+        run = mh.train(replace(RUN, strategy=Stateful()), task=task(), out=out, observer=rows.append)
+        draws = float(torch.rand(1)), np.random.rand(), random.random(), GENERATOR.random()
+        told = capsys.readouterr().out, len(caplog.records)
+        return (run / "model.safetensors").read_bytes(), draws, len(rows), SEEN.copy(), CALLS, told
+
+    monkeypatch.chdir(tmp_path)
+    rehearsed = outcome("rehearsed")
+    assert "size" in RunFolder(tmp_path / "rehearsed").read_run()["source"]["rehearsal"]
+    assert [path.name for path in tmp_path.iterdir()] == ["rehearsed"]
+    monkeypatch.setattr(fingerprint, "has_own_code", lambda _: False)
+    assert outcome("plain") == rehearsed

@@ -1,0 +1,19 @@
+"""Compares two experiments as if the first were a stored run, without training either."""
+
+import json
+from pathlib import Path
+
+from manyhands.runs.folder import RunFolder
+from manyhands.trainer.recognition.fingerprint import Fingerprint, fingerprint_of
+from manyhands.trainer.recognition.verdict import StoredRun
+
+
+def verdict_on(before, prepare_today, change_stored=lambda source: source):
+    """Return the verdict on the experiment ``before``. It is recorded first, so ``prepare_today`` may edit its code."""
+    record = {
+        "specification": before.specification.to_json(),
+        "metrics": [metric.to_json() for metric in before.task.metrics],
+        "source": change_stored(fingerprint_of(before)),
+    }
+    stored = StoredRun(RunFolder(Path("no such run")), json.loads(json.dumps(record)))
+    return stored.verdict(Fingerprint(prepare_today(), prepare_today))
