@@ -295,16 +295,17 @@ def test_runs_without_a_coding_are_recognised_until_an_accuracy_is_asked_for(tmp
     [
         (of_classes(CLASS, nn.NLLLoss()), "NLLLoss needs log-probabilities, but the model gives it logits"),
         (of_classes(ONE_HOT, nn.KLDivLoss(reduction="batchmean")), "KLDivLoss needs log-probabilities"),
-        (Form(LOGIT, COLUMN, nn.BCELoss()), r"BCELoss needs numbers from 0 to 1, .* use BCEWithLogitsLoss"),
         (Form(LOGIT, COLUMN + 2, nn.BCEWithLogitsLoss()), "needs numbers from 0 to 1 as targets, but one is"),
     ],
 )
-def test_a_loss_that_cannot_work_is_refused(form: Form, message: str, way: str, tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=message):
-        lab.train(specify(), task=task_of(form, way), out=tmp_path / "run", quiet=True)
-    with pytest.raises(UserError, match=message):
-        mh.compare([specify()], task=task_of(form, way), out=tmp_path / "study", jobs=1, quiet=True)
-    assert not list(tmp_path.iterdir())
+def test_a_loss_without_a_minimum_gets_a_note(form: Form, message: str, way: str) -> None:
+    assert any(message in note for note in lab.prepare(specify(), task_of(form, way)).task.notes)
+
+
+@pytest.mark.slow
+def test_a_loss_that_torch_refuses_gets_one_line() -> None:
+    with pytest.raises(UserError, match=r"BCELoss needs numbers from 0 to 1, .* use BCEWithLogitsLoss"):
+        lab.prepare(specify(), task_of(Form(LOGIT, COLUMN, nn.BCELoss())))
 
 
 @pytest.mark.slow

@@ -40,7 +40,7 @@ CLASS, YES_OR_NO = "class", "yes or no"
 TORCH_LOSSES: dict[Callable[..., Any], TorchLoss] = {
     F.cross_entropy: TorchLoss("CrossEntropyLoss", _LOGITS, Values.CLASSES, decides=CLASS, is_weighed=True),
     F.nll_loss: TorchLoss("NLLLoss", _LOGS, Values.CLASSES, decides=CLASS, is_weighed=True),
-    F.kl_div: TorchLoss("KLDivLoss", _LOGS, _PROBABILITIES, decides=CLASS),
+    F.kl_div: TorchLoss("KLDivLoss", _LOGS, _PROBABILITIES, lowest=None, decides=CLASS),
     F.multi_margin_loss: TorchLoss("MultiMarginLoss", _ANY, Values.CLASSES, decides=CLASS),
     F.binary_cross_entropy: TorchLoss("BCELoss", _PROBABILITIES, _PROBABILITIES, decides=YES_OR_NO, is_weighed=True),
     F.binary_cross_entropy_with_logits: TorchLoss(
@@ -62,5 +62,8 @@ TORCH_LOSSES: dict[Callable[..., Any], TorchLoss] = {
     F.triplet_margin_loss: TorchLoss("TripletMarginLoss", _ANY, _ANY),
     F.triplet_margin_with_distance_loss: TorchLoss("TripletMarginWithDistanceLoss", _ANY, _ANY),
 }
-OF_PAIRS = (F.margin_ranking_loss, F.cosine_embedding_loss)
-"""the losses that take two outputs before their targets"""
+OF_PAIRS: set[Callable[..., Any]] = {F.margin_ranking_loss, F.cosine_embedding_loss}
+"""the losses that take two tensors before their targets"""
+if linear_cross_entropy := getattr(F, "linear_cross_entropy", None):  # earlier versions of PyTorch lack it
+    TORCH_LOSSES[linear_cross_entropy] = TorchLoss("LinearCrossEntropyLoss", _ANY, Values.CLASSES)
+    OF_PAIRS.add(linear_cross_entropy)

@@ -128,9 +128,15 @@ class _Unstarted:
         coroutine = run()
         reference = weakref.ref(coroutine)
         self._calls[reference] = what
+        weakref.finalize(start, self._forget_if_closed, reference)
         return coroutine
 
+    def _forget_if_closed(self, reference: weakref.ref[Any]) -> None:
+        """A coroutine that outlives its call was closed on purpose."""
+        if reference() is not None:
+            self._calls.pop(reference, None)
+
     def check(self) -> None:
-        for reference, what in self._calls.items():
+        for reference, what in list(self._calls.items()):
             if reference() is None:
                 raise RunError(f"{what} has never run: write await before it")

@@ -116,6 +116,10 @@ class Storage:
         parameters = self.weights[: self.layout.parameters]
         return parameters if self.shard is EVERYTHING else parameters[self.shard]
 
+    @parameters.setter
+    def parameters(self, value: Tensor) -> None:
+        self.parameters.copy_(value)
+
     @property
     def buffers(self) -> Tensor:
         return self.weights[self.layout.parameters :]

@@ -1,6 +1,7 @@
 """Runs a study: several runs in one folder, of which only those are computed that are not there yet."""
 
 import json
+import shutil
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -25,7 +26,7 @@ from manyhands.tasks.partition import Iid, Partition
 from manyhands.tasks.registry import load_task, outline_task, recorded_task
 from manyhands.tasks.task import Task
 from manyhands.trainer.callback import Observer
-from manyhands.trainer.checks import check_compared, check_loss
+from manyhands.trainer.checks import check_compared
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.growth import Growth
@@ -128,9 +129,6 @@ def run_study(
     runs = [
         _Run(one, kept.folder_for(one), name, kept.matches.get(one)) for one, name in zip(planned, names, strict=True)
     ]
-    for run in runs:
-        if not run.folder.is_begun():
-            check_loss(run.planned.task)
     _find_twins(runs)
     _write_record(folder, study, command, runs)
     for run in runs:
@@ -250,6 +248,15 @@ def _warn_of_namesakes(planned: Sequence[PlannedRun]) -> None:
             for name in dict.fromkeys(one.specification.strategy.name for one in again)
         ]
     )
+
+
+def _scratch_for_growth(shorter: RunFolder) -> TemporaryDirectory[str]:
+    """Return a hidden folder beside a run that this command has locked. Remove those that a killed command has left."""
+    study, prefix = shorter.path.parent, f".{shorter.path.name}.growing-"
+    for left in study.iterdir():
+        if left.name.startswith(prefix):
+            shutil.rmtree(left, ignore_errors=True)
+    return TemporaryDirectory(prefix=prefix, dir=study)
 
 
 def _in_series(runs: "Sequence[_Run]") -> "list[list[_Run]]":
@@ -415,7 +422,7 @@ class _Run:
         try:
             trainer = Trainer(shorter.path, unchanged=is_declared, fingerprint=today)
             prepared = trainer.prepare(self.planned.specification, shared.task, shared=shared)
-            with shorter.locked(), disk_errors(path), TemporaryDirectory(prefix=".", dir=path.parent) as scratch:
+            with shorter.locked(), disk_errors(path), _scratch_for_growth(shorter) as scratch:
                 if not (growth := Growth.of(shorter, prepared, match.run.options_for(today))):
                     return
                 copy = Path(scratch, path.name)

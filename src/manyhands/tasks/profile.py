@@ -50,7 +50,7 @@ class LossFit(NamedTuple):
     misfit: str = ""
     """what the trial step has given it instead, with a remedy"""
     is_hopeless: bool = False
-    """whether no training can work with this ``misfit``"""
+    """whether this ``misfit`` is the likely cause if the training diverges"""
 
     def too_low(self, loss: float | None) -> str:
         """Explain a loss that is below the lowest value; return "" for any other."""

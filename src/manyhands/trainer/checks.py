@@ -78,12 +78,6 @@ def check_task(experiment: Experiment) -> None:
         raise UserError(f"label-flip changes classes, but {lack}")
 
 
-def check_loss(task: Task) -> None:
-    """A loss with which no training can work. Only new runs are checked, so that stored ones still open."""
-    if task.loss_fit.is_hopeless:
-        raise UserError(task.loss_fit.misfit)
-
-
 def _check_keras(experiment: Experiment) -> None:
     """Strategies and optimizers that a Keras model cannot have."""
     spec, model = experiment.specification, experiment.architecture.meta_module

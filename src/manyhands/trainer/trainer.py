@@ -126,8 +126,6 @@ class Trainer:
             if not is_stored:
                 _check_options(folder, stored.options_for(today), experiment)
             self._verdict = today, check_same_run(stored, today, unchanged=self._unchanged)
-        else:
-            checks.check_loss(experiment.task)
         return experiment
 
     def _fingerprint_of(self, experiment: Experiment, again: Callable[[], Experiment] | None = None) -> Fingerprint:

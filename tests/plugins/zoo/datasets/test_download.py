@@ -42,7 +42,7 @@ class Handler(BaseHTTPRequestHandler):
         if kind == "login":
             self.send_header("Content-Type", "text/html")
         self.end_headers()
-        if kind == "stalling":
+        if kind == "stalling" or (kind == "stalling-once" and is_first):
             self.rfile.read()  # until the client hangs up
             return
         with suppress(OSError):
@@ -160,7 +160,15 @@ def test_an_error_names_its_cause_and_the_address(fetch_from, monkeypatch, error
 
 
 @pytest.mark.slow
-def test_a_server_that_stalls_within_a_file_is_not_a_missing_network(fetch_from, monkeypatch):
+def test_a_server_that_stalls_once_is_asked_again(fetch_from, monkeypatch, pauses):
+    monkeypatch.setattr(download, "TIMEOUT", (None, 1))
+    fetch_from("stalling-once")
+    assert pauses
+
+
+@pytest.mark.slow
+def test_a_server_that_stalls_within_a_file_is_not_a_missing_network(fetch_from, monkeypatch, pauses):
+    monkeypatch.setattr(download, "_PAUSES", (1,))
     monkeypatch.setattr(download, "TIMEOUT", (None, 2))
     with pytest.raises(UserError, match=r"the server stopped sending.*: wait a while"):
         fetch_from("stalling")

@@ -166,6 +166,8 @@ def _failure(error: OSError) -> DownloadError:
             return _Busy(_reason(error), _seconds_until(response.headers.get("Retry-After", "").strip()))
         case errors.ChunkedEncodingError() | errors.ConnectionError(args=[ProtocolError(), *_]):
             return _Busy("the connection broke", pause=0)
+        case errors.ReadTimeout() | errors.ConnectionError(args=[ReadTimeoutError(), *_]):
+            return _Busy(_reason(error), pause=0)
     return DownloadError(_reason(error))
 
 
