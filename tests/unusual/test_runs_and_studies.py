@@ -84,3 +84,13 @@ def test_a_report_takes_a_study_with_a_diverged_run(tmp_path):
     frame = study.table().to_frame()
     assert list(frame["status"]).count("finished") == 1
     assert frame["loss"].notna().any()
+
+
+def test_only_validation_rows_that_are_trained_on_get_a_warning():
+    import pandas
+
+    table = pandas.DataFrame(X.numpy(), columns=list("abcdef")).assign(label=Y.numpy())
+    own = partial(mh.Task, model=network, train=table[:100], test=table[130:])
+    assert not own(validation=table[100:130]).notes
+    (warning,) = own(validation=table[:30]).notes
+    assert "30 of 30 validation rows are also in the training data" in warning

@@ -40,6 +40,7 @@ from manyhands.own_loop.watchers.probes import LoadWatcher
 from manyhands.own_loop.watchers.second_copies import OptimizerCopyWatcher, swaps_weights, warn_of_model_copies
 from manyhands.own_loop.watchers.step_times import StepTimer
 from manyhands.own_loop.watchers.watcher import RunWarnings, StepWatcher
+from manyhands.strategies.subclasses import is_symmetric
 from manyhands.trainer.callback import Row
 from manyhands.updates.compression import Uncompressed
 from manyhands.utils.config.json_files import Json
@@ -347,7 +348,7 @@ class Worker:
             # Other ranks may not be here. If all do the same, they have sent as much as this one.
             self.node.meter.read_losses()
             estimates = {"samples": round(account.samples * self._all_samples_per_own)}
-            if self.node.strategy.symmetric or len(self.node.workers) == 1:
+            if is_symmetric(self.node.strategy) or len(self.node.workers) == 1:
                 estimates["bytes"] = self.estimate_bytes()
             self._logger.record(self.done, self._seconds, [account], finite_only(scores), estimates=estimates)
             account.begin_row()

@@ -82,5 +82,5 @@ class FrameConverter(ABC):
         """Inputs and targets with the columns of the training data. With a schema, the inputs become a tensor."""
 
     @abstractmethod
-    def with_leakage(self, notes: Sequence[str], train: Source, test: Source) -> tuple[str, ...]:
-        """A task's notes with any warning about test rows that are trained on, in place of one about earlier data."""
+    def with_leakage(self, notes: Sequence[str], parts: Mapping[str, Source]) -> tuple[str, ...]:
+        """A task's notes with warnings about test or validation rows that are trained on, in place of older ones."""

@@ -206,7 +206,7 @@ class Task:
             named = self._align_classes(classes, named)
         if data["train"].tables.columns or has_frame(given["test"]):
             frames = tabular().frame_converter(data["train"].tables)
-            self._set(notes=frames.with_leakage(self.notes, self.train, self.test))
+            self._set(notes=frames.with_leakage(self.notes, self._parts))
         self._take_groups(data)
         self._take_batch_sizes(data)
         if self.traits is None:

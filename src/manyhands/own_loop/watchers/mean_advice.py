@@ -6,6 +6,7 @@ from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.watchers.watcher import RunWarnings
 from manyhands.strategies.auto import nearest_period
 from manyhands.strategies.local_sgd import Periodic
+from manyhands.strategies.subclasses import is_symmetric
 
 EXPENSIVE = 0.5
 """the bytes of the means, as a share of those of the exchanges, from which they deserve a warning"""
@@ -28,7 +29,7 @@ class MeanAdvice:
     def after_mean(self, *, is_auto: bool) -> None:
         """Note that the script has needed the mean. ``is_auto``: whether ``auto`` has chosen the period."""
         node, strategy, ledger = self._node, self._node.strategy, self._node.account.ledger
-        if not (isinstance(strategy, Periodic) and strategy.symmetric) or self._has_warned:
+        if not (isinstance(strategy, Periodic) and is_symmetric(strategy)) or self._has_warned:
             return
         if node.done == node.last_step:  # it always ends a period
             return

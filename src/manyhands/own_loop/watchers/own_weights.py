@@ -10,6 +10,7 @@ from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.watchers.probes import EvaluationHook, StateHook
 from manyhands.own_loop.watchers.watcher import RunWarnings, StepView, StepWatcher
 from manyhands.strategies.local_sgd import Periodic
+from manyhands.strategies.subclasses import is_symmetric
 from manyhands.trainer.traits import traits_of
 
 
@@ -65,7 +66,7 @@ class OwnWeightsWatcher(StepWatcher):
         node, strategy = self._node, self._node.strategy
         if not (self._is_watching and node.done) or node.capabilities.keeps_replicas_equal:
             return False
-        ends_periods_alike = isinstance(strategy, Periodic) and strategy.symmetric
+        ends_periods_alike = isinstance(strategy, Periodic) and is_symmetric(strategy)
         if node.done == node.last_step and (ends_periods_alike or node.capabilities.has_shared_weights):
             return False
         if ends_periods_alike and node.done in (traits_of(strategy).exchanges(node.plan) or ()):

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from manyhands.plugins.tabular.leakage import leakage_of_frames
+from manyhands.plugins.tabular.leakage import VALIDATED_ON_TRAINING_ROWS, leakage_of_frames
 from manyhands.plugins.tabular.summary import merged_inputs
 from manyhands.plugins.tabular.words import loose
 from manyhands.runs.format import TESTED_ON_TRAINING_ROWS
@@ -110,11 +110,13 @@ class SchemaAligner(FrameConverter):
             raise UserError(f"{labels.where(known.argmin())} has none of the classes {listed(schema.classes)}")
         return inputs, torch.from_numpy(classes)
 
-    def with_leakage(self, notes: Sequence[str], train: Source, test: Source) -> tuple[str, ...]:
-        others = tuple(note for note in notes if not note.startswith(TESTED_ON_TRAINING_ROWS))
-        if self.tables.schema and isinstance(train, Samples) and isinstance(test, Samples):
-            return others + leakage_of_frames(self.tables.schema, train, test)
-        return others
+    def with_leakage(self, notes: Sequence[str], parts: Mapping[str, Source]) -> tuple[str, ...]:
+        kept = [note for note in notes if not note.startswith((TESTED_ON_TRAINING_ROWS, VALIDATED_ON_TRAINING_ROWS))]
+        schema, train = self.tables.schema, parts["train"]
+        for name in ("test", "validation"):
+            if schema and isinstance(train, Samples) and isinstance(held_out := parts.get(name), Samples):
+                kept += leakage_of_frames(schema, train, held_out, name)
+        return tuple(kept)
 
 
 def _is_pair(data: Sequence[Any]) -> bool:

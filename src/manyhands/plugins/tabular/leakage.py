@@ -9,6 +9,8 @@ from manyhands.tasks.schema import Schema
 from manyhands.tasks.spelling import listed
 from manyhands.tasks.task import Samples
 
+VALIDATED_ON_TRAINING_ROWS = "the validation score may be too good: "
+
 _ByFile = Mapping[Path, HashedRows]
 
 
@@ -29,23 +31,24 @@ def leakage_warnings(schema: Schema, train: Mapping[Path, Samples], test: Mappin
     return (f"the run trains on the same rows twice. {surplus}",) if surplus else ()
 
 
-def leakage_of_frames(schema: Schema, train: Samples, test: Samples) -> tuple[str, ...]:
-    """Like `leakage_warnings`, for DataFrames that the user has split."""
+def leakage_of_frames(schema: Schema, train: Samples, test: Samples, part: str = "test") -> tuple[str, ...]:
+    """Like `leakage_warnings`, for DataFrames that the user has split. ``part`` is "test" or "validation"."""
     if not (can_be_hashed(train, schema) and can_be_hashed(test, schema)):
         return ()
     trained, tested = HashedRows.of(train, schema), HashedRows.of(test, schema)
     if not _is_leaked(tested, trained):
         return ()
-    return (_warning(tested, trained, "Remove them from train=. If you oversample, do so after the split"),)
+    return (_warning(tested, trained, "Remove them from train=. If you oversample, do so after the split", part),)
 
 
 def _is_leaked(tested: HashedRows, trained: HashedRows) -> bool:
     return tested.equal(trained) or tested.are_copied_from(trained)
 
 
-def _warning(tested: HashedRows, trained: HashedRows, advice: str) -> str:
-    count = f"{tested.count_in(trained):,} of {len(tested):,} test rows"
-    return f"{TESTED_ON_TRAINING_ROWS}{count} are also in the training data. {advice}"
+def _warning(tested: HashedRows, trained: HashedRows, advice: str, part: str = "test") -> str:
+    count = f"{tested.count_in(trained):,} of {len(tested):,} {part} rows"
+    beginning = TESTED_ON_TRAINING_ROWS if part == "test" else VALIDATED_ON_TRAINING_ROWS
+    return f"{beginning}{count} are also in the training data. {advice}"
 
 
 def _rows_of_clients(trained: _ByFile, tested: _ByFile) -> _ByFile:
