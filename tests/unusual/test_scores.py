@@ -147,3 +147,13 @@ def test_a_stored_study_keeps_its_scores_and_says_so(case, tmp_path, capsys):
     assert [run.folder for run in compare(task=own).runs] == [stored.folder]
     assert "choose another folder" in capsys.readouterr().err
     assert mh.resume(stored.folder, task=own, quiet=True).history == stored.history
+
+
+def test_a_stored_study_keeps_the_classes_that_its_partition_needs(tmp_path):
+    own = task_with(1, 2 * YES - 1, lambda out, y: (1 - out * y).relu().mean())
+    compare = partial(mh.compare, [specify(partition="dirichlet:1")], jobs=1, quiet=True)
+    (stored,) = compare(task=replace(own, scores_pairs=False), out=tmp_path / "stored").runs
+    assert [run.folder for run in compare(task=own, out=tmp_path / "stored").runs] == [stored.folder]
+    with pytest.raises(mh.UserError, match="give the task classes="):
+        compare(task=own, out=tmp_path / "new")
+    assert compare(task=replace(own, classes=2), out=tmp_path / "new").runs[0].headline == ACCURACY

@@ -162,8 +162,11 @@ def task_to_time(name: str, partition: Partition, data_dir: Path | None) -> Task
 def _plan(study: StudyPlan, tasks: StudyTasks, out: Path) -> list[PlannedRun]:
     """The distinct runs of a study; raises UserError if one is impossible."""
     forget_readings(None, *study.specifications)
-    wanted = [PlannedRun.of(one, tasks.of(one, out)) for one in study.specifications]
-    wanted = _as_stored(wanted, study.target, out)
+    try:
+        wanted = _as_stored([PlannedRun.of(one, tasks.of(one, out)) for one in study.specifications], study.target, out)
+    except UserError:
+        if not (wanted := _with_stored_classes(study, tasks, out)):
+            raise
     check_compared([(one.specification, one.task) for one in wanted])
     for one in wanted:
         one.fingerprint.warn_if_outdated()
@@ -203,6 +206,20 @@ def _as_stored(planned: list[PlannedRun], target: float | None, out: Path) -> li
             terminal.warn(list(warnings), always=True)
             return again
     return planned
+
+
+def _with_stored_classes(study: StudyPlan, tasks: StudyTasks, out: Path) -> list[PlannedRun]:
+    """Plan the runs with classes that only their stored form has, which a partition may need; empty if that fails."""
+    records = [record for record in KeptRuns(out).stored if record.legacy.has_labels_or_wrappers]
+    if not records:
+        return []
+    with suppress(UserError):
+        today = [tasks.of(one, out) for one in study.specifications]
+        earlier = {own: TaskOfRuns(records[0].legacy.restore_scores_and_wrappers(own.task)) for own in {*today}}
+        planned = [PlannedRun.of(one, earlier[own]) for one, own in zip(study.specifications, today, strict=True)]
+        if any(_is_among(one, records) for one in planned):
+            return planned
+    return []
 
 
 def _is_among(run: PlannedRun, records: Sequence[StoredRun]) -> bool:
