@@ -8,7 +8,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.nn.functional import binary_cross_entropy_with_logits as bce
-from unusual_programs import SPLIT, X, Y, network, specify, task, weights_of
+from unusual_programs import SPLIT, X, Y, as_of_an_earlier_release, network, specify, task, weights_of
 
 import manyhands as mh
 from manyhands.report.contents import Contents
@@ -143,7 +143,7 @@ def test_a_loss_can_be_the_target_of_a_run_and_of_a_later_report(train):
 @pytest.mark.parametrize("case", [SCORED["ignored"][:3], SCORED["outliers"][:3], UNSCORED["rates"]])
 def test_a_stored_study_keeps_its_scores_and_says_so(case, tmp_path, capsys):
     own, compare = task_with(*case), partial(mh.compare, [specify()], out=tmp_path, jobs=1, quiet=True)
-    (stored,) = compare(task=replace(own, scores_pairs=False)).runs
+    (stored,) = as_of_an_earlier_release(compare(task=replace(own, scores_pairs=False)).runs)
     assert [run.folder for run in compare(task=own).runs] == [stored.folder]
     assert "choose another folder" in capsys.readouterr().err
     assert mh.resume(stored.folder, task=own, quiet=True).history == stored.history

@@ -8,7 +8,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
-from unusual_programs import assert_same_weights, specify, task, weights_of
+from unusual_programs import as_of_an_earlier_release, assert_same_weights, specify, task, weights_of
 
 import manyhands as mh
 from manyhands import lab
@@ -116,6 +116,6 @@ def test_a_stored_study_without_the_wrapper_is_kept_and_says_so(tmp_path, capsys
     compare = partial(
         mh.compare, [specify(), specify(strategy=type("Mine", (FedAvg,), {})())], out=tmp_path, quiet=True
     )
-    stored = compare(task=replace(own, shows_wrappers=False), jobs=1).runs
+    stored = as_of_an_earlier_release(compare(task=replace(own, shows_wrappers=False), jobs=1).runs)
     assert {run.folder for run in compare(task=own, jobs=1).runs} == {run.folder for run in stored}
     assert "without its wrapper" in capsys.readouterr().err

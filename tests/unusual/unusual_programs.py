@@ -30,3 +30,11 @@ def weights_of(run):
 
 def assert_same_weights(run, other):
     torch.testing.assert_close(weights_of(run), weights_of(other))
+
+
+def as_of_an_earlier_release(runs):
+    """Return the runs, whose records no longer list the revisions that did not concern them."""
+    for run in runs:
+        source = {key: value for key, value in run.record["source"].items() if key != "other_revisions"}
+        RunFolder(run.folder).update_run(source=source)
+    return runs

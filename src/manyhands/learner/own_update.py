@@ -218,7 +218,8 @@ class _Optimizers:
         if not hasattr(optimizer, "_optimizer_step_pre_hooks"):  # its class has skipped torch's __init__
             torch.optim.Optimizer.__setstate__(optimizer, {"defaults": getattr(optimizer, "defaults", {})})
         handle = optimizer.register_step_pre_hook(self._before_step)
-        optimizer._optimizer_step_pre_hooks.move_to_end(handle.id, last=False)  # your hooks see the whole gradient
+        hooks: Any = optimizer._optimizer_step_pre_hooks
+        hooks.move_to_end(handle.id, last=False)  # your hooks see the whole gradient
         optimizer.register_step_post_hook(self._after_step)
 
     @contextmanager
@@ -252,8 +253,8 @@ class _Optimizers:
             return None
         if callable(closure := options.get("closure")):
             return arguments, options | {"closure": partial(self._adjusted_loss, optimizer, closure)}
-        if len(arguments) > 1 and callable(closure := arguments[1]):
-            return (optimizer, partial(self._adjusted_loss, optimizer, closure), *arguments[2:]), options
+        if len(arguments) > 1 and callable(arguments[1]):
+            return (optimizer, partial(self._adjusted_loss, optimizer, arguments[1]), *arguments[2:]), options
         self._adjust(optimizer)
         return None
 
