@@ -223,7 +223,9 @@ def _with_stored_classes(study: StudyPlan, tasks: StudyTasks, out: Path) -> list
 
 
 def _is_among(run: PlannedRun, records: Sequence[StoredRun]) -> bool:
-    return any(run.has_options_of(record) and not run.why_not(record) for record in records)
+    """Whether one of these records is that of the run, and is scored in the same way."""
+    alike = (record for record in records if not (run.task.scores_pairs and record.legacy.has_guessed_classes))
+    return any(run.has_options_of(record) and not run.why_not(record) for record in alike)
 
 
 def _is_scored(task: Task) -> bool:
