@@ -171,6 +171,12 @@ def test_the_home_and_a_full_disk_are_refused_by_name(project, monkeypatch):
 
 def test_code_and_settings_are_compared_in_subfolders_but_no_data(project, monkeypatch):
     monkeypatch.setattr("manyhands.clusters.launch.project.CROWDED", 2)
-    others = ["last.pt", "env/pyvenv.cfg", ".idea/a.json", *(f"labels/{number}.json" for number in range(3))]
+    others = [
+        "last.pt",
+        "env/pyvenv.cfg",
+        ".idea/a.json",
+        "runs/a.json",
+        *(f"labels/{number}.json" for number in range(3)),
+    ]
     write(project, dict.fromkeys(["configs/model/small.yaml", *others], ""))
     assert list(Project.of_script("train.py").checksums()) == ["train.py", "configs/model/small.yaml"]

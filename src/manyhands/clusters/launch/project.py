@@ -1,6 +1,7 @@
 """The files that belong to a launched script: hosts copy them, or compare their code and settings."""
 
 import os
+import re
 import stat
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
@@ -25,6 +26,8 @@ CODE = (".py", ".pyx", ".sh", ".c", ".cc", ".cpp", ".cu", ".h")
 SETTINGS = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".gin", ".jsonnet", ".env")
 SETTINGS_OR_OUTPUT = (".json", ".txt")
 """A script may also write such files, so it is normal that only one host has them."""
+OUTPUT = re.compile(r"\..*|runs|mlruns|outputs|(lightning_)?logs|checkpoint(s|-\d+)")
+"""the names of folders whose files are not compared"""
 LARGEST_COMPARED = 1_000_000
 """bytes"""
 MOST_COMPARED, MOST_SEARCHED, CROWDED = 2000, 50_000, 1000
@@ -129,7 +132,7 @@ class Project:
             folder, paths = folders.popleft(), list[Path]()
             with suppress(OSError):
                 paths = sorted(folder.iterdir())
-            if skips_data and folder not in self.folders and (len(paths) > CROWDED or folder.name.startswith(".")):
+            if skips_data and folder not in self.folders and _holds_data(folder, paths):
                 continue
             for path in paths:
                 if _is_unmentioned(path.name) or not (entry := Entry.of(path)):
@@ -178,6 +181,13 @@ def _from_current_folder(path: Path) -> str:
     with suppress(ValueError):  # on Windows, it may be on another drive
         return Path(os.path.relpath(path)).as_posix()
     return path.as_posix()
+
+
+def _holds_data(folder: Path, content: Sequence[Path]) -> bool:
+    """Whether its files are data or output, which may differ between hosts."""
+    names = {path.name for path in content}
+    is_output = bool(OUTPUT.fullmatch(folder.name)) or "history.jsonl" in names
+    return len(content) > CROWDED or (is_output and "__init__.py" not in names)
 
 
 def _is_unmentioned(name: str) -> bool:

@@ -10,7 +10,7 @@ from math import inf
 from manyhands.clusters.launch.checkpoint_log import FileUse
 from manyhands.clusters.launch.ssh import keeper
 from manyhands.clusters.launch.ssh.channel import Message
-from manyhands.clusters.launch.ssh.connection import HostFailure, KeeperConnection, News, SharedOutput
+from manyhands.clusters.launch.ssh.connection import HostFailure, KeeperConnection, News, SharedOutput, close_all
 from manyhands.clusters.launch.ssh.job import SshJob
 from manyhands.clusters.launch.ssh.keeper import HostFacts
 from manyhands.clusters.launch.ssh.restarts import Ending
@@ -119,8 +119,7 @@ class Attempt:
                     self._failures[connection] = connection.failure
                 elif connection.is_started and not connection.has_ended:
                     self._failures[connection] = HostFailure(-inf, "the machine does not answer", Cause.LOST)
-            for connection in self.connections:
-                connection.close()
+            close_all(self.connections)
         self._output.finish_attempt()
 
     @property

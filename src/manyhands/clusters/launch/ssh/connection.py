@@ -143,15 +143,12 @@ class KeeperConnection:
         if self.is_started:
             self.send("stop")
 
-    def hang_up(self) -> None:
+    def close(self) -> None:
         """End the command, with the user's ProxyCommand. A keeper on another machine then stops by itself."""
         self._is_stopped = True
-        processes.end_group(self._process)
-
-    def close(self) -> None:
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(2 if self.has_ended else 0)
-        self.hang_up()
+        processes.end_group(self._process)
         with suppress(TimeoutError):
             self._listening.result(2)
 
@@ -197,7 +194,7 @@ class KeeperConnection:
                 self.has_logged_in = True
             case "ready" if content != __version__:
                 self.has_other_version = True
-                self.hang_up()
+                processes.end_group(self._process)
             case "ready":  # until now, a shell that the login has started might have read the order
                 self.has_logged_in = True
                 self.send("order", self._order)
@@ -222,3 +219,9 @@ class KeeperConnection:
             else:
                 self._ending = HostFailure(time.monotonic(), message, Cause.FAILED)
         self.status = status
+
+
+def close_all(connections: Sequence[KeeperConnection]) -> None:
+    """Close them at the same time, because each may take seconds."""
+    for closing in [in_background(connection.close) for connection in connections]:
+        closing.result()

@@ -9,7 +9,7 @@ from itertools import takewhile
 from manyhands.clusters.launch.addresses import name_some
 from manyhands.clusters.launch.project import CODE, SETTINGS
 from manyhands.clusters.launch.ssh.client import KEEPER, Obstacle
-from manyhands.clusters.launch.ssh.connection import KeeperConnection, News, Patience
+from manyhands.clusters.launch.ssh.connection import KeeperConnection, News, Patience, close_all
 from manyhands.clusters.launch.ssh.host_list import SshHost
 from manyhands.clusters.launch.ssh.job import SshJob
 from manyhands.clusters.launch.ssh.keeper import HostFacts, KeeperOrder
@@ -51,11 +51,7 @@ class RollCall:
         return {host: self._obstacle_of(called) for host, called in self.connections.items() if called.has_ended}
 
     def close(self, *, keeping: Collection[SshHost] = ()) -> None:
-        unneeded = [connection for host, connection in self.connections.items() if host not in keeping]
-        for connection in unneeded:
-            connection.hang_up()
-        for connection in unneeded:
-            connection.close()
+        close_all([connection for host, connection in self.connections.items() if host not in keeping])
 
     def _is_settled(self, host: SshHost) -> bool:
         connection = self.connections.get(host)
