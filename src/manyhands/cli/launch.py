@@ -10,8 +10,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from manyhands.cli.clusters import network_options
-from manyhands.cli.launch_options import Launch, read_counts, read_options, shared_options
-from manyhands.cli.script_command import ScriptCommand, is_in_file, with_absolute_file
+from manyhands.cli.flags import parse
+from manyhands.cli.launch_options import Launch, check_options, check_script, read_counts, shared_options
+from manyhands.cli.reader import HELP_FLAGS, with_hyphens
+from manyhands.cli.script_command import ScriptCommand, is_in_file, read_shares, split_at_script, with_absolute_file
 from manyhands.cli.script_process import reach_children
 from manyhands.cli.startup import import_torch
 from manyhands.clusters.launch import addresses
@@ -20,16 +22,29 @@ from manyhands.clusters.launch.place import SKIPS_CHECKS, StartsOwnProcesses
 from manyhands.clusters.launch.supervision import Supervision
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system import firewall, network, output, shell, signals, terminal
+from manyhands.utils.system.plain import IS_PLAIN, wants_plain
 
 if TYPE_CHECKING:
     from manyhands.clusters.launch.settings import HostSettings
 
+DESCRIPTION = """Run your script on several machines. With --hosts 1, it runs only here.
+
+--ssh starts it here and on the machines that you name, and starts it again if a machine is lost. Without --ssh, the
+machine with --hosts prints a command for the others, and hosts the store in which all meet. The machines test their
+connections and compare their scripts. torchrun's agent then starts one process for each GPU.
+
+Put the options before the script, and the script's own arguments after it.
+
+With --strategy, a script that uses DDP runs on a slow link without a change: manyhands takes the place of PyTorch's
+class DistributedDataParallel. With --balance, its DataLoader gives a slower machine less of each batch.
+
+Ctrl-C and SIGTERM reach the script as SIGTERM, so that it can save. A second Ctrl-C kills it."""
 TRUST = "PyTorch neither authenticates nor encrypts its connections: use a trusted network, or a VPN"
 OWN_STORE = "a script that calls init_process_group listens at all addresses: if the firewall asks, deny access"
 
 
 def run(argv: Sequence[str]) -> int:
-    options, command = read_options(argv)
+    options, command = _read(argv)
     signals.ignore_repeated_termination()
     with output.dropped_if_lost():
         if options.ssh:
@@ -75,7 +90,34 @@ def _run_supervised(options: Launch, command: ScriptCommand, supervision: Superv
         return 128 + signals.TERMINATION
 
 
-# ---- settings
+# ---- options
+
+
+def _read(argv: Sequence[str]) -> tuple[Launch, ScriptCommand]:
+    switches = HELP_FLAGS | {with_hyphens(f"--{option.name}") for option in fields(Launch) if option.type is bool}
+    own, arguments = split_at_script(argv, switches)
+    if any(word.startswith("--strategy.") for word in own):
+        raise UserError("write the options of a strategy after its name, as in --strategy streaming-sgd:period=4")
+    if "--restart-with" in own[:-1]:  # its value usually begins with a hyphen, which only this form allows
+        index = own.index("--restart-with")
+        own[index : index + 2] = ["=".join(own[index : index + 2])]
+    options = parse(Launch, own, "manyhands launch", DESCRIPTION)
+    if options.balance or options.shares:
+        options = replace(options, balance=True, strategy=options.strategy or "all-reduce")
+    check_options(options)
+    check_script(options)
+    if options.balance and wants_plain():
+        options.say(f"all ranks get equal shares, because {IS_PLAIN}")
+        options = replace(options, balance=False, shares="")
+    return options, ScriptCommand(
+        name=options.module or options.script,
+        is_module=bool(options.module),
+        arguments=arguments,
+        out=options.out or None,
+        balance=options.balance,
+        shares=read_shares(options.shares),
+        with_local_rank=options.with_local_rank,
+    )
 
 
 def _read_strategy(text: str) -> str:

@@ -2,30 +2,16 @@
 
 import os
 import re
-from collections.abc import Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field
 from typing import Annotated
 
-from manyhands.cli.flags import POSITIONAL, parse
-from manyhands.cli.reader import HELP_FLAGS, with_hyphens
-from manyhands.cli.script_command import ScriptCommand, read_shares, split_at_script
+from manyhands.cli.flags import POSITIONAL
+from manyhands.cli.reader import with_hyphens
+from manyhands.cli.script_command import read_shares
 from manyhands.utils.bounds import Bounds, Few, Port
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import main_module, network, signals, terminal
-from manyhands.utils.system.plain import IS_PLAIN, wants_plain
 
-DESCRIPTION = """Run your script on several machines. With --hosts 1, it runs only here.
-
---ssh starts it here and on the machines that you name, and starts it again if a machine is lost. Without --ssh, the
-machine with --hosts prints a command for the others, and hosts the store in which all meet. The machines test their
-connections and compare their scripts. torchrun's agent then starts one process for each GPU.
-
-Put the options before the script, and the script's own arguments after it.
-
-With --strategy, a script that uses DDP runs on a slow link without a change: manyhands takes the place of PyTorch's
-class DistributedDataParallel. With --balance, its DataLoader gives a slower machine less of each batch.
-
-Ctrl-C and SIGTERM reach the script as SIGTERM, so that it can save. A second Ctrl-C kills it."""
 Seconds = Annotated[int, Bounds(least=1, most=1_000_000)]
 
 
@@ -112,34 +98,7 @@ class Launch:
             terminal.tell(f"manyhands: {line}", always=True)  # the script may have a --quiet of its own
 
 
-def read_options(argv: Sequence[str]) -> tuple[Launch, ScriptCommand]:
-    switches = HELP_FLAGS | {with_hyphens(f"--{option.name}") for option in fields(Launch) if option.type is bool}
-    own, arguments = split_at_script(argv, switches)
-    if any(word.startswith("--strategy.") for word in own):
-        raise UserError("write the options of a strategy after its name, as in --strategy streaming-sgd:period=4")
-    if "--restart-with" in own[:-1]:  # its value usually begins with a hyphen, which only this form allows
-        index = own.index("--restart-with")
-        own[index : index + 2] = ["=".join(own[index : index + 2])]
-    options = parse(Launch, own, "manyhands launch", DESCRIPTION)
-    if options.balance or options.shares:
-        options = replace(options, balance=True, strategy=options.strategy or "all-reduce")
-    _check(options)
-    _check_script(options)
-    if options.balance and wants_plain():
-        options.say(f"all ranks get equal shares, because {IS_PLAIN}")
-        options = replace(options, balance=False, shares="")
-    return options, ScriptCommand(
-        name=options.module or options.script,
-        is_module=bool(options.module),
-        arguments=arguments,
-        out=options.out or None,
-        balance=options.balance,
-        shares=read_shares(options.shares),
-        with_local_rank=options.with_local_rank,
-    )
-
-
-def _check(options: Launch) -> None:
+def check_options(options: Launch) -> None:
     if not (options.hosts or options.join or options.ssh):
         raise UserError(
             "before the script, give --hosts N on the first machine and --join ADDRESS on the others, or --ssh HOSTS"
@@ -179,7 +138,7 @@ def check_shares(options: Launch, hosts: range) -> None:
         raise UserError(f"--shares has {count} numbers for {hosts[0]} hosts: give one for each host, or each rank")
 
 
-def _check_script(options: Launch) -> None:
+def check_script(options: Launch) -> None:
     if options.store_only:
         if name := options.module or options.script:
             raise UserError(f"--store-only runs no script: remove it, or '{name}'")

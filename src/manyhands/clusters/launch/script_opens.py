@@ -34,6 +34,7 @@ class OpenRecorder:
         self._protected = {save.path for save in saves}
         self._newest = saves[-1].path if saves else ""
         self._logged: dict[Action, set[str]] = {"written": set(), "loaded": set(), "sought": set()}
+        self._foreign_folders = (place.folder + os.sep, sys.prefix + "/lib", "/proc/", "/sys/", "/dev/")
         self.count_steps: Callable[[], int] = lambda: 0
         self.on_write: Callable[[], None] = lambda: None
 
@@ -136,7 +137,7 @@ class OpenRecorder:
         """Return the `FileUse.path`; empty for a descriptor, a loader's data, or a file of a library or the system."""
         if not isinstance(file, str | os.PathLike) or not isinstance(name := os.fspath(file), str):
             return ""
-        if name.endswith((".py", ".pyc", ".so")) or name.startswith((sys.prefix + "/lib", "/proc/", "/sys/", "/dev/")):
+        if name.endswith((".py", ".pyc", ".so")) or name.startswith(self._foreign_folders):
             return ""
         if getattr(sys.modules.get("torch.utils.data"), "get_worker_info", lambda: None)():
             return ""
