@@ -10,8 +10,8 @@ from manyhands.own_loop.worker_ranks import WorkerRanks
 from manyhands.utils.system.device import synchronize
 
 FEWEST_NUMBERS, MOST_NUMBERS = 2**12, 2**22
-LONG_ENOUGH = 0.025
-"""seconds of a transfer that shows the bandwidth"""
+SECONDS_PER_HOP, LONG_ENOUGH = 0.025, 0.2
+"""of a transfer that shows the bandwidth. Each hop of a ring may wait for a processor, so more hosts need longer"""
 ROUND_TRIPS = 6
 """the same, in times of an empty transfer, so that TCP has gained speed"""
 REPETITIONS = 3
@@ -40,13 +40,14 @@ def measure_link(ranks: WorkerRanks, device: torch.device, gradient_bytes: int) 
     bytes_per_number = 4 * grid.ranks_per_worker
     most = min(MOST_NUMBERS, max(FEWEST_NUMBERS, gradient_bytes // bytes_per_number))
     empty = min(_time_sum(ranks, device, 1) for _ in range(REPETITIONS))
-    enough = max(LONG_ENOUGH, ROUND_TRIPS * empty)
+    hops = 2 * (grid.workers - 1)
+    enough = max(min(hops * SECONDS_PER_HOP, LONG_ENOUGH), ROUND_TRIPS * empty)
     numbers = min(most, FEWEST_NUMBERS * grid.workers // 2)  # a ring's messages must be much longer than their headers
     while (seconds := _time_without_pause(ranks, device, numbers, enough)) < enough and numbers < most:
         numbers = min(most, 2 * numbers)
     for _ in range(REPETITIONS if seconds < enough else 0):
         seconds = min(seconds, _time_sum(ranks, device, numbers))
-    per_byte, hops = max(seconds - empty, seconds / 10) / (numbers * bytes_per_number), 2 * (grid.workers - 1)
+    per_byte = max(seconds - empty, seconds / 10) / (numbers * bytes_per_number)
     return WorkersLink(hops / grid.workers / per_byte, empty / hops, empty + per_byte * gradient_bytes)
 
 
