@@ -79,7 +79,7 @@ EXTRA = {
     "slow-momentum": ["period=3,slow_momentum=0.7"],
     "sparse-loco": ["period=3,error_decay=0.5", "compression=none"],
     "streaming-diloco": ["period=4,fragments=2,overlap=2", "fragments=1,overlap=0", "compression=e3m0"],
-    "streaming-sgd": ["period=3,overlap=4,outer_lr=1.2,ramp=5"],
+    "streaming-sgd": ["period=3,overlap=4,outer_lr=1.2,ramp=5", "period=2,overlap=2,reduce=slices"],
     "zero": ["stage=1", "stage=3"],
 }
 ON_DATA = [name for name, strategy in STRATEGIES.items() if not strategy.algorithm]

@@ -124,6 +124,9 @@ class Case:
         """The toy model is one block of signs. It travels once in each period, and at the end, as do the statistics."""
         period, overlap = self.strategy.period, self.strategy.overlap
         with_signs, with_statistics = self.steps // period, ceil(self.steps / max(period, overlap))
+        if self.strategy.reduce == "slices":  # each block gets an answer, and the last answers need their own messages
+            with_statistics = ceil(self.steps / max(period * (WORKERS // 2), overlap))
+            return 4 * (self.steps + overlap + 1) + 34 * (2 * with_signs + 1) + self.rest * (with_statistics + 1)
         return 4 * (self.steps + 1) + 34 * (with_signs + 1) + self.rest * (with_statistics + 1)
 
     def meetings(self, rank: int) -> int:

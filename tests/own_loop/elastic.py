@@ -26,7 +26,7 @@ from scripts import CASES, batch, start, step
 STEPS, DILOCO = 13, "diloco:period=3"
 STRATEGIES = (
     *("all-reduce:compression=powersgd:2", "gossip:compression=top-k:0.3", "push-sum"),
-    *("eager-diloco:period=3", "streaming-sgd:overlap=2"),
+    *("eager-diloco:period=3", "streaming-sgd:overlap=2", "streaming-sgd:overlap=2,reduce=slices"),
 )
 LAYOUTS = ("whole", "ddp", "fsdp")
 """of a worker: one rank, or two"""

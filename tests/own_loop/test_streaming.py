@@ -80,7 +80,10 @@ def evaluate_often(strategy):
 
 
 @launched
-@pytest.mark.parametrize("strategy", ["streaming-sgd", "streaming-sgd:period=3,overlap=4,outer_lr=1.2"])
+@pytest.mark.parametrize(
+    "strategy",
+    ["streaming-sgd", "streaming-sgd:period=3,overlap=4,outer_lr=1.2", "streaming-sgd:period=2,reduce=slices"],
+)
 def test_all_ranks_have_the_same_weights_without_sending_them(hosts, tmp_path, strategy):
     (states, ledger), (others, _) = hosts.call(tmp_path, evaluate_often, strategy)
     torch.testing.assert_close(states, others, rtol=0, atol=0)
@@ -143,8 +146,8 @@ def test_messages_keep_out_of_the_way_of_a_scripts_collectives_and_the_weights_s
         assert (counts[-2:], usual_counts[-2:]) == ([22, 23], [23, 24])
 
 
-def roll_back():
-    model, optimizer, run = start("streaming-sgd")
+def roll_back(strategy):
+    model, optimizer, run = start(strategy)
     first = deepcopy(model.state_dict())
     for _ in range(9):
         step(run, optimizer)
@@ -158,8 +161,9 @@ def roll_back():
 
 
 @launched
-def test_messages_that_are_under_way_do_not_change_loaded_weights(hosts, tmp_path):
-    for shared, last, loaded in hosts.call(tmp_path, roll_back):
+@pytest.mark.parametrize("strategy", ["streaming-sgd", "streaming-sgd:reduce=slices"])
+def test_messages_that_are_under_way_do_not_change_loaded_weights(hosts, tmp_path, strategy):
+    for shared, last, loaded in hosts.call(tmp_path, roll_back, strategy):
         assert shared.equal(loaded)
         assert last.equal(loaded)
 
@@ -214,12 +218,12 @@ def test_an_overflow_at_one_worker_reaches_no_other(hosts, tmp_path):
     assert all(tensor.isfinite().all() for tensor in (*own.values(), *last.values()))
 
 
-def train_on(device, dtype, folder, gpu=None):
+def train_on(device, dtype, reduce, folder, gpu=None):
     """Returns the last state, and where the steps have waited for the GPU."""
     model, waits = untrained().to(device, dtype), set()
     optimizer = torch.optim.SGD(model.parameters(), 0.5)
     batches = (torch.arange(96).view(12, 8) * (7 + own_rank()) % 90).to(device)
-    with distribute(model, optimizer, "streaming-sgd:period=2,overlap=3,outer_lr=1.2") as run:
+    with distribute(model, optimizer, f"streaming-sgd:period=2,overlap=3,outer_lr=1.2,reduce={reduce}") as run:
         for number, tokens in enumerate(batches):
             before = gpu and gpu.waits.copy()
             optimizer.zero_grad()
@@ -233,18 +237,20 @@ def train_on(device, dtype, folder, gpu=None):
     return {name: tensor.cpu() for name, tensor in model.state_dict().items()}, waits
 
 
-def on_processor_and_gpu(dtype):
-    expected, _ = train_on("cpu", dtype, "saved")
+def on_processor_and_gpu(dtype, reduce):
+    expected, _ = train_on("cpu", dtype, reduce, "saved")
     with emulated_gpu() as gpu:
-        found, waits = train_on(gpu.device, dtype, "saved on the GPU", gpu)
+        found, waits = train_on(gpu.device, dtype, reduce, "saved on the GPU", gpu)
     return expected, found, waits, list(gpu.faults)
 
 
 @launched
 @pytest.mark.skipif(not CAN_REGISTER, reason="needs the emulated GPU")
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_a_gpu_gives_the_weights_of_the_processor_and_no_exchange_waits_for_it(tmp_path, dtype):
-    expected, found, waits, faults = on_hosts(tmp_path, on_processor_and_gpu, dtype)[0].result
+@pytest.mark.parametrize(
+    ("dtype", "reduce"), [(torch.float32, "gather"), (torch.bfloat16, "gather"), (torch.float32, "slices")]
+)
+def test_a_gpu_gives_the_weights_of_the_processor_and_no_exchange_waits_for_it(tmp_path, dtype, reduce):
+    expected, found, waits, faults = on_hosts(tmp_path, on_processor_and_gpu, dtype, reduce)[0].result
     assert not faults
     torch.testing.assert_close(found, expected)
     assert not [wait for wait in waits if "probes.py" not in wait]

@@ -138,6 +138,8 @@ CASES: dict[str, list[Case]] = {
         Case("streaming-sgd"),
         Case("streaming-sgd:period=2,overlap=3,outer_lr=1.2,ramp=4", ADAMW | {"epochs": 1}, wide),
         Case("streaming-sgd:period=5,overlap=1", UNEQUAL, wide),
+        Case("streaming-sgd:reduce=slices", UNEQUAL, wide),
+        Case("streaming-sgd:period=2,overlap=2,outer_lr=1.2,ramp=4,reduce=slices", ADAMW | {"epochs": 1}, wide),
     ],
     "eager-diloco": [
         Case("eager-diloco", ADAMW),

@@ -228,6 +228,7 @@ class Delegating(mh.Strategy):
         Delegating(),
         Delegating(to="eager-diloco:period=3"),
         Delegating(to="streaming-sgd:period=2"),
+        Delegating(to="streaming-sgd:period=2,reduce=slices"),
         Delegating(to="streaming-diloco:period=4"),
     ],
     ids=str,

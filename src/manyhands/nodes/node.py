@@ -892,14 +892,19 @@ class Node(ClusterCalls):
     async def _start_reduce_scatter(self, vector: Tensor) -> Started[Tensor]:
         return partial(done, await self.reduce_scatter(vector))
 
-    async def _start_swap(self, message: Tensor) -> Started[list[Tensor]]:
-        """Start to send bytes to each worker, and to get as many from each. They may arrive in the host's memory."""
-        others = [rank for rank in self.workers if rank != self.rank]
-        await self.broadcast(others, message)
+    async def _start_swap(self, messages: Sequence[Tensor]) -> Started[list[Tensor]]:
+        """Start to send all workers one message, or each its own, and to get one from each, maybe in the host's RAM."""
+        others, own = [rank for rank in self.workers if rank != self.rank], messages[0]
+        if len(messages) == 1:
+            await self.broadcast(others, own)
+        else:
+            own = messages[self.workers.index(self.rank)]
+            for rank in others:
+                await self.send(rank, messages[self.workers.index(rank)])
         await self.ask(others)
 
         async def finish() -> list[Tensor]:
-            return [message if rank == self.rank else (await self.receive(rank)).tensors[0] for rank in self.workers]
+            return [own if rank == self.rank else (await self.receive(rank)).tensors[0] for rank in self.workers]
 
         return finish
 

@@ -17,6 +17,9 @@ from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
 from manyhands.updates.signs import BLOCK, code_bytes, exchange_progress
 from manyhands.utils.system.tensors import to_device
 
+ENCODING_BYTES, MERGING_BYTES = 8, 16
+"""that these read and write for each weight, on the simulated clock"""
+
 
 class _Message(NamedTuple):
     """Views of the parts of a message, in their order."""
@@ -64,8 +67,9 @@ class ProgressStream:
             if oldest != part:
                 self._update(oldest, arrived, None)
                 arrived = None
-        message, code = self._begin_message(part, with_statistics=with_statistics)
-        unmerged = [self._read(swap.own, part).code for swap in node.storage.posted if swap.part == part]
+        length = code_bytes(part.stop - part.start)
+        message, code = self._begin_message(length, with_statistics=with_statistics)
+        unmerged = [self._read(swap.own, length).code for swap in node.storage.posted if swap.part == part]
         self._update(part, arrived, LeavingCode(code, unmerged, rate))
         await post(node, step, part, message)
 
@@ -94,14 +98,13 @@ class ProgressStream:
 
     # ---- messages
 
-    def _begin_message(self, part: slice, *, with_statistics: bool) -> tuple[Tensor, Tensor]:
-        """A message, and the view of its code, which is yet to be written."""
+    def _begin_message(self, length: int, *, with_statistics: bool) -> tuple[Tensor, Tensor]:
+        """A message, and the view of its code of this ``length``, which is yet to be written."""
         node, statistics = self._node, self._statistics
         values = statistics.values() if with_statistics and node.layout.buffers else None
         floats = 1 if values is None else 1 + len(values)
-        length = 4 * floats + statistics.report_bytes + code_bytes(part.stop - part.start)
-        message = self._shared.new_empty(length, dtype=torch.uint8)
-        numbers, changes, code = self._read(message, part)
+        message = self._shared.new_empty(4 * floats + statistics.report_bytes + length, dtype=torch.uint8)
+        numbers, changes, code = self._read(message, length)
         numbers.fill_(node.weighting.factor / len(node.workers))
         if values is not None:
             numbers[1:] = values
@@ -111,21 +114,28 @@ class ProgressStream:
 
     async def _receive(self) -> ArrivedCodes | None:
         """Wait for the oldest messages, merge their statistics, and return their codes. A dry run has none."""
+        swap = self._node.storage.posted[0]
+        size = swap.part.stop - swap.part.start
+        codes, shares = await self._receive_codes(code_bytes(size))
+        self._node.vector_bytes += MERGING_BYTES * size
+        return ArrivedCodes(self._read(swap.own, code_bytes(size)).code, codes, shares) if codes else None
+
+    async def _receive_codes(self, length: int) -> tuple[list[Tensor], list[float]]:
+        """Do the work of `_receive` for codes of this ``length``. Return them with their shares in the mean."""
         node, swap = self._node, self._node.storage.posted[0]
-        messages = [self._read(message, swap.part) for message in await swap.result()]
+        messages = [self._read(message, length) for message in await swap.result()]
         del node.storage.posted[0]
-        node.vector_bytes += 16 * (swap.part.stop - swap.part.start)
         if self._shared.is_meta:
-            return None
-        sent, shares = self._read(swap.own, swap.part), [float(message.numbers[0]) for message in messages]
+            return [], []
+        sent, shares = self._read(swap.own, length), [float(message.numbers[0]) for message in messages]
         if sent.numbers.numel() > 1:
             self._statistics.merge(sent.numbers[1:], [message.numbers[1:] for message in messages], shares)
         if self._statistics.report_bytes:
             self._statistics.note_changes([message.changes for message in messages])
-        return ArrivedCodes(sent.code, [to_device(message.code, self._shared.device) for message in messages], shares)
+        return [to_device(message.code, self._shared.device) for message in messages], shares
 
-    def _read(self, message: Tensor, part: slice) -> _Message:
-        lengths = self._statistics.report_bytes, code_bytes(part.stop - part.start)
+    def _read(self, message: Tensor, length: int) -> _Message:
+        lengths = self._statistics.report_bytes, length
         numbers, changes, code = message.split_with_sizes([message.numel() - sum(lengths), *lengths])
         return _Message(numbers.view(torch.float32), changes, code)
 
@@ -134,7 +144,7 @@ class ProgressStream:
     def _update(self, part: slice, arrived: ArrivedCodes | None, leaving: LeavingCode | None) -> None:
         """Call `exchange_progress` where the weights are, or else on a copy of one chunk after the other."""
         size, shared = part.stop - part.start, self._shared
-        with self._node.meter.coding(8 * size if leaving else 0):
+        with self._node.meter.coding(ENCODING_BYTES * size if leaving else 0):
             if shared.is_meta or not size:
                 return
             if shared.is_cpu and compiled().has_kernels() and (views := views_of(self._own, part)):
@@ -151,4 +161,4 @@ class ProgressStream:
 @singledispatch  # `_compat` registers each subclass of Node that overrides `post`
 async def post(node: Node, step: int, part: slice, message: Tensor) -> None:
     """Start to send a message to each worker, and to get one from each."""
-    node.storage.posted.append(PendingSwap(step, part, message, await node._start_swap(message)))
+    node.storage.posted.append(PendingSwap(step, part, message, await node._start_swap([message])))

@@ -1,8 +1,9 @@
 """An exchange of equally long messages among workers, which neither the processor nor a GPU waits for."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
+from itertools import cycle
 from threading import Event
 
 import torch
@@ -35,15 +36,19 @@ class BackgroundSwaps:
         self._has_left: Event | None = None
         """of the latest message that leaves from its thread"""
 
-    def start(self, message: Tensor, workers: Ranks, group: dist.ProcessGroup | None) -> Callable[[], Arrived]:
-        """Give a vector to each worker of the ``group``. Returns a function that waits for theirs."""
-        host, waits = copy_to_host(message)
+    def start(
+        self, messages: Sequence[Tensor], workers: Ranks, group: dist.ProcessGroup | None
+    ) -> Callable[[], Arrived]:
+        """Give all workers of the ``group`` one vector, or each its own. Returns a function that waits for theirs."""
+        copies = list(map(copy_to_host, messages))
+        parts = dict(zip(workers, cycle(host for host, _ in copies)))
+        waits = copies[-1][1]  # a GPU copies in order
         if self.holds_back:
             self.release()
             self._is_released = Event()
             waits.append(partial(self._is_released.wait, LONGEST_HOLD))
         future, is_released = Future[Arrived](), self._is_released
-        leave = self._leave_later(host, workers, waits) if waits else self._leave_now(host, workers)
+        leave = self._leave_later(parts, waits) if waits else self._leave_now(parts)
 
         def travel() -> None:
             try:
@@ -64,13 +69,13 @@ class BackgroundSwaps:
         """Let the message leave that is held back, if there is one."""
         self._is_released.set()
 
-    def _leave_now(self, message: Tensor, workers: Ranks) -> Callable[[], tuple[Exchange, int]]:
+    def _leave_now(self, parts: dict[int, Tensor]) -> Callable[[], tuple[Exchange, int]]:
         start = self._clock()
-        exchange = self._wire.start_swap(dict.fromkeys(workers, message), None, self._reused, BACKGROUND_SWAP)
+        exchange = self._wire.start_swap(parts, None, self._reused, BACKGROUND_SWAP)
         return lambda: (exchange, start)
 
     def _leave_later(
-        self, message: Tensor, workers: Ranks, waits: list[Callable[[], object]]
+        self, parts: dict[int, Tensor], waits: list[Callable[[], object]]
     ) -> Callable[[], tuple[Exchange, int]]:
         """The message leaves when these calls have returned, and after the one before."""
         before, has_left = self._has_left, Event()
@@ -82,7 +87,7 @@ class BackgroundSwaps:
                     wait()
                 if before:
                     before.wait()
-                return self._leave_now(message, workers)()
+                return self._leave_now(parts)()
             finally:
                 has_left.set()
 

@@ -263,26 +263,26 @@ class ConnectedNode(Node):
     def swaps(self) -> BackgroundSwaps:
         return BackgroundSwaps(self.links.wire, self.watch.wall)
 
-    async def _start_swap(self, message: Tensor) -> Started[list[Tensor]]:
+    async def _start_swap(self, messages: Sequence[Tensor]) -> Started[list[Tensor]]:
         timer, ledger = self.timer, self.account.ledger
         timer.arithmetic()
-        arrival = self.swaps.start(message, self.workers, self.links.groups[self.workers])
+        arrival, size = self.swaps.start(messages, self.workers, self.links.groups[self.workers]), len(messages[0])
         others = [rank for rank in self.workers if rank != self.rank]
         for rank in others:
-            ledger.note_sent(len(message), rank)
+            ledger.note_sent(size, rank)
         timer.lap("exposed", "to all")
 
         async def finish() -> list[Tensor]:
             timer.arithmetic()
-            messages, start, end = arrival()
+            arrived, start, end = arrival()
 
             def book(_: Timestamp) -> None:
                 timer.booked = self.account.book_transfer(timer.booked, start, end, "from all")
 
             timer.later(book)
             for _ in others:
-                self.account.ledger.note_received(len(message))
-            return messages
+                self.account.ledger.note_received(size)
+            return arrived
 
         return finish
 
