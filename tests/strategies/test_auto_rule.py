@@ -1,5 +1,6 @@
 """The rule of auto, on a model of a million weights whose step takes 0.1 s."""
 
+import re
 from dataclasses import replace
 from itertools import product
 from statistics import geometric_mean
@@ -260,9 +261,40 @@ def test_streaming_needs_room_on_the_device():
 
 
 def test_it_says_if_one_host_is_faster():
-    assert "one host" not in str(chosen(50))
-    assert "beat one host" in str(chosen(50_000))
-    assert "beat one host" in str(chosen(0.01, alone_seconds=0.07))
+    assert "faster" not in str(chosen(50))
+    assert "One machine alone would be faster" in str(chosen(50_000))
+    unequal = str(chosen(0.01, alone_seconds=0.07))
+    assert "One machine alone would be faster" in unequal
+    assert "batch" not in unequal  # none would help
+
+
+@pytest.mark.parametrize("may_stream", [False, True])
+def test_it_names_a_batch_that_pays_for_bert(may_stream):
+    """The times are those of 4 × 128 tokens on each of eight RTX 3060, with gigabit Ethernet."""
+
+    def choice(factor, allowed):
+        passes = 0.019 * factor
+        conditions = TrainingConditions(
+            workers=8,
+            step_seconds=0.011 + passes,
+            alone_seconds=0.011 + 8 * passes,
+            update_seconds=0.011,
+            bandwidth=118e6,
+            weights=110 * 10**6,
+            gradient_bytes=440 * 10**6,
+            eden_seconds=0.04,
+            compression_seconds=0.055,
+            ddp=DdpConditions(buckets=((0.8, 0.006), (0.2, 0.0))),
+            allowed=frozenset(allowed),
+        )
+        return choose(conditions)
+
+    synchronous = {"all-reduce", "eden"}
+    line = str(choice(1, synchronous | {"streaming-sgd"} if may_stream else synchronous))
+    assert "ne machine alone would be faster" in line
+    factor, worth = re.search(r"a batch (\d+) times as large, that would give a speedup of (\d\.\d)", line).groups()
+    assert choice(int(factor), synchronous).worth == pytest.approx(float(worth), abs=0.05)
+    assert choice(int(factor) // 2, synchronous).worth < 8**0.5 <= float(worth)
 
 
 def test_an_expected_gain_comes_with_its_condition():

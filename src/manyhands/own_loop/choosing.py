@@ -73,6 +73,7 @@ class _Moment(NamedTuple):
     overflows: float
     compilations: int
     processor_seconds: float
+    updating: float
 
 
 def _has_settled(told: Sequence[Mapping[str, Any]]) -> bool:
@@ -121,6 +122,8 @@ class StrategyChooser:
         self._gradients: dict[Tensor, Timestamp] = {}
         """when each parameter has got its gradient in the present step of a trial"""
         self._sparse_bytes: dict[Tensor, int] = {}
+        self._updating = 0.0
+        """the seconds that `note_update` has counted"""
         self.choice: StrategyChoice | None = None
         """None during the first trial, and for as long as there is only one worker"""
         self._running = ALL_REDUCE
@@ -196,6 +199,15 @@ class StrategyChooser:
         if parameter.grad is not None and parameter.grad.is_sparse:
             self._sparse_bytes[parameter] = sparse_bytes(parameter.grad)
 
+    def note_update(self, start: Timestamp) -> None:
+        """Note that an optimizer has run until now. A larger batch would not lengthen that."""
+        end = self._node.timer.timestamp()
+
+        def count(now: Timestamp) -> None:
+            self._updating += (end.before(now) - start.before(now)) / 1e9
+
+        self._node.timer.later(count)
+
     def after_step(self) -> None:
         """Follow the link, or else time a step of the trial, and choose if it was the last one."""
         node = self._node
@@ -252,7 +264,9 @@ class StrategyChooser:
         account = node.account
         overflows = account.figures.get("overflows", 0)
         computing, elapsed = account.ledger.compute / 1e9, node.watch.now() / 1e9
-        self._moments.append(_Moment(computing, elapsed, overflows, count_compilations(), busy_seconds()))
+        self._moments.append(
+            _Moment(computing, elapsed, overflows, count_compilations(), busy_seconds(), self._updating)
+        )
         if len(self._moments) >= TRIAL_STEPS:
             self._end_trial()
             node.timer.lap("waiting", "for all")
@@ -303,6 +317,7 @@ class StrategyChooser:
         allows_eden = self.allows_eden and (self._follows_ddp or not self._sparse_bytes)
         return {
             "computing": [end.computing - start.computing for start, end in steps],
+            "update": min(end.updating - start.updating for start, end in steps),
             "elapsed": [end.elapsed - start.elapsed for start, end in steps],
             "compilations": [end.compilations - start.compilations for start, end in steps],
             "has_skipped": self._moments[-1].overflows > self._moments[-2].overflows,
@@ -369,6 +384,9 @@ class StrategyChooser:
         node, grid, is_on_gpu = self._node, self._node.grid, self._weights.device.type == "cuda"
         seconds = [max(min(told[rank]["computing"]) for rank in row) for row in grid.rows]
         shares = [sum(self._shares[rank] for rank in row) / sum(self._shares) for row in grid.rows]
+        updates = [min(told[rank]["update"] for rank in row) for row in grid.rows]
+        hosts = zip(seconds, updates, shares, strict=True)
+        alone, update = min((update + max(step - update, 0) / share, update) for step, update, share in hosts)
         hidden = 0.0
         if self._running == ALL_REDUCE:
             exposed = min(min(rank["elapsed"]) - min(rank["computing"]) for rank in told)
@@ -380,7 +398,8 @@ class StrategyChooser:
             workers=grid.workers,
             ranks_per_worker=grid.ranks_per_worker,
             step_seconds=max(seconds),
-            alone_seconds=min(step / share for step, share in zip(seconds, shares, strict=True)),
+            alone_seconds=alone,
+            update_seconds=update,
             bandwidth=self.link.bandwidth,
             latency=self.link.latency,
             overlap_seconds=hidden,

@@ -40,6 +40,8 @@ E3M0_BYTES = 0.5 + 4 / 512
 """per weight, with the scales"""
 SIGN_BYTES = 34 / 256
 """the same for streaming SGD"""
+SIGN_PADDING = 17
+"""bytes: half a block, by which a worker's slice of the signs is longer on average"""
 SIGNS_IN_ONE_PASS, SIGNS_IN_TWO_PASSES = 0.45, 0.75
 """the time to merge and encode signs, as a share of that of e3m0. With one slice, one pass does both"""
 STREAMING_STATE = 5
@@ -72,6 +74,8 @@ MESSAGE_BYTES = 400
 """that each message adds on the link: Gloo announces it in both directions, and TCP acknowledges that"""
 MOST_BUCKETS, SHORTEST_MESSAGE = 16, 4e-3
 """of a small model; and the seconds for which a bucket should keep the link busy"""
+BATCH_FACTORS = tuple(2**doublings for doublings in range(1, 11))
+"""the multiples of the batch that the rule tries, if one worker alone would be faster"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,10 +118,14 @@ class TrainingConditions:
     """the size of the gradient that all-reduce would average"""
     overlap_seconds: float = 0.0
     """how much of all-reduce's exchange the backward pass can hide"""
+    exact_buckets: int = 1
+    """that all-reduce sends one after another, each with the latencies of a ring"""
     compression_seconds: float | None = None
     """what e3m0 adds to the computation of one exchange; default: its time on one CPU core for each rank"""
     eden_seconds: float | None = None
     """the same for eden without slices, if it was measured"""
+    sign_seconds: float | None = None
+    """the same for streaming SGD with all weights; default: a share of e3m0's"""
     eden_bytes: Mapping[int, int] | None = None
     """a worker's messages by their bits, with scales, exact tensors and sparse gradients; default: only the blocks"""
     backward: DdpConditions = DdpConditions(buckets=((1.0, 0.0),))
@@ -130,6 +138,8 @@ class TrainingConditions:
     """what the messages of streaming SGD add to the computation of a step, whatever their size"""
     alone_seconds: float | None = None
     """the fastest worker's step with the whole batch; default: ``workers * step_seconds``"""
+    update_seconds: float = 0.0
+    """the optimizer's part of both steps, which does not grow with the batch"""
     steps: int | None = None
     """the length of the training, if it is known"""
     optimizer_is_adaptive: bool = True
@@ -164,6 +174,8 @@ class StrategyChoice:
     worth: float
     """the expected speedup over one worker at equal final loss; below 1, one worker alone is faster. It is exactly 1
     if there is nothing to expect: for one worker, or if the choice was made for another number of workers"""
+    remark: str = ""
+    """whole sentences on the batch that would pay, if one worker alone beats all workers with one set of weights"""
 
     def __str__(self) -> str:
         return self.describe(with_condition=True)
@@ -171,12 +183,12 @@ class StrategyChoice:
     def describe(self, *, with_condition: bool) -> str:
         offloading = " with offloading" if self.offload else ""
         message = f'auto chose "{self.strategy}"{offloading}: {self.reason}.'
-        if self.worth < 1:
-            return f"{message} No choice is expected to beat one host: this one is {self.worth:.2g} times as fast."
-        if self.worth == 1:
-            return message
         condition = ", and only if the workers divide one worker's batch and keep its steps" if with_condition else ""
-        return f"{message} At equal loss, expect a speedup of at most {self.worth:.1f}{condition}."
+        if self.worth < 1:
+            message += f" One machine alone would be faster: at equal loss, all are {self.worth:.2g} times as fast."
+        elif self.worth > 1:
+            message += f" At equal loss, expect a speedup of at most {self.worth:.1f}{condition}."
+        return f"{message} {self.remark}".rstrip()
 
 
 def choose(conditions: TrainingConditions) -> StrategyChoice:
@@ -184,6 +196,41 @@ def choose(conditions: TrainingConditions) -> StrategyChoice:
 
     One worker gets all-reduce. If others may join later, choose again when they do.
     """
+    choice = _best_choice(conditions)
+    if choice.worth < 1:
+        return replace(choice, remark=_batch_that_pays(conditions))
+    if (
+        conditions.ddp
+        and choice.strategy.startswith(StreamingSGD.name)
+        and (worth := _synchronous_worth(conditions)) < 1
+    ):
+        alone = f"With one set of weights, one machine alone would be faster: all would be {worth:.2g} times as fast."
+        return replace(choice, remark=f"{alone} {_batch_that_pays(conditions)}".rstrip())
+    return choice
+
+
+def _synchronous_worth(conditions: TrainingConditions) -> float:
+    """Return the worth of the best choice that keeps one set of weights."""
+    return _best_choice(replace(conditions, allowed=conditions.allowed & {AllReduce.name, COMPRESSED})).worth
+
+
+def _batch_that_pays(conditions: TrainingConditions) -> str:
+    """Say from which batch n workers with one set of weights are worth √n; nothing if no batch helps.
+
+    The larger batch is taken as accumulated, so its backward pass hides no more of the exchange.
+    """
+    update = conditions.update_seconds
+    for factor in BATCH_FACTORS:
+        step, alone = (
+            update + factor * (now - update) for now in (conditions.step_seconds, _alone_seconds(conditions))
+        )
+        worth = _synchronous_worth(replace(conditions, step_seconds=step, alone_seconds=alone))
+        if worth >= sqrt(conditions.workers):
+            return f"If your training suits a batch {factor} times as large, that would give a speedup of {worth:.1f}."
+    return ""
+
+
+def _best_choice(conditions: TrainingConditions) -> StrategyChoice:
     every_step, allowed = _all_reduce(conditions), conditions.allowed
     is_fast = conditions.step_seconds >= (1 - TOLERATED_WAITING) * every_step.seconds_per_step
     if conditions.workers == 1 or (is_fast and AllReduce.name in allowed):
@@ -215,7 +262,7 @@ def expected_efficiency(strategy: Strategy, workers: int, *, is_adaptive: bool =
     if isinstance(strategy.compression, Eden) and strategy == AllReduce(compression=strategy.compression):
         return compressed_efficiency(strategy.compression, workers)
     if type(strategy) is StreamingSGD:
-        return streaming_efficiency(workers, strategy.period, strategy.overlap)
+        return streaming_efficiency(workers, strategy.period, strategy.delay)
     if type(strategy) is LocalSGD and strategy.period != "epoch":
         return efficiency(workers, strategy.period, has_outer_step=False)
     if type(strategy) is DiLoCo and strategy.period != "epoch" and strategy.outer_momentum <= MOST_MOMENTUM:
@@ -264,7 +311,7 @@ def streaming_rate(workers: int, period: int, is_adaptive: bool) -> float:
 
 
 def streaming_efficiency(workers: int, period: int, overlap: int) -> float:
-    """Like `efficiency`, for streaming SGD."""
+    """Like `efficiency`, for streaming SGD. ``overlap``: its `StreamingSGD.delay`."""
     age = (period - 1) / 2 + overlap  # of the mean progress, in steps, when it reaches the other workers
     return _efficiency_with_drift(workers, 0.075 * age**0.6, STREAMING_CROWD)
 
@@ -323,7 +370,10 @@ def _periods(intervals: tuple[int, ...]) -> list[int]:
 
 
 def _all_reduce(conditions: TrainingConditions) -> StrategyChoice:
-    waiting = max(_ring_seconds(conditions, conditions.gradient_bytes) - conditions.overlap_seconds, 0)
+    buckets = conditions.exact_buckets
+    waiting = max(
+        buckets * _ring_seconds(conditions, conditions.gradient_bytes / buckets) - conditions.overlap_seconds, 0
+    )
     if conditions.ddp and not conditions.overlap_seconds:
         latencies = _ring_seconds(conditions, 0)
         waiting = latencies + _after_backward_pass(conditions.ddp, waiting - latencies)
@@ -446,19 +496,38 @@ def _streaming_choices(conditions: TrainingConditions, longest: int) -> Iterator
     if conditions.ddp:  # each rank also keeps the weights that the script sees, and a copy that shows their changes
         copies = 2 * (conditions.gradient_bytes + conditions.buffer_bytes) * conditions.ranks_per_worker
         copying = min(_e3m0_seconds(conditions), _eden_seconds(conditions))  # with kernels, as many passes over memory
-    for period in periods:
-        message = (SIGN_BYTES * conditions.weights + conditions.buffer_bytes) / period
+    plain = [StreamingSGD(period=period) for period in periods]
+    sliced = [replace(streaming, reduce="slices") for streaming in plain] if conditions.workers > 2 else []
+    for streaming in plain + sliced:
+        period, message = streaming.period, _streamed_bytes(conditions, streaming)
         sending = (conditions.workers - 1) * message / conditions.bandwidth
-        coding = (SIGNS_IN_ONE_PASS if period == 1 else SIGNS_IN_TWO_PASSES / period) * _e3m0_seconds(conditions)
-        computing = conditions.step_seconds + conditions.message_seconds + coding + copying
+        computing = conditions.step_seconds + conditions.message_seconds + _sign_seconds(conditions, period) + copying
         if sending > LINK_SHARE * computing and period != periods[-1]:
             continue
         seconds = max(computing, sending)
         travelling = 2 * conditions.latency + sending  # Gloo first waits for word that the receiver is ready
-        overlap = ceil(travelling / seconds + UNEVENNESS)
-        kept = STREAMING_STATE * conditions.weights + copies + overlap * conditions.workers * message
+        streaming = replace(streaming, overlap=ceil(travelling / seconds + UNEVENNESS))
+        kept = STREAMING_STATE * conditions.weights + copies + streaming.overlap * conditions.workers * message
+        if streaming.reduce == "slices":  # what the means of its slice have missed, and its own codes
+            kept += (4 / conditions.workers + streaming.delay * SIGN_BYTES / period) * conditions.weights
         if _fits(conditions, kept / (4 * conditions.weights), conditions.free_memory):
-            yield _streaming(conditions, period, overlap, seconds)
+            yield _streaming(conditions, streaming, seconds)
+
+
+def _streamed_bytes(conditions: TrainingConditions, streaming: StreamingSGD) -> float:
+    """Return the mean length of a message to one other worker."""
+    code = SIGN_BYTES * conditions.weights / streaming.period
+    buffers = conditions.buffer_bytes / streaming.statistics_period(conditions.workers)
+    if streaming.reduce == "gather":
+        return code + buffers
+    return 2 * (code / conditions.workers + SIGN_PADDING) + buffers
+
+
+def _sign_seconds(conditions: TrainingConditions, period: int) -> float:
+    """Return the time to merge and encode one slice."""
+    if conditions.sign_seconds is not None:
+        return conditions.sign_seconds / period
+    return (SIGNS_IN_ONE_PASS if period == 1 else SIGNS_IN_TWO_PASSES / period) * _e3m0_seconds(conditions)
 
 
 def _without_needless_delay(choices: list[StrategyChoice]) -> list[StrategyChoice]:
@@ -469,7 +538,9 @@ def _without_needless_delay(choices: list[StrategyChoice]) -> list[StrategyChoic
     return [best, *(other for other in choices if other.worth >= CLEARLY_BETTER * best.worth)]
 
 
-def _streaming(conditions: TrainingConditions, period: int, overlap: int, seconds: float) -> StrategyChoice:
+def _streaming(conditions: TrainingConditions, streaming: StreamingSGD, seconds: float) -> StrategyChoice:
+    period, overlap = streaming.period, streaming.overlap
+    slicing = ",reduce=slices" if streaming.reduce == "slices" else ""
     rate = streaming_rate(conditions.workers, period, conditions.optimizer_is_adaptive)
     ramp = min(LONGEST_RAMP, round(RAMP_SHARE * (conditions.steps or ASSUMED_STEPS)))
     scaling = f",outer_lr={rate:g},ramp={ramp}" if rate != 1 else ""
@@ -477,10 +548,10 @@ def _streaming(conditions: TrainingConditions, period: int, overlap: int, second
     if conditions.buffer_bytes > SIGN_BYTES * conditions.weights:
         reason += f", but mostly {format_size(conditions.buffer_bytes)} of buffers"
     return StrategyChoice(
-        strategy=f"{StreamingSGD.name}:period={period},overlap={overlap}{scaling}",
+        strategy=f"{StreamingSGD.name}:period={period},overlap={overlap}{scaling}{slicing}",
         reason=reason,
         seconds_per_step=seconds,
-        worth=streaming_efficiency(conditions.workers, period, overlap) * _alone_seconds(conditions) / seconds,
+        worth=streaming_efficiency(conditions.workers, period, streaming.delay) * _alone_seconds(conditions) / seconds,
     )
 
 

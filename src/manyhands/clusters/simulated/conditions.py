@@ -8,6 +8,7 @@ from manyhands.clusters.simulated.loop import clock_profile
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.learner.precision import FP32
 from manyhands.learner.torch_optimizer import TorchOptimizer
+from manyhands.nodes.progress_stream import ENCODING_BYTES, MERGING_BYTES
 from manyhands.optim.optimizers import SGD, Optimizer
 from manyhands.strategies.auto import DdpConditions, TrainingConditions, pack_buckets
 from manyhands.tasks.cost import Cost, buckets
@@ -39,12 +40,16 @@ def conditions_of(experiment: Experiment) -> TrainingConditions:
         workers=workers,
         step_seconds=max(slowdowns) * step_seconds(run.batch_size),
         alone_seconds=min(slowdowns) * step_seconds(workers * run.batch_size),
+        update_seconds=min(slowdowns) * update_ns / 1e9,
         bandwidth=profile.backend.efficiency * costs.rate_while_all_send(workers),
         latency=costs.latency / 1e9 + profile.backend.collective_seconds,
         weights=weights,
         gradient_bytes=weights * (2 if run.wire == "bf16" else 4),
         overlap_seconds=max(slowdowns) * _overlap_share(profile, cost) * profile.step_ns(flops, run.batch_size) / 1e9,
+        exact_buckets=max(1, len(buckets(cost.ready))),
         compression_seconds=max(slowdowns) * (mean_ns + (workers - 1) * add_ns) / 1e9,
+        eden_seconds=max(slowdowns) * profile.eden_ns(weights, workers) / 1e9,
+        sign_seconds=max(slowdowns) * profile.vector_ns((ENCODING_BYTES + MERGING_BYTES) * weights) / 1e9,
         eden_bytes=bytes_by_bits(experiment.layout.shapes),
         backward=DdpConditions(buckets=coded_buckets),
         message_seconds=(workers - 1) * (profile.backend.send_seconds + profile.backend.receive_seconds),

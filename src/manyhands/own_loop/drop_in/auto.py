@@ -2,6 +2,7 @@
 
 from torch.optim import Optimizer
 
+from manyhands.clusters.processes.account import Timestamp
 from manyhands.own_loop.drop_in.choosing import DropInChooser
 from manyhands.own_loop.drop_in.streaming import StreamingTraining
 from manyhands.own_loop.watchers.optimizer_kind import OptimizerKind
@@ -11,6 +12,7 @@ class AutoTraining(StreamingTraining):
     """Tells the chooser what the script does. A habit that would end a run of streaming SGD only rules that out."""
 
     _obstacle = ""
+    _update_start: Timestamp | None = None
 
     @property
     def chooser(self) -> DropInChooser:
@@ -36,6 +38,16 @@ class AutoTraining(StreamingTraining):
     def _note_first_optimizer(self, optimizer: Optimizer) -> None:
         super()._note_first_optimizer(optimizer)
         self.chooser.optimizer_kind = OptimizerKind(optimizer, self.worker.hooks)
+
+    def _hold_for_update(self) -> None:
+        super()._hold_for_update()
+        self._update_start = self._node.timer.timestamp() if self.chooser.is_in_trial else None
+
+    def after_optimizer(self, optimizer: Optimizer) -> None:
+        if self._update_start and optimizer in self._optimizers:
+            self.chooser.note_update(self._update_start)
+            self._update_start = None
+        super().after_optimizer(optimizer)
 
     def _end_step(self) -> None:
         facts = self.chooser.facts

@@ -21,6 +21,8 @@ TWO_BITS = f"{ALL_REDUCE}:compression=eden:2"
 STREAMING = f"{STREAMING_SGD}:period=1,overlap=1"
 BEARABLE_EXCHANGE, BEARABLE_LINK = 0.1, 1e8
 """seconds, and bytes per second; with either, the gradients of the trial are exact"""
+LONGEST_EXCHANGE = 3.0
+"""seconds beyond which they never are, so that the choice comes within a minute"""
 UNLIKE_DDP = (
     "unlike with DDP, each host now trains its own weights with its own gradients. Outside of training passes, the "
     f"model has the shared weights, which lag by a few steps. To keep one set of weights, use {TWO_BITS}"
@@ -63,7 +65,7 @@ class DropInChooser(StrategyChooser):
 
     def _strategy_of_trial(self, link: WorkersLink) -> str:
         is_slow = link.exchange_seconds > BEARABLE_EXCHANGE and link.bandwidth < BEARABLE_LINK
-        return TWO_BITS if is_slow else ALL_REDUCE
+        return TWO_BITS if is_slow or link.exchange_seconds > LONGEST_EXCHANGE else ALL_REDUCE
 
     def never_compress(self) -> None:
         """Call this before the first step."""
