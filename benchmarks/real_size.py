@@ -1,0 +1,243 @@
+"""The throughput of an unchanged DDP script with a real model's tensors, on emulated machines with gigabit Ethernet.
+
+usage: python benchmarks/real_size.py FOLDER [--rows resnet50 gpt2 bert] [--ways auto DDP bf16 PowerSGD] [--hosts 8]
+
+It needs root, transformers, an idle machine and, for GPT-2 or BERT on eight hosts, 16 GB of memory. Each layer sleeps
+for as long as an RTX 3060 would compute. The device and the link are slowed by the same factor, so that coding on a few
+cores stands for a GPU's; all times are divided by that factor again. This measures bytes, buckets and overlap, but
+neither learning nor NCCL. A way can also be a strategy. FOLDER keeps each finished run.
+"""
+
+import argparse
+import os
+import threading
+import time
+from collections.abc import Callable
+from contextlib import nullcontext
+from pathlib import Path
+from statistics import fmean, median
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook, bf16_compress_hook
+from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
+
+import manyhands
+from manyhands.clusters.emulated_hosts.counters import own_interface, read_counters
+from manyhands.clusters.processes.pool import ProcessPool
+from manyhands.clusters.processes.worker_process import ProcessRank
+from manyhands.own_loop.choosing import TRIAL_STEPS
+from real_size_device import ModelOutline, SleepingModel, SleepingOptimizer, outline_of
+from worth_results import Results
+from worth_ways import POWERSGD_START, end_launched, launcher_variables
+
+HOOKS = ("DDP", "bf16", "PowerSGD")
+TRIAL = "trial"
+"""the way that ends when auto has said its choice. With streaming-sgd, eight copies of BERT would need over 20 GB"""
+TIMELINE_BINS = 24
+
+
+def gpt2() -> tuple[nn.Module, Tensor]:
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    model = GPT2LMHeadModel(GPT2Config())
+    return model, model(torch.zeros(1, 1024, dtype=torch.int64)).logits
+
+
+def resnet50() -> tuple[nn.Module, Tensor]:
+    from transformers import ResNetConfig, ResNetForImageClassification
+
+    model = ResNetForImageClassification(ResNetConfig(num_labels=1000))
+    return model, model(torch.zeros(1, 3, 224, 224)).logits
+
+
+def bert() -> tuple[nn.Module, Tensor]:
+    from transformers import BertConfig, BertForSequenceClassification
+
+    model = BertForSequenceClassification(BertConfig())
+    return model, model(torch.zeros(1, 128, dtype=torch.int64)).logits
+
+
+class Row(NamedTuple):
+    """A job. Its seconds are those of an RTX 3060, by ``manyhands advise --kernels eager``."""
+
+    make: Callable[[], tuple[nn.Module, Tensor]]
+    alone: float
+    """the seconds of one machine's step with the whole batch"""
+    step: float
+    """the same for an eighth of the batch"""
+    update: float
+    """the optimizer's part of both"""
+    passes: int
+    """over which an eighth of the batch is accumulated"""
+    stretch: float
+    """the factor by which the device and the link are slowed"""
+    exact_stretch: float
+    """the same for plain DDP and bf16, which code nothing and take long"""
+    steps: int
+    """that are timed"""
+    ways: tuple[str, ...] = ("auto", *HOOKS)
+
+
+ROWS = {
+    "gpt2": Row(gpt2, alone=27.9, step=3.5, update=0.012, passes=16, stretch=10, exact_stretch=3, steps=2),
+    "resnet50": Row(resnet50, alone=0.673, step=0.085, update=0.002, passes=1, stretch=50, exact_stretch=5, steps=5),
+    "bert": Row(bert, alone=0.135, step=0.030, update=0.011, passes=1, stretch=25, exact_stretch=3, steps=2),
+}
+ROWS["bert"] = ROWS["bert"]._replace(ways=(TRIAL, "all-reduce:compression=eden:1", *HOOKS))
+
+
+class Script(NamedTuple):
+    """What each host runs. The seconds are stretched."""
+
+    outline: ModelOutline
+    way: str
+    passes: int
+    pass_seconds: float
+    update_seconds: float
+    steps: int
+    out: Path
+
+
+def wrap(model: nn.Module, way: str, out: Path) -> tuple[nn.parallel.DistributedDataParallel, int]:
+    """Return the wrapper, and its untimed steps. In these, the hooks of PyTorch send nothing."""
+    if way not in HOOKS:
+        wrapper = manyhands.DistributedDataParallel(model, gradient_as_bucket_view=True, strategy=way, out=out)
+        return wrapper, TRIAL_STEPS
+    wrapper = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True, init_sync=False)
+    state = PowerSGDState(None, matrix_approximation_rank=1, start_powerSGD_iter=POWERSGD_START)
+    hook = {"DDP": allreduce_hook, "bf16": bf16_compress_hook, "PowerSGD": powerSGD_hook}[way]
+
+    def average(_, bucket):  # PyTorch checks the annotations
+        if state.iter < POWERSGD_START:
+            state.maybe_increase_iter(bucket)
+            return noop_hook(None, bucket)
+        return hook(state if way == "PowerSGD" else None, bucket)
+
+    wrapper.register_comm_hook(None, average)
+    return wrapper, POWERSGD_START + (way == "PowerSGD")  # its first step allocates the residuals
+
+
+def train(place: ProcessRank, script: Script, cluster: manyhands.Processes) -> dict:
+    """Return the times of the steps, and when this host has sent its bytes."""
+    began, interface = time.perf_counter(), own_interface(cluster, cluster.hosts)
+    sent, has_ended = [], threading.Event()
+
+    def watch_link() -> None:
+        while not has_ended.wait(script.pass_seconds / 100):
+            sent.append((time.perf_counter(), read_counters(interface).sent))
+
+    threading.Thread(target=watch_link, daemon=True).start()
+    torch.manual_seed(place.rank)
+    model = SleepingModel(script.outline, script.pass_seconds)
+    optimizer, ends = SleepingOptimizer(model, script.update_seconds), []
+    with launcher_variables():
+        wrapper, warm_up = wrap(model, script.way, script.out)
+        for _ in range(warm_up + script.steps):
+            optimizer.zero_grad()
+            for left in reversed(range(script.passes)):
+                with wrapper.no_sync() if left else nullcontext():
+                    wrapper(torch.ones((), requires_grad=True), is_last=not left).backward()
+            optimizer.step()
+            ends.append(time.perf_counter())
+        chose = script.way if script.way in HOOKS else end_launched()
+    has_ended.set()
+    if not script.steps:
+        return {"chose": chose, "warm_up": ends[-1] - began}
+    ends, (moments, counts) = ends[warm_up - 1 :], zip(*sent, strict=True)
+    bins = np.linspace(model.pass_end - script.pass_seconds, ends[-1], TIMELINE_BINS + 1)
+    return {
+        "chose": chose,
+        "warm_up": ends[0] - began,
+        "steps": np.diff(ends).tolist(),
+        "sent": np.diff(np.interp(ends, moments, counts)).mean(),
+        "rates": (np.diff(np.interp(bins, moments, counts)) / np.diff(bins)).tolist(),
+        "pass_bins": int(np.searchsorted(bins, model.pass_end)),
+    }
+
+
+def measure(row: Row, way: str, hosts: int, stretch: float) -> dict:
+    """Each host keeps an eighth of the row's batch, however many they are."""
+    cluster = manyhands.Processes(threads=1, hosts=hosts, network=f"{1000 / stretch:.3f}Mbit/s")
+    pass_seconds, outline = stretch * (row.step - row.update) / row.passes, outline_of(row.make)
+    with TemporaryDirectory() as folder:
+        script = Script(outline, way, row.passes, pass_seconds, stretch * row.update, row.steps, Path(folder, "run"))
+        with ProcessPool(hosts, cluster) as pool:
+            ranks = pool.call(
+                train, script._replace(way="auto", steps=0) if way == TRIAL else script, cluster, options=cluster
+            )
+        run = {"chose": ranks[0]["chose"], "warm_up": ranks[0]["warm_up"] / stretch}
+        if way == TRIAL:
+            return run
+        if way not in HOOKS:
+            run["advised"] = {
+                kind: step / stretch for kind, step in advised_steps(script.out, run["chose"], cluster).items()
+            }
+    print_timeline(ranks, 1e9 / 8 / stretch)
+    steps = [fmean(step) / stretch for step in zip(*(rank["steps"] for rank in ranks), strict=True)]
+    return run | {"steps": steps, "sent": fmean(rank["sent"] for rank in ranks)}
+
+
+def advised_steps(out: Path, strategy: str, cluster: manyhands.Processes) -> dict[str, float]:
+    """Return the steps that ``advise --run`` predicts for DDP and the strategy. It ignores the run's waits."""
+    advice = manyhands.advise(
+        run=out,
+        hosts=cluster.hosts,
+        network=cluster.network,
+        strategy=strategy,
+        out=out.with_name("advice"),
+        quiet=True,
+    )
+    return {way["kind"]: way["step_seconds"]["value"] for way in advice.ways}
+
+
+def print_timeline(ranks: list[dict], link_rate: float) -> None:
+    print("What each host sends in the last pass | and until the end of the step, in tenths of the link's rate")
+    for rank in ranks:
+        marks = ["·123456789█"[min(round(10 * rate / link_rate), 10)] for rate in rank["rates"]]
+        marks.insert(rank["pass_bins"], "|")
+        print("".join(marks), f"{rank['sent'] / 1e6:.1f} MB")
+
+
+def print_table(runs: list[dict]) -> None:
+    print("| job | hosts | way | stretch | step (range) | a host sends | throughput | advise, and for DDP |")
+    print("|---" * 8 + "|")
+    for run in (run for run in runs if "steps" in run):
+        row, steps, advised = ROWS[run["row"]], run["steps"], run.get("advised")
+        alone = row.update + (row.alone - row.update) * run["hosts"] / 8
+        way = run["way"] if run["way"] == run["chose"] else f"{run['way']}: {run['chose']}"
+        step = f"{median(steps):.4g} s ({min(steps):.4g} to {max(steps):.4g})"
+        figures = f"{step} | {run['sent'] / 1e6:.1f} MB | {alone / median(steps):.2f}"
+        predicted = f"{advised.get('local', advised['exact']):.4g} s, {advised['exact']:.4g} s" if advised else ""
+        print(f"| {run['row']} | {run['hosts']} | {way} | {run['stretch']:g} | {figures} | {predicted} |")
+    for run in (run for run in runs if run["way"] in ("auto", TRIAL)):
+        print(f"{run['row']}, {run['hosts']} hosts: auto chose {run['chose']} after {run['warm_up']:.2g} s")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS))
+    parser.add_argument("--ways", nargs="+")
+    parser.add_argument("--hosts", type=int, choices=range(2, 65), default=8, metavar="N")
+    parser.add_argument("--stretch", type=float, help="replaces the rows' own factors")
+    options = parser.parse_args()
+    results = Results(options.folder / "real-size.jsonl")
+    wanted = [(name, way) for name in options.rows for way in options.ways or ROWS[name].ways]
+    for name, way in wanted:
+        row = ROWS[name]
+        stretch = options.stretch or (row.exact_stretch if way in ("DDP", "bf16") else row.stretch)
+        key = {"row": name, "way": way, "hosts": options.hosts, "stretch": stretch}
+        if not results.where(**key):
+            results.add(**key, **measure(row, way, options.hosts, stretch))
+    print_table(results.rows)
+
+
+if __name__ == "__main__":
+    os.environ["OMP_NUM_THREADS"] = "1"
+    os.environ["MANYHANDS_STATUS"] = "0"
+    main()
