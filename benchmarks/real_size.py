@@ -18,6 +18,7 @@ from pathlib import Path
 from statistics import fmean, median
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -28,9 +29,13 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 
 import manyhands
 from manyhands.clusters.emulated_hosts.counters import own_interface, read_counters
+from manyhands.clusters.emulated_hosts.hosts import here
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.own_loop.choosing import TRIAL_STEPS
+from manyhands.own_loop.drop_in.choosing import TWO_BITS
+from manyhands.own_loop.drop_in.training import DropInTraining
+from manyhands.own_loop.watchers import slowed_passes
 from real_size_device import ModelOutline, SleepingModel, SleepingOptimizer, outline_of
 from worth_results import Results
 from worth_ways import POWERSGD_START, end_launched, launcher_variables
@@ -38,6 +43,8 @@ from worth_ways import POWERSGD_START, end_launched, launcher_variables
 HOOKS = ("DDP", "bf16", "PowerSGD")
 TRIAL = "trial"
 """the way that ends when auto has said its choice. With streaming-sgd, eight copies of BERT would need over 20 GB"""
+CHECKED_STEPS = 2
+"""after a change of the strategy, which wait for a check"""
 TIMELINE_BINS = 24
 
 
@@ -85,7 +92,7 @@ class Row(NamedTuple):
 
 ROWS = {
     "gpt2": Row(gpt2, alone=27.9, step=3.5, update=0.012, passes=16, stretch=10, exact_stretch=3, steps=2),
-    "resnet50": Row(resnet50, alone=0.673, step=0.085, update=0.002, passes=1, stretch=50, exact_stretch=5, steps=5),
+    "resnet50": Row(resnet50, alone=0.673, step=0.085, update=0.002, passes=1, stretch=50, exact_stretch=5, steps=3),
     "bert": Row(bert, alone=0.135, step=0.030, update=0.011, passes=1, stretch=25, exact_stretch=3, steps=2),
 }
 ROWS["bert"] = ROWS["bert"]._replace(ways=(TRIAL, "all-reduce:compression=eden:1", *HOOKS))
@@ -116,10 +123,19 @@ def wrap(model: nn.Module, way: str, out: Path) -> tuple[nn.parallel.Distributed
         if state.iter < POWERSGD_START:
             state.maybe_increase_iter(bucket)
             return noop_hook(None, bucket)
-        return hook(state if way == "PowerSGD" else None, bucket)
+        if way != "PowerSGD":
+            return hook(None, bucket)
+        mean = hook(state, bucket)
+        mean.wait()  # its callbacks start all-reduces, which Gloo would mix up with those of the next bucket
+        return mean
 
     wrapper.register_comm_hook(None, average)
     return wrapper, POWERSGD_START + (way == "PowerSGD")  # its first step allocates the residuals
+
+
+def has_left_trial_strategy() -> bool:
+    (training,) = DropInTraining.running
+    return str(training.worker.node.strategy) != TWO_BITS
 
 
 def train(place: ProcessRank, script: Script, cluster: manyhands.Processes) -> dict:
@@ -135,24 +151,28 @@ def train(place: ProcessRank, script: Script, cluster: manyhands.Processes) -> d
     torch.manual_seed(place.rank)
     model = SleepingModel(script.outline, script.pass_seconds)
     optimizer, ends = SleepingOptimizer(model, script.update_seconds), []
-    with launcher_variables():
+    with launcher_variables(), patch.object(slowed_passes, "FIRST_PLAIN_STEPS", ()):  # later, one step in 251 is plain
         wrapper, warm_up = wrap(model, script.way, script.out)
-        for _ in range(warm_up + script.steps):
+        while len(ends) < warm_up + script.steps:
             optimizer.zero_grad()
             for left in reversed(range(script.passes)):
                 with wrapper.no_sync() if left else nullcontext():
                     wrapper(torch.ones((), requires_grad=True), is_last=not left).backward()
             optimizer.step()
             ends.append(time.perf_counter())
+            if script.way == "auto" and script.steps and len(ends) == TRIAL_STEPS and has_left_trial_strategy():
+                warm_up += CHECKED_STEPS
         chose = script.way if script.way in HOOKS else end_launched()
     has_ended.set()
+    trial = ends[:TRIAL_STEPS][-1] - began
     if not script.steps:
-        return {"chose": chose, "warm_up": ends[-1] - began}
-    ends, (moments, counts) = ends[warm_up - 1 :], zip(*sent, strict=True)
+        return {"chose": chose, "trial": trial}
+    ends, (moments, counts) = ends[warm_up - 1 :], np.transpose(sent)
+    counts *= here().count()[0] / read_counters(interface).sent  # the interface counts one header for several segments
     bins = np.linspace(model.pass_end - script.pass_seconds, ends[-1], TIMELINE_BINS + 1)
     return {
         "chose": chose,
-        "warm_up": ends[0] - began,
+        "trial": trial,
         "steps": np.diff(ends).tolist(),
         "sent": np.diff(np.interp(ends, moments, counts)).mean(),
         "rates": (np.diff(np.interp(bins, moments, counts)) / np.diff(bins)).tolist(),
@@ -170,7 +190,7 @@ def measure(row: Row, way: str, hosts: int, stretch: float) -> dict:
             ranks = pool.call(
                 train, script._replace(way="auto", steps=0) if way == TRIAL else script, cluster, options=cluster
             )
-        run = {"chose": ranks[0]["chose"], "warm_up": ranks[0]["warm_up"] / stretch}
+        run = {"chose": ranks[0]["chose"], "trial": ranks[0]["trial"] / stretch}
         if way == TRIAL:
             return run
         if way not in HOOKS:
@@ -215,7 +235,7 @@ def print_table(runs: list[dict]) -> None:
         predicted = f"{advised.get('local', advised['exact']):.4g} s, {advised['exact']:.4g} s" if advised else ""
         print(f"| {run['row']} | {run['hosts']} | {way} | {run['stretch']:g} | {figures} | {predicted} |")
     for run in (run for run in runs if run["way"] in ("auto", TRIAL)):
-        print(f"{run['row']}, {run['hosts']} hosts: auto chose {run['chose']} after {run['warm_up']:.2g} s")
+        print(f"{run['row']}, {run['hosts']} hosts: auto chose {run['chose']} after {run['trial']:.2g} s")
 
 
 def main() -> None:
@@ -239,5 +259,4 @@ def main() -> None:
 
 if __name__ == "__main__":
     os.environ["OMP_NUM_THREADS"] = "1"
-    os.environ["MANYHANDS_STATUS"] = "0"
     main()
