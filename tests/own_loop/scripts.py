@@ -60,6 +60,7 @@ TEXTS = [
     *(f"{name}:period=3" for name in PERIODIC.split()),
     "diloco:period=9",
     "streaming-sgd:overlap=2",
+    "streaming-sgd:overlap=2,reduce=slices",
     "all-reduce:combine=adasum",
     "all-reduce:collective=ring",
     "all-reduce:compression=top-k:0.1",

@@ -35,7 +35,7 @@ HABITS = {
 }
 RESUMED = (
     *(DILOCO, "all-reduce", "gossip:compression=top-k:0.3", "push-sum"),
-    *("streaming-diloco:period=3", "streaming-sgd:overlap=2", "streaming-sgd:reduce=slices", "lookahead"),
+    *("streaming-diloco:period=3", "streaming-sgd:overlap=2", "streaming-sgd:overlap=2,reduce=slices", "lookahead"),
 )
 REFUSALS = {
     "three": "start a multiple of 3",

@@ -136,6 +136,8 @@ class TrainingConditions:
     """None unless the script is unchanged"""
     message_seconds: float = 2e-3
     """what the messages of streaming SGD add to the computation of a step, whatever their size"""
+    message_gap: float = 0.0
+    """the seconds for which the link is idle between two of these. The simulation lets each arrive before the next"""
     alone_seconds: float | None = None
     """the fastest worker's step with the whole batch; default: ``workers * step_seconds``"""
     update_seconds: float = 0.0
@@ -504,7 +506,7 @@ def _streaming_choices(conditions: TrainingConditions, longest: int) -> Iterator
         computing = conditions.step_seconds + conditions.message_seconds + _sign_seconds(conditions, period) + copying
         if sending > LINK_SHARE * computing and period != periods[-1]:
             continue
-        seconds = max(computing, sending)
+        seconds = max(computing, sending + conditions.message_gap)
         travelling = 2 * conditions.latency + sending  # Gloo first waits for word that the receiver is ready
         streaming = replace(streaming, overlap=ceil(travelling / seconds + UNEVENNESS))
         kept = STREAMING_STATE * conditions.weights + copies + streaming.overlap * conditions.workers * message

@@ -34,7 +34,7 @@ def simulated_step(run, strategy):
     return (ends[2 * steps] - ends[steps]) / steps
 
 
-@pytest.mark.parametrize("network", ["20Mbit/s", "200Mbit/s,2ms", "2Gbit/s"])
+@pytest.mark.parametrize("network", ["20Mbit/s", "200Mbit/s,20ms", "2Gbit/s"])
 @pytest.mark.parametrize("workers", [2, 4, 8, 16, 32])
 def test_each_choice_takes_as_long_as_auto_expects(workers, network):
     run = Specification(workers=workers, batch_size=BATCH, epochs=1, optimizer="adamw", network=network)

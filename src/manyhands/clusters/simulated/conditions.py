@@ -53,6 +53,7 @@ def conditions_of(experiment: Experiment) -> TrainingConditions:
         eden_bytes=bytes_by_bits(experiment.layout.shapes),
         backward=DdpConditions(buckets=coded_buckets),
         message_seconds=(workers - 1) * (profile.backend.send_seconds + profile.backend.receive_seconds),
+        message_gap=costs.latency_ns / 1e9,
         steps=experiment.plan.steps,
         optimizer_is_adaptive=not _is_sgd(experiment.optimizer),
         optimizer_is_plain=_is_sgd(experiment.optimizer) and not _has_momentum(experiment.optimizer),
