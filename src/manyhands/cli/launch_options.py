@@ -23,7 +23,7 @@ class Launch:
     examples = (
         "manyhands launch --hosts 1 --per-host 2 train.py",
         "manyhands launch --ssh lab1,me@lab2 --strategy auto train.py",
-        "manyhands launch --ssh hosts.txt --hosts 6 --copy --restart-with=--resume train.py",
+        "manyhands launch --ssh hosts.txt --hosts 6 --restart-with=--resume train.py",
         "manyhands launch --hosts 2 train.py --lr 0.001",
         "manyhands launch --join 10.0.0.1 train.py --lr 0.001",
         "manyhands launch --hosts 2 --strategy auto -m tool.train",
