@@ -31,8 +31,7 @@ def test_the_help_is_one_screen_with_valid_examples(command: str, capsys: Any, m
         parse(*arguments, **options)
         raise SystemExit(0)
 
-    module = "launch_options" if command == "launch" else command.split()[0]
-    monkeypatch.setattr(sys.modules[f"manyhands.cli.{module}"], "parse", only_parse)
+    monkeypatch.setattr(sys.modules[f"manyhands.cli.{command.split()[0]}"], "parse", only_parse)
     examples = re.findall(r"^  manyhands (.*)", text.partition("examples:")[2], re.MULTILINE)
     assert examples
     for example in examples:

@@ -12,7 +12,7 @@ from pages import GUIDES, ROOT, blocks, runnable
 from shortening import SHORTER, shortened
 from torch.distributed.run import get_args_parser
 
-from manyhands.cli import flags, launch_options
+from manyhands.cli import flags
 from manyhands.utils.errors import UserError
 
 PAGES = sorted((ROOT / "docs").rglob("*.md"))
@@ -71,7 +71,7 @@ def parse(command: str) -> None:
         name, *options = words[words.index("manyhands") + 1 :]
         module = importlib.import_module(f"manyhands.cli.{name}")
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(launch_options if name == "launch" else module, "parse", parse_and_stop)
+            patch.setattr(module, "parse", parse_and_stop)
             with pytest.raises(SystemExit if "--help" in command else Parsed):
                 module.run(options)
 
