@@ -11,6 +11,7 @@ from manyhands import Callback, Processes, RunView, Specification, Task, UserErr
 from manyhands.cli.main import main
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import STRATEGIES, parse_strategy
+from manyhands.strategies.auto import choose
 from manyhands.trainer import strategy_choice
 
 pytestmark = pytest.mark.slow
@@ -38,6 +39,19 @@ def test_a_resumed_run_keeps_its_choice_and_equals_one_with_the_printed_strategy
         *(RunFolder(tmp_path / name).read_model() for name in ("auto", "pasted")), atol=0, rtol=0
     )
     assert "auto" not in STRATEGIES
+
+
+def test_the_same_call_keeps_the_choice_of_an_earlier_rule(tmp_path, monkeypatch):
+    earlier = "all-reduce:compression=eden:1"
+    monkeypatch.setattr(strategy_choice, "choose", lambda conditions: replace(choose(conditions), strategy=earlier))
+    with pytest.raises(KeyboardInterrupt):
+        lab.train(RUN, task=TASK, out=tmp_path / "auto", observer=Interrupt())
+    monkeypatch.setattr(strategy_choice, "choose", choose)
+    lab.train(RUN, task=TASK, out=tmp_path / "auto")
+    lab.train(replace(RUN, strategy=earlier), task=TASK, out=tmp_path / "named")
+    torch.testing.assert_close(*(RunFolder(tmp_path / name).read_model() for name in ("auto", "named")), atol=0, rtol=0)
+    with pytest.raises(UserError, match="other options"):  # nobody has asked for auto there
+        lab.train(RUN, task=TASK, out=tmp_path / "named")
 
 
 def test_the_same_call_continues_the_run_and_the_start_shows_the_choice(tmp_path, capsys):

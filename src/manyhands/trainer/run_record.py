@@ -169,6 +169,18 @@ def changed_options(stored: Json, wanted: Json) -> list[str]:
     return [f"--{name.replace('_', '-')}" for name in now | before if before.get(name) != now.get(name)]
 
 
+def with_earlier_choice(experiment: Experiment, options: Json, record: Json) -> Specification | None:
+    """The specification with what auto chose for a stored run, if its ``options`` differ only by today's choice."""
+    if not (experiment.choice and AUTO in record.get("facts", {})):
+        return None
+    today = experiment.specification.to_json()
+    changed = changed_options(options, today)
+    if not changed or not all(option.startswith("--strategy") for option in changed):
+        return None
+    earlier = Specification.from_json(today | {"strategy": options["strategy"]}).strategy
+    return replace(experiment.specification, strategy=earlier)
+
+
 def with_chosen_hardware(specification: Specification, record: Json) -> Specification:
     """The specification with the precision and kernels that a stored run has chosen, and its device if that is here.
 

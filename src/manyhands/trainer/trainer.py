@@ -34,6 +34,7 @@ from manyhands.trainer.run_record import (
     describe_run,
     pretrained_warnings,
     with_chosen_hardware,
+    with_earlier_choice,
 )
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
@@ -124,7 +125,10 @@ class Trainer:
             as_stored = backend_of(specification.cluster).as_stored(experiment, folder)
             today = self._fingerprint_of(as_stored, partial(prepare, specification, task, data_dir))
             if not is_stored:
-                _check_options(folder, stored.options_for(today), experiment)
+                options = stored.options_for(today)
+                if as_begun := with_earlier_choice(experiment, options, stored.record):
+                    return self.prepare(as_begun, task, data_dir, shared=shared)
+                _check_options(folder, options, experiment)
             self._verdict = today, check_same_run(stored, today, unchanged=self._unchanged)
         return experiment
 
