@@ -264,7 +264,7 @@ def expected_efficiency(strategy: Strategy, workers: int, *, is_adaptive: bool =
     if isinstance(strategy.compression, Eden) and strategy == AllReduce(compression=strategy.compression):
         return compressed_efficiency(strategy.compression, workers)
     if type(strategy) is StreamingSGD:
-        return streaming_efficiency(workers, strategy.period, strategy.delay)
+        return streaming_efficiency(workers, strategy.period, strategy.steps_in_flight)
     if type(strategy) is LocalSGD and strategy.period != "epoch":
         return efficiency(workers, strategy.period, has_outer_step=False)
     if type(strategy) is DiLoCo and strategy.period != "epoch" and strategy.outer_momentum <= MOST_MOMENTUM:
@@ -313,7 +313,7 @@ def streaming_rate(workers: int, period: int, is_adaptive: bool) -> float:
 
 
 def streaming_efficiency(workers: int, period: int, overlap: int) -> float:
-    """Like `efficiency`, for streaming SGD. ``overlap``: its `StreamingSGD.delay`."""
+    """Like `efficiency`, for streaming SGD. ``overlap``: its `StreamingSGD.steps_in_flight`."""
     age = (period - 1) / 2 + overlap  # of the mean progress, in steps, when it reaches the other workers
     return _efficiency_with_drift(workers, 0.075 * age**0.6, STREAMING_CROWD)
 
@@ -511,7 +511,7 @@ def _streaming_choices(conditions: TrainingConditions, longest: int) -> Iterator
         streaming = replace(streaming, overlap=ceil(travelling / seconds + UNEVENNESS))
         kept = STREAMING_STATE * conditions.weights + copies + streaming.overlap * conditions.workers * message
         if streaming.reduce == "slices":  # what the means of its slice have missed, and its own codes
-            kept += (4 / conditions.workers + streaming.delay * SIGN_BYTES / period) * conditions.weights
+            kept += (4 / conditions.workers + streaming.steps_in_flight * SIGN_BYTES / period) * conditions.weights
         if _fits(conditions, kept / (4 * conditions.weights), conditions.free_memory):
             yield _streaming(conditions, streaming, seconds)
 
@@ -542,6 +542,7 @@ def _without_needless_delay(choices: list[StrategyChoice]) -> list[StrategyChoic
 
 def _streaming(conditions: TrainingConditions, streaming: StreamingSGD, seconds: float) -> StrategyChoice:
     period, overlap = streaming.period, streaming.overlap
+    share = streaming_efficiency(conditions.workers, period, streaming.steps_in_flight)
     slicing = ",reduce=slices" if streaming.reduce == "slices" else ""
     rate = streaming_rate(conditions.workers, period, conditions.optimizer_is_adaptive)
     ramp = min(LONGEST_RAMP, round(RAMP_SHARE * (conditions.steps or ASSUMED_STEPS)))
@@ -553,7 +554,7 @@ def _streaming(conditions: TrainingConditions, streaming: StreamingSGD, seconds:
         strategy=f"{StreamingSGD.name}:period={period},overlap={overlap}{scaling}{slicing}",
         reason=reason,
         seconds_per_step=seconds,
-        worth=streaming_efficiency(conditions.workers, period, streaming.delay) * _alone_seconds(conditions) / seconds,
+        worth=share * _alone_seconds(conditions) / seconds,
     )
 
 

@@ -47,7 +47,7 @@ class StreamingSGD(Strategy):
         return f"at most (n − 1) · ({signs} + B) every k steps, and {once}, and {extra} (n − 1) per step"
 
     @property
-    def delay(self) -> int:
+    def steps_in_flight(self) -> int:
         """The steps after which a message has reached the shared weights."""
         return 2 * self.overlap if self.reduce == "slices" else self.overlap
 

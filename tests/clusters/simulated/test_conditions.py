@@ -27,7 +27,7 @@ def task():
 
 def simulated_step(run, strategy):
     """The mean seconds of a step in whole periods, after the first ones."""
-    steps = strategy.period if isinstance(strategy, DiLoCo) else 2 * getattr(strategy, "delay", 1)
+    steps = strategy.period if isinstance(strategy, DiLoCo) else 2 * getattr(strategy, "steps_in_flight", 1)
     samples = task().train.first((2 * steps + 1) * run.workers * BATCH)
     experiment = lab.prepare(replace(run, strategy=strategy), replace(task(), train=samples))
     ends = dry_run(experiment, steps=[steps, 2 * steps]).steps
