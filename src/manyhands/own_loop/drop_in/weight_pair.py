@@ -131,7 +131,7 @@ class WeightPair:
 
     # ---- what the script does to the shown values
 
-    def _note_loading(self) -> None:
+    def _note_loading(self, *_: object) -> None:
         self._is_loading = not self._has_own
 
     def before_pass(self) -> None:

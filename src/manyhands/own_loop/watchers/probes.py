@@ -72,7 +72,7 @@ class LoadWatcher(StepWatcher):
         elif self.probes:
             self.probes.remember()
 
-    def _before_loading(self) -> None:
+    def _before_loading(self, *_: object) -> None:
         self._loaded_at = self._node.done
         if self.probes:
             self.probes.before_loading()
@@ -142,8 +142,11 @@ class LoadWatcher(StepWatcher):
         return [same and any(by_rank) for same, *by_rank in zip(is_same, *changes, strict=True)]
 
 
-def watch_loading(weights: SharedWeights, watcher: Callable[[], None], hooks: ExitStack) -> None:
-    """Call the ``watcher`` before ``load_state_dict`` changes some of the trained parameters."""
+def watch_loading(weights: SharedWeights, watcher: Callable[..., None], hooks: ExitStack) -> None:
+    """Call the ``watcher`` before ``load_state_dict`` changes some of the trained parameters.
+
+    It gets the arguments of PyTorch's hook, which begin with the layer, the state, and the layer's prefix in that.
+    """
     shared = set(weights.parameters)
     for layer in weights.model.modules():
         if not isinstance(layer, torch.jit.ScriptModule) and shared & set(layer.parameters(recurse=False)):
@@ -265,11 +268,11 @@ class WeightProbes:
 
 
 class _LayerHook:
-    def __init__(self, watcher: Callable[[], None]) -> None:
+    def __init__(self, watcher: Callable[..., None]) -> None:
         self._watcher = watcher
 
-    def __call__(self, *_: object) -> None:
-        self._watcher()
+    def __call__(self, *arguments: object) -> None:
+        self._watcher(*arguments)
 
     def __reduce__(self) -> tuple[object, ...]:
         """A copy or a pickle of the model gets a built-in that ignores its arguments, and so needs no manyhands."""
@@ -278,6 +281,9 @@ class _LayerHook:
 
 class StateHook(_LayerHook):
     """Reports calls of ``state_dict``, and pickles of the layer. A copy, as for a moving average, does not count."""
+
+    def __call__(self, *_: object) -> None:
+        self._watcher()
 
     def __reduce__(self) -> tuple[object, ...]:
         self._watcher()
