@@ -150,8 +150,10 @@ class DropInTraining(LoopHooks):
         return self.worker.is_running
 
     def _seek_optimizers(self) -> list[Optimizer]:
-        """Nothing leads from a parameter to its optimizer. The wrappers of libraries have no groups of their own."""
-        optimizers = (optimizer for optimizer in instances(Optimizer) if "param_groups" in vars(optimizer))
+        """Nothing leads from a parameter to its optimizer. A wrapper may have no groups or state of its own."""
+        optimizers = (
+            optimizer for optimizer in instances(Optimizer) if {"param_groups", "state"} <= set(vars(optimizer))
+        )
         return [optimizer for optimizer in optimizers if not self._parameters.isdisjoint(parameters_of(optimizer))]
 
     def _note_optimizers(self, optimizers: list[Optimizer]) -> None:
