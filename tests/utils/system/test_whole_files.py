@@ -82,6 +82,21 @@ def test_a_disk_with_room_for_one_copy_is_told_from_a_full_one(file):
     assert file.read_text() == "old"
 
 
+@pytest.mark.unix
+def test_a_limit_on_the_size_of_files_is_not_taken_for_a_full_disk(file):
+    import resource
+
+    torch.save(weights := torch.zeros(1000), file)
+    size, limits = file.stat().st_size, resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (size // 2, limits[1]))
+    try:
+        with pytest.raises(RuntimeError):
+            save(file, lambda path: torch.save(weights + 1, path), size=size)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert torch.load(file).equal(weights)
+
+
 def test_a_search_for_checkpoints_finds_only_whole_ones(file):
     found = []
     save(file.with_name("next.pt"), lambda _: found.extend([*file.parent.rglob("*.pt"), *file.parent.glob("next*")]))

@@ -240,6 +240,16 @@ def _fits_only_in_place(scratch: Path, target: Path, measure: Callable[[], int])
     """After a failed write: whether the part that was written, and the old file, together have room for all."""
     try:
         written, old = scratch.stat().st_size, target.stat().st_size
-        return written < measure() <= written + old
+        return written < measure() <= written + old and not _has_other_obstacle(scratch)
     except (OSError, RuntimeError):  # there is no old file, or the content itself is the cause
         return False
+
+
+def _has_other_obstacle(scratch: Path) -> bool:
+    """Whether more room would not help, as with a limit on the size of files. PyTorch's error does not tell."""
+    try:
+        with scratch.open("ab") as file:
+            file.write(b"\0")
+    except OSError as error:
+        return error.errno not in DISK_IS_FULL
+    return False
