@@ -105,9 +105,10 @@ class Worker:
         self.scaler = overflows.scaler
         self._loads = self.load_watcher_class(node, optimizer, job.gather_if_all_come, warn, self.hooks)
         self.own_weights_watcher = OwnWeightsWatcher(node, self._loads.seems_loaded, warn, self.hooks)
+        self._replicas = self.replica_watcher_class(job, node, optimizer, warn, self.hooks, may_skip=bool(self.scaler))
         watchers: list[StepWatcher] = [
             self.own_weights_watcher,
-            self.replica_watcher_class(job, node, optimizer, warn, self.hooks, may_skip=bool(self.scaler)),
+            self._replicas,
             *self._watchers_of_wrappers(),
             ScriptWatcher(job, node, overflows, warn),
             OptimizerCopyWatcher(node, optimizer, warn),
@@ -145,6 +146,7 @@ class Worker:
 
     def add_chooser(self, shares: Sequence[float]) -> None:
         """Let the first steps choose the strategy. See `StrategyChooser`."""
+        self._replicas.compares_weights = True  # it may choose one under which the guard does not look
         with self.calling(), self.job.off_the_clock():
             self.chooser = self.chooser_class(
                 self.job,

@@ -49,6 +49,8 @@ class ReplicaWatcher(StepWatcher):
         self._job, self._node, self._optimizer, self._warn = job, node, optimizer, warn
         self._may_skip = may_skip
         self.is_done = job.place.world == 1
+        self.compares_weights = not node.capabilities.keeps_replicas_equal
+        """otherwise the `ReplicaGuard` does, which allows for noise that the script adds only for a pass"""
         self._first_weights: int | None = None
         """their checksum"""
         self._earlier_steps = 0
@@ -83,7 +85,7 @@ class ReplicaWatcher(StepWatcher):
                 f"has taken {first:,} steps, and that of rank {earlier_steps.index(last)} {last:,}. Give all hosts the "
                 f"same file, or {node.hints.resume}"
             )
-        elif grid.differ_between_workers(first_weights):
+        elif self.compares_weights and grid.differ_between_workers(first_weights):
             self._warn.for_all(
                 "the ranks begin with different weights, which most strategies never correct: "
                 "initialise or load the model before you call distribute"
