@@ -150,6 +150,7 @@ def rank_start(rank, counters=None, sought=(), optimizer_steps=0):
         (rank_start(1, sought=["out/"]), "has not found"),
         (rank_start(1, optimizer_steps=1), "rank 0 continues after step 9, but that of rank 1 begins"),
         (rank_start(1), None),  # rank 0 loads for all
+        (rank_start(1, sought=["out/last-9.pt"], optimizer_steps=10), None),  # and sends what it has found
         (rank_start(1, {"out/last-1.pt": {"step": 9}}, ["out/"]), None),  # a file for each rank
         (rank_start(1, {"teacher.pt": {"step": 3}}, optimizer_steps=9), None),
     ],

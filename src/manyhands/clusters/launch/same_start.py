@@ -44,6 +44,8 @@ def counters_in(content: object) -> dict[str, int]:
 
 def difference(first: RankStart, other: RankStart) -> str:
     """Say how two ranks have begun differently; empty if nothing shows that."""
+    if first.optimizer_steps == other.optimizer_steps > 1:  # whatever each has loaded, both continue the same training
+        return ""
     for start, second in ((first, other), (other, first)):
         for path, counters in start.counters.items():
             namesakes = [own for name, own in second.counters.items() if _kind_of(name) == _kind_of(path)]
