@@ -125,6 +125,12 @@ class KeeperConnection:
         return self.told_failure
 
     @property
+    def is_lost(self) -> bool:
+        """Whether the machine has gone, or has shut down."""
+        failure = self.failure
+        return bool(failure and failure.cause == Cause.LOST and failure.moment == -inf)
+
+    @property
     def complaints(self) -> str:
         """The last lines that the command has written to standard error."""
         return b"".join(self._complaints.copy()).decode(errors="replace")

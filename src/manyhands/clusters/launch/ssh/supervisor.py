@@ -91,6 +91,8 @@ class Supervisor:
                 self._progress.begin_attempt()
                 attempt.start(added_arguments, protected, is_replaceable=is_replaceable)
                 self._watch(attempt)
+                if lost := [connection.host for connection in connections if connection.is_lost]:
+                    self._journal.warn(f"lost {names_of(lost)}; stopping the script on the other machines")
         except KeyboardInterrupt:
             if connections[0].is_started:
                 self._say("stopping all hosts; a second Ctrl-C kills the script")
