@@ -180,3 +180,9 @@ def test_code_and_settings_are_compared_in_subfolders_but_no_data(project, monke
     ]
     write(project, dict.fromkeys(["configs/model/small.yaml", *others], ""))
     assert list(Project.of_script("train.py").checksums()) == ["train.py", "configs/model/small.yaml"]
+
+
+def test_the_logs_that_each_host_writes_are_not_compared(project):
+    compared = ["catalog.json", "config.json", "dropout.txt", "log.yaml", "train.py"]
+    write(project, dict.fromkeys([*compared, "log.txt", "train_log_0.txt", "out1.txt", "eval_results.json"], ""))
+    assert list(Project.of_script("train.py").checksums()) == compared

@@ -28,6 +28,8 @@ SETTINGS_OR_OUTPUT = (".json", ".txt")
 """A script may also write such files, so it is normal that only one host has them."""
 OUTPUT = re.compile(r"\..*|runs|mlruns|outputs|(lightning_)?logs|checkpoint(s|-\d+)")
 """the names of folders whose files are not compared"""
+LOG = re.compile(r"(.*[\W_])?(logs?|out|output|stdout|stderr|results?|metrics|history)([\W_\d].*)?\.(txt|json)")
+"""the names of files that each host writes for itself"""
 LARGEST_COMPARED = 1_000_000
 """bytes"""
 MOST_COMPARED, MOST_SEARCHED, CROWDED = 2000, 50_000, 1000
@@ -122,7 +124,7 @@ class Project:
         """Return one for each file of code or settings, by its path from the current folder. Data is not searched."""
         entries = islice(self._walk(Survey({}, [], []), skips_data=True), MOST_SEARCHED)
         kinds = (*CODE, *SETTINGS, *SETTINGS_OR_OUTPUT)
-        files = (path for path, _ in entries if path.name.endswith(kinds))
+        files = (path for path, _ in entries if path.name.endswith(kinds) and not LOG.fullmatch(path.name))
         return checksums_of(map(_from_current_folder, islice(files, MOST_COMPARED)))
 
     def _walk(self, survey: Survey, *, skips_data: bool = False) -> Iterator[tuple[Path, Entry]]:
