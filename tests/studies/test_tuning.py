@@ -192,12 +192,12 @@ def test_a_new_method_value_or_target_leaves_the_other_trials_alone(tmp_path):
     rates = {"lr": [0.001, 10]}
     _, first, trials = tuned(tmp_path, ["fedavg"], rates)
     assert trials == 2
-    methods, grid = ["fedavg", "fedprox", "fednova"], rates | {"strategy.mu": [0.01, 1]}
+    methods, grid = ["fedavg", "fedprox", "scaffold"], rates | {"strategy.mu": [0.01, 1]}
     _, winners, trials = tuned(tmp_path, methods, grid)
     assert (winners["fedavg"], trials) == (first["fedavg"], 2 + 4 + 4)
 
     study, later, trials = tuned(tmp_path, methods, grid | {"strategy.mu": [0.01, 0.1, 1]}, target=0.2)
-    assert (later["fedavg"], later["fednova"], trials) == (winners["fedavg"], winners["fednova"], 2 + 6 + 4)
+    assert (later["fedavg"], later["scaffold"], trials) == (winners["fedavg"], winners["scaffold"], 2 + 6 + 4)
     assert str(study.table("rounds_to_target", target=0.99)) != str(study.table("rounds_to_target"))
 
 
