@@ -17,6 +17,7 @@ from manyhands import lab
 from manyhands.optim.schedule import Schedule
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedAvg
+from manyhands.tasks.partition import Partition
 from manyhands.trainer.recognition import data, fingerprint, rehearsal
 from manyhands.trainer.recognition.fingerprint import Fingerprint
 from manyhands.trainer.recognition.verdict import Verdict
@@ -250,6 +251,31 @@ def test_a_doubt_keeps_the_run_and_says_so(strategy, reason, tmp_path, monkeypat
     run = replace(RUN, strategy=strategy)
     assert folders(tmp_path, run) == folders(tmp_path, run)
     assert reason in capsys.readouterr().err
+
+
+def test_a_partition_with_its_own_chance_hides_no_edit(tmp_path, capsys):
+    class Shuffled(Partition):
+        def _owners(self, targets, workers, rng):
+            return np.random.permutation(len(targets)) % workers
+
+    run = replace(RUN, strategy=Noisy(), partition=Shuffled())
+    first = folders(tmp_path, run)
+    assert folders(tmp_path, run) == first
+    assert "the partition divides the data differently each time" in capsys.readouterr().err
+    SETTINGS["value"] = 2
+    assert folders(tmp_path, run) != first
+
+
+def test_a_model_that_loads_its_weights_keeps_each_seed(tmp_path):
+    def loading():
+        model = nn.Linear(4, 2)
+        nn.init.constant_(model.bias, SETTINGS["value"] * float(model.weight.detach().sum()))  # this needs real weights
+        return model
+
+    first = folders(tmp_path, RUN, seeds=[0, 1], task=task(model=loading))
+    assert folders(tmp_path, RUN, seeds=[1], task=task(model=loading)) == first[1:]
+    SETTINGS["value"] = 2
+    assert folders(tmp_path, RUN, seeds=[1], task=task(model=loading)) != first[1:]
 
 
 def test_what_is_logged_trains_nothing_again(tmp_path, capsys):

@@ -143,6 +143,7 @@ def run_study(
     for run in runs:
         if not run.folder.is_begun():
             run.planned.fingerprint.to_json()  # rehearses each series here, and not in each process that trains a seed
+        run.planned.preparations.findings.loaded.clear()
     while left := [run for run in runs if run.is_free()]:
         with watching(len(left)) as display:
             _train_all(left, jobs and min(jobs, most_processes()), display, when_idle)

@@ -40,6 +40,8 @@ class Findings:
 
     def __init__(self) -> None:
         self._known: dict[Hashable, Any] = {}
+        self.loaded: dict[Fingerprint, Experiment] = {}
+        """at most one experiment with a model that was loaded. Clear this to free its memory"""
 
     def once(self, key: Hashable, find: Callable[[], T]) -> T:
         if key not in self._known:
@@ -70,8 +72,7 @@ class Fingerprint:
         self.options: Json = json.loads(json.dumps(run.to_json()))
         """the specification as ``run.json`` has it"""
         self.prepare_again = prepare_again or (lambda: experiment)
-        self.experiment = prepare_again if prepare_again and is_made_once(task) else lambda: experiment
-        """returns the experiment"""
+        self._experiment = None if prepare_again and is_made_once(task) else experiment
         self.task = replace(task, model=task.original_model)
         """without a model that was loaded"""
         self.has_own_code, self._has_data = has_own_code(experiment), task.has_data
@@ -100,6 +101,15 @@ class Fingerprint:
         if self.has_own_code:
             self.plain["other_revisions"] = sorted(REVISIONS.keys() - {*self.plain["revisions"]})
             self.plain["outdated"] = self._once(self.series, partial(outdated, experiment), "outdated")
+
+    def experiment(self) -> Experiment:
+        """Return the experiment. One that loads its model may have to be prepared again."""
+        if self._experiment:
+            return self._experiment
+        if self not in self.findings.loaded:
+            self.findings.loaded.clear()
+            self.findings.loaded[self] = self.prepare_again()
+        return self.findings.loaded[self]
 
     def _once(self, key: Hashable, find: Callable[[], T], *more: Hashable) -> T:
         return self.findings.once((key, *more, *self._of_data), find)

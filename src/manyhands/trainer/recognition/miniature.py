@@ -58,9 +58,9 @@ def sizes_for(experiment: Experiment) -> Iterator[MiniatureRecord]:
     if strategy.unit == "epoch":
         batches = min(ceil(batches * rounds / length), experiment.plan.steps_per_epoch)
     shortened = _shortened(strategy) | ({"local_epochs": 1} if is_tight and isinstance(strategy, Federated) else {})
-    few_samples = (
-        specification.batch_size if experiment.placement.divided else min(BATCH_SIZE, specification.batch_size)
-    )
+    few_samples = min(BATCH_SIZE - 1 if is_tight else BATCH_SIZE, specification.batch_size)
+    if experiment.placement.divided:  # its micro-batches must fit
+        few_samples = specification.batch_size
 
     attempts = [
         (cohort, few_samples, shortened),

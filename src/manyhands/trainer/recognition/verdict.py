@@ -134,14 +134,16 @@ class StoredRun:
     def accept(self, today: Fingerprint, verdict: Verdict) -> None:
         """Let the run be known by today's fingerprint too, if that tells anything new. The folder may be read-only."""
         known, now = self._fingerprints, today.plain
-        is_new = bool(verdict.doubt or verdict.overruled) or all(
-            one.get("machine") != now.get("machine") for one in known
-        )
-        is_new |= any(known[-1].get(entry) != now[entry] for entry in ("names", "options"))
-        if not (verdict.is_settled and is_new and ("machine" in now or now["names"])):
+        is_new_machine = all(one.get("machine") != now.get("machine") for one in known)
+        has_new_names = any(known[-1].get(entry) != now[entry] for entry in ("names", "options"))
+        is_new = is_new_machine or has_new_names or verdict.doubt or verdict.overruled
+        is_all_built_in = "machine" not in now and not now["names"]
+        if is_all_built_in or not (verdict.is_settled and is_new):
             return
-        self._later.append(today.to_json())
         with suppress(UserError, RunError):
+            if not self._later and (damaged := self.folder.path / RECOGNISED).exists():
+                self.folder.set_aside(damaged)
+            self._later.append(today.to_json())
             self.folder.write_json(RECOGNISED, {"fingerprints": self._later})
 
 
@@ -156,13 +158,13 @@ class _Comparison:
     def verdict(self) -> Verdict:
         if change := self._other_inputs():
             return Verdict(change, "data")
-        if self._has_other_division():
-            if self._divides_at_random():
-                return Verdict(doubt="the partition divides the data differently each time", is_settled=False)
+        has_other_division = self._has_other_division()
+        if has_other_division and not self._divides_at_random():
             return Verdict("the division of its data among the workers changed", "data")
-        if self._is_rehearsed:
-            return self._by_rehearsal()
-        return self._without_rehearsal()
+        verdict = self._by_rehearsal() if self._is_rehearsed else self._without_rehearsal()
+        if has_other_division and not (verdict.change or verdict.doubt):
+            return Verdict(doubt="the partition divides the data differently each time", is_settled=False)
+        return verdict
 
     @property
     def _is_rehearsed(self) -> bool:
@@ -194,11 +196,9 @@ class _Comparison:
                 return data.other_samples(samples, today.samples(with_sketches=True), allows_rounding=True)
             if self._is_rehearsed and "task" in today.plain["names"]:  # that shows how the samples are prepared
                 return False
-        return (
-            bool(stored)
-            and stored["data"] != today.plain["data"]
-            and not self.run.legacy.has_data_of(today.task, stored)
-        )
+        if not stored or stored["data"] == today.plain["data"]:
+            return False
+        return not self.run.legacy.has_data_of(today.task, stored)
 
     def _has_other_division(self) -> bool:
         if "division" in self.stored:
