@@ -23,9 +23,10 @@ from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.recognition import data, options
 from manyhands.trainer.recognition.made_up import with_made_up_samples
 from manyhands.trainer.recognition.miniature import sizes_for
-from manyhands.trainer.recognition.own_parts import definitions, has_own_code, outdated, own_methods
+from manyhands.trainer.recognition.own_parts import definitions, has_own_code, outdated, own_methods, roots_of
 from manyhands.trainer.recognition.rehearsal import Rehearsal, machine_of, observe_schedule
 from manyhands.utils.config.json_files import Json
+from manyhands.utils.config.own_files import use_folders_of
 from manyhands.utils.observations import Observation, Observations, short_digest
 from manyhands.utils.system import terminal
 
@@ -72,6 +73,7 @@ class Fingerprint:
         self.options: Json = json.loads(json.dumps(run.to_json()))
         """the specification as ``run.json`` has it"""
         self.prepare_again = prepare_again or (lambda: experiment)
+        self._roots = roots_of(experiment)
         self._experiment = None if prepare_again and is_made_once(task) else experiment
         self.task = replace(task, model=task.original_model)
         """without a model that was loaded"""
@@ -104,6 +106,7 @@ class Fingerprint:
 
     def experiment(self) -> Experiment:
         """Return the experiment. One that loads its model may have to be prepared again."""
+        use_folders_of(*self._roots)  # the study may have prepared a task from another folder meanwhile
         if self._experiment:
             return self._experiment
         if self not in self.findings.loaded:
@@ -134,6 +137,7 @@ class Fingerprint:
         """See `data.observe_samples`; empty for a built-in dataset in memory, whose digest says all."""
         if not (self._reads_samples and self._has_data):
             return {}
+        use_folders_of(*self._roots)
         observe = partial(data.observe_samples, self.task, with_sketches=with_sketches)
         return self._once("samples", observe, with_sketches)
 
