@@ -5,6 +5,8 @@ python examples/fedcm.py --full     500 rounds
 
 Each method tunes its learning rate on validation data, and then trains with three seeds. The folder of the study gets
 table.tex and accuracy.pdf.
+
+Xu et al. 2021, FedCM: Federated Learning with Client-level Momentum, https://arxiv.org/abs/2106.10874
 """
 
 import argparse
@@ -13,6 +15,7 @@ from dataclasses import dataclass
 import manyhands as mh
 from manyhands.strategies import FedAvg, FedDyn, FedProx, Scaffold
 from manyhands.updates.aggregation import Aggregation, UniformMean
+from manyhands.utils.bounds import Count
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -21,13 +24,13 @@ class FedCM(FedAvg):
 
     alpha: float = 0.1
     """weight of a client's own gradient (α in the paper); 1 gives FedAvg"""
+    local_steps: Count = 10
+    """steps of each client in a round (K in the paper)"""
     aggregation: Aggregation = UniformMean()
     """how the server combines the replies; in the paper, all clients count the same"""
 
     name = "fedcm"
     local_passes = 1  # each step has one forward and one backward pass
-    paper = "Xu et al. 2021, FedCM: Federated Learning with Client-level Momentum"
-    url = "https://arxiv.org/abs/2106.10874"
 
     def momentum(self, node):
         return node.kept("momentum", node.initial_weights.new_zeros(node.layout.parameters))
@@ -50,11 +53,6 @@ class FedCM(FedAvg):
         change = mean[0][: node.layout.parameters]
         self.momentum(node).copy_(-change / (node.lr * self.local_steps))
         super().update(node, mean, clients)
-
-    def check(self, workers):
-        super().check(workers)
-        if not self.local_steps:
-            raise mh.UserError("all clients of fedcm must take the same number of steps: set local_steps")
 
 
 SPLITS = {"iid": "IID", "dirichlet:0.3": "Dir(0.3)"}

@@ -15,6 +15,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from manyhands import RunView, Simulated, Specification, StartingPoint, check_strategy, load_model, train
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.utils import seeds
+from manyhands.utils.errors import UserError
 
 pytestmark = pytest.mark.slow
 EXAMPLES = Path(__file__).parents[2] / "examples"
@@ -226,6 +227,8 @@ def test_fedcm_equals_its_plain_loop(tmp_path):
     assert (ours - theirs).norm() < 1e-4 * (theirs - vector(start.model)).norm()
     assert run.history[-1]["bytes"] == 5 * 2 * 3 * MODEL_BYTES
     check_strategy(specification.strategy, processes=False, rounds=2)
+    with pytest.raises(UserError, match="at least 1"):
+        replace(specification, strategy=strategy.replace("local_steps=3", "local_steps=0"))
 
 
 def test_the_logged_terms_add_up_to_the_loss(tmp_path):
