@@ -12,8 +12,10 @@ from manyhands.report.paper import figures_of
 from manyhands.report.pdf_figures import usual_figures
 from manyhands.report.results.labels import labelled
 from manyhands.report.views import render, screen
+from manyhands.runs.guessing import AUC
 from manyhands.runs.reading import OWN_MODELS
 from manyhands.utils.errors import UserError
+from manyhands.utils.measures import ACCURACY
 
 HOSPITALS = ["alder", "birch", "cedar"]
 
@@ -188,3 +190,13 @@ def test_received_bytes_have_a_column_only_if_they_differ(fake, run, tmp_path):
 def test_the_table_names_a_period_that_is_not_the_default(fake, tmp_path, period, name):
     fake.write_run(tmp_path / "run", "local-sgd", options={"period": period})
     assert first_table(Contents.read([tmp_path]).answers[0], with_workers=False).rows[0][0] == name
+
+
+def test_runs_without_the_metric_of_each_client_have_gains_in_accuracy(fake, run, tmp_path):
+    joined, alone = run("fedavg", (0.9, 0.8, 0.8)), run("alone")
+    for folder in (joined, alone):
+        record = fake.read_json(folder / "run.json") | {"metrics": [AUC.to_json(), ACCURACY.to_json()]}
+        fake.write_json(folder / "run.json", record)
+    evaluation = fake.read_json(joined / "evaluation.json") | {"by_client": {"AUC": [0.7, 0.7, 0.7]}}
+    fake.write_json(joined / "evaluation.json", evaluation)
+    assert gains(tmp_path)[-1][3:] == ["80.00 %", "90.00 %", "+10.00 points"]

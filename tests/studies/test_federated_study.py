@@ -5,9 +5,11 @@ import shutil
 import pytest
 import torch
 
-from manyhands import Specification, Study, Task, compare
+from manyhands import Specification, Study, Task, compare, load_model
+from manyhands.plugins.tabular.rare_classes import auc
 from manyhands.studies.pooled import with_pooled_length
 from manyhands.studies.study import StudyTasks
+from manyhands.tasks.metrics import Metric
 
 SINGLE = Specification(strategy="single", batch_size=5)
 
@@ -72,3 +74,30 @@ def test_runs_of_another_machine_are_found_but_not_those_that_were_left_out(tmp_
 
     train("here", "fedavg", 0, rounds=1)
     assert found() == [("fedavg", 0, 1)]
+
+
+@pytest.mark.slow
+def test_gains_are_in_the_metric_of_the_task(tmp_path):
+    generator = torch.Generator().manual_seed(0)
+    inputs = torch.randn(3, 40, 4, generator=generator)
+    targets = (inputs.sum(2) + torch.randn(3, 40, generator=generator)).gt(0).long()
+    targets[2] = 0
+    hospitals = dict(zip(["alder", "birch", "cedar"], zip(inputs, targets, strict=True), strict=True))
+    metric = Metric(name="AUC", of=auc, whole=True)
+    task = Task(model=lambda: torch.nn.Linear(4, 2), train=hospitals, test=hospitals, metrics=[metric])
+    runs = [federated(strategy, rounds=2, partition="groups") for strategy in ("fedavg", "alone")]
+    study = compare(runs, out=tmp_path, task=task, jobs=1, quiet=True)
+
+    def by_hand(run, name, **client):
+        own_inputs, own_targets = hospitals[name]
+        scores = load_model(run.folder, task=task, **client).module(own_inputs).softmax(1)[:, 1]
+        return float((scores[own_targets == 1, None] > scores[own_targets == 0]).float().mean())
+
+    joined, alone = study.runs
+    (part,) = study.contents.joinings
+    _, rows = part.table.plain
+    assert {row[0]: row[4:7] for row in rows} == {
+        name: ["AUC", pytest.approx(by_hand(alone, name, client=name)), pytest.approx(by_hand(joined, name))]
+        for name in ("alder", "birch")
+    }
+    assert "The test samples give no AUC at cedar." in study.summary

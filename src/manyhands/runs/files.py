@@ -12,6 +12,7 @@ from typing import Any
 from manyhands.nodes.ledger import Ledger
 from manyhands.runs.folder import HISTORY, RunFolder
 from manyhands.runs.format import (
+    ClientMetricsRecord,
     ClientsRow,
     EpisodeRecord,
     EvaluationRecord,
@@ -188,7 +189,8 @@ def check_partition(partition: Json) -> None:
 
 
 def check_evaluation(evaluation: Json) -> None:
-    """Raise UserError if ``evaluation.json`` is damaged. Without classes, it has nothing that reports read."""
+    """Raise UserError if ``evaluation.json`` is damaged."""
+    check_type(ClientMetricsRecord, evaluation)
     if "classes" not in evaluation:
         return
     check_type(EvaluationRecord, evaluation)

@@ -719,6 +719,12 @@ class Confused(TypedDict):
     images: list[str]
 
 
+class ClientMetricsRecord(TypedDict):
+    """The part of ``evaluation.json`` that a federated run has with or without classes."""
+
+    by_client: NotRequired[dict[str, list[Finite | None]]]
+
+
 class EvaluationRecord(TypedDict):
     """``evaluation.json`` of a task with classes."""
 

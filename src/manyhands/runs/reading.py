@@ -96,6 +96,8 @@ class RunView:
     """the rows of evaluations within epochs"""
     sites: Json | None = None
     """``sites.json`` of a run at sites"""
+    client_metrics: Json = field(default_factory=dict)
+    """by the name of a task's own metric: its value for the saved model at each client, or None"""
 
     @classmethod
     def read(cls, folder: Path | str) -> "RunView":
@@ -115,6 +117,7 @@ class RunView:
             ledger=read_part(folder / "ledger.json", check_ledger, problems),
             partition=read_part(folder / "partition.json", check_partition, of_task, "partition"),
             evaluation=evaluation if evaluation and "classes" in evaluation else None,
+            client_metrics=(evaluation or {}).get("by_client", {}),
             sites=read_part(folder / SITES, check_sites, problems) if (folder / SITES).exists() else None,
             problems=tuple(problems),
         )

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import pairwise
-from math import ceil
+from math import ceil, isfinite, nan
 from threading import Lock
 from typing import Any, Literal, NamedTuple
 
@@ -22,6 +22,7 @@ from manyhands.nodes.node import Node
 from manyhands.strategies import Strategy
 from manyhands.tasks.batches import is_flat
 from manyhands.tasks.images import are_images, picture
+from manyhands.tasks.metrics import Metric
 from manyhands.tasks.sources import Source
 from manyhands.trainer.callback import RunProgress
 from manyhands.trainer.experiment import Experiment
@@ -278,6 +279,24 @@ class Evaluator:
         return learner.evaluate(weights, samples, batch=task.batch_size_of(data), metric_states=metric_states).finished(
             metric_states
         )
+
+    def metric_by_client(self, learner: Learner, model: RecordedModel) -> dict[str, list[float | None]]:
+        """Measure the task's first metric on each client's test samples. Returns the values by rank, under its name.
+
+        A value is None if the samples do not define it. The result is empty for the accuracy and the loss, which each
+        evaluation has by client, and for real sites, which measure their own.
+        """
+        task = self.experiment.task
+        metric = task.metrics[0]
+        if not (self.by_client and task.has_data and isinstance(metric, Metric)):
+            return {}
+
+        def measure(rank: int) -> float:
+            weights = self.with_own(model.weights, model.personal.get(rank), learner.initial_weights)
+            return self.at_site(learner, weights, "test", rank).value(metric)
+
+        values = [measure(rank) if len(places) else nan for rank, places in enumerate(self.experiment.split.test)]
+        return {metric.name: [value if isfinite(value) else None for value in values]}
 
     def sum_up(
         self, on_test_set: Sequence[Evaluation], at_clients: Mapping[int, AtClient]

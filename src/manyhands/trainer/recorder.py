@@ -314,13 +314,14 @@ class Recorder:
         *,
         seconds: float,
         save_model: Callable[[RunFolder], None],
+        by_client: Mapping[str, Sequence[float | None]],
         confused: Sequence[Mapping[str, Any]],
         episode: Mapping[str, Any] | None,
     ) -> None:
         """Write the results after the last row: evaluation, weights and ledger.
 
-        ``nodes`` are all nodes by rank. ``confused`` are the most frequent mistakes with pictures, for
-        ``evaluation.json``, and ``episode`` is what the final policy does, for ``episode.json``.
+        ``nodes`` are all nodes by rank. ``evaluation.json`` also gets metrics ``by_client``, and ``confused``, the most
+        frequent mistakes with pictures. ``episode`` is what the final policy does, for ``episode.json``.
         """
         if self.specification.until is not None:
             self.folder.update_run(reached=self._reached(evaluation))
@@ -331,7 +332,8 @@ class Recorder:
             )
         elif self.best is not None:
             self.folder.update_run(kept=self._best_row()["completed"])
-        self.folder.write_json("evaluation.json", evaluation.to_json() | ({"confused": confused} if confused else {}))
+        details = {key: value for key, value in (("by_client", by_client), ("confused", confused)) if value}
+        self.folder.write_json("evaluation.json", evaluation.to_json() | details)
         if episode:
             self.folder.write_json(EPISODE, episode)
         save_model(self.folder)

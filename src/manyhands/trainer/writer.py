@@ -325,11 +325,13 @@ class RunWriter:
         if best is not None and (model.personal or _differ(best, model.weights)):
             model = RecordedModel(best.to(model.weights.device), self.recorder.best_personal)
             evaluation = self._evaluate(model)
+        measure_clients = partial(self.evaluator.metric_by_client, self._tester, model)
         self.recorder.finish(
             evaluation,
             accounts,
             seconds=now / 1e9,
             save_model=partial(self._save_model, model, accounts),
+            by_client=for_the_report("metric of each client", measure_clients) or {},
             confused=for_the_report("pictures of mistakes", partial(self.evaluator.confused, evaluation)) or [],
             episode=for_the_report("episode", partial(self.evaluator.episode, self._tester, model.weights)),
         )

@@ -16,7 +16,15 @@ MOST_ROWS = 20
 
 def about_joining(joining: Joining, method: Series) -> str:
     """Say how many clients gain from a method, how much on average, and who loses."""
-    return _gains_and_losses(joining, method) + _about_lengths(joining.alone, method)
+    return _gains_and_losses(joining, method) + _about_unmeasured(joining) + _about_lengths(joining.alone, method)
+
+
+def _about_unmeasured(joining: Joining) -> str:
+    """An AUC, for example, needs test samples of two classes."""
+    if not (names := joining.unmeasured):
+        return ""
+    who = numbers.listed(names) if len(names) <= FEW else numbers.count(len(names), f"other {joining.noun}")
+    return f" The test samples give no {joining.measure.name} at {who}."
 
 
 def _about_lengths(alone: Series, method: Series) -> str:
@@ -101,7 +109,7 @@ def _explanation(joining: Joining, shown: int, clients: int) -> str:
         f"the same samples: the {noun}’s own part of the test set. A negative gain means that the {noun} loses."
     ]
     if (headline := joining.alone.headline).key != measure.key:
-        said.append(f"The runs do not record the {headline.name} of each {noun}.")
+        said.append(f"The runs have no {headline.name} for each {noun}.")
     seeds = numbers.count(len(joining.seeds), "seed")
     if not joining.has_same_clients:
         said.append(f"Each of the {seeds} divides the data differently, so its {noun}s have their own rows.")

@@ -72,9 +72,12 @@ def accuracies(run: RunView) -> list[float]:
     return [value for value in run.at_clients.get("accuracy", []) if value is not None]
 
 
-def measure_of_clients(run: RunView) -> Measure:
-    """Return the accuracy, or the loss if the task has no classes. A run records no other metric for each client."""
-    return ACCURACY if accuracies(run) else LOSS
+def measure_of_clients(runs: Sequence[RunView]) -> Measure:
+    """Return the task's first metric if the runs have it by client; otherwise the accuracy, or else the loss."""
+    headline = runs[0].headline
+    if mean_results(runs, headline):
+        return headline
+    return ACCURACY if accuracies(runs[0]) else LOSS
 
 
 def mean_results(runs: Sequence[RunView], measure: Measure) -> dict[int, float]:
@@ -90,19 +93,24 @@ def mean_results(runs: Sequence[RunView], measure: Measure) -> dict[int, float]:
 
 def named_results(series: Series) -> tuple[Measure, dict[str, float]] | None:
     """Return a measure, and its final value at each client by name; None unless clients with names were tested."""
-    measure = measure_of_clients(series.runs[0])
+    measure = measure_of_clients(series.runs)
     means = mean_results(series.runs, measure)
     by_name = {name: means[rank] for rank, name in enumerate(own_names(series.runs[0])) if rank in means}
     return (measure, by_name) if by_name else None
 
 
 def _final_results(run: RunView, measure: Measure) -> list[float | None]:
-    """Return the accuracy, or else the loss, of the saved model at each client; None where it was not tested."""
+    """Return the saved model's result at each client, or None where it has none; empty if the run has not kept them."""
+    if measure.name in run.client_metrics:
+        return list(run.client_metrics[measure.name])
+    if measure not in (ACCURACY, LOSS):
+        sites = sorted(run.sites["sites"], key=lambda site: site["rank"]) if run.sites else []
+        return [site["test"]["metrics"].get(measure.name) if "test" in site else None for site in sites]
     if not (run.history and run.clients):
         return []
     completed = kept_row(run.record, run.history).get("completed")
     row = next((row for row in run.clients if row["completed"] == completed), run.at_clients)
-    return list(row["accuracy" if measure == ACCURACY else "loss"])
+    return list(row[measure.name])
 
 
 def own_names(run: RunView) -> list[str]:

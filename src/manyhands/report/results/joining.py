@@ -9,6 +9,7 @@ from manyhands.report.cells import Cell
 from manyhands.report.results.clients import client_names, mean_results, measure_of_clients
 from manyhands.report.results.noise import Z_95
 from manyhands.report.results.series import Series
+from manyhands.runs.guessing import FOR_RARE_CLASSES
 from manyhands.runs.reading import RunView
 from manyhands.utils.measures import ACCURACY, Measure
 
@@ -37,8 +38,11 @@ class ClientGain:
 
     @property
     def may_be_chance(self) -> bool:
-        """Whether an accuracy changes by less than 1.96 standard errors, √((p (1 − p) + q (1 − q)) / n)."""
-        if self.measure != ACCURACY or not self.test_samples:
+        """Whether an accuracy changes by less than 1.96 standard errors, √((p (1 − p) + q (1 − q)) / n).
+
+        An AUC or a balanced accuracy is judged alike. With a rare class, they are even less certain.
+        """
+        if self.measure not in (ACCURACY, *FOR_RARE_CLASSES) or not self.test_samples:
             return False
         variance = (self.alone * (1 - self.alone) + self.joined * (1 - self.joined)) / self.test_samples
         return abs(self.gain) <= Z_95 * sqrt(max(variance, 0.0))
@@ -62,6 +66,15 @@ class Joining:
         """The word for one member of the federation."""
         return "site" if self.alone.runs[0].sites else "client"
 
+    @property
+    def unmeasured(self) -> list[str]:
+        """The names of the clients that have no gain, because they lack test samples or those define no result."""
+        names = client_names(self.alone.runs[0])
+        if not self.has_same_clients:
+            names = [f"{name} of seed {seed}" for seed in self.seeds for name in names]
+        measured = {client.name for clients in self.gains.values() for client in clients}
+        return [name for name in names if name not in measured]
+
     def write_gain(self, gain: numbers.Number) -> Cell:
         """Write a gain with its sign; that of an accuracy in percentage points."""
         return numbers.signed(numbers.points(gain, "points") if self.measure.share else numbers.plain(gain))
@@ -77,7 +90,7 @@ def find_joinings(series: Sequence[Series]) -> list[Joining]:
         if method.strategy != ALONE and candidates:
             methods_of.setdefault(_most_similar(method, candidates), []).append(method)
     joinings = [_joining(alone, methods) for alone, methods in methods_of.items()]
-    return [joining for joining in joinings if all(joining.gains.values())]
+    return [joining for joining in joinings if joining and all(joining.gains.values())]
 
 
 def _most_similar(method: Series, alones: Sequence[Series]) -> Series:
@@ -105,10 +118,12 @@ def _split(run: RunView) -> tuple[object, ...]:
     return options, data, client_names(run), partition.get("counts"), partition.get("test_samples")
 
 
-def _joining(alone: Series, methods: Sequence[Series]) -> Joining:
+def _joining(alone: Series, methods: Sequence[Series]) -> Joining | None:
     seeds = sorted(set.intersection(*(_shared_seeds(alone, method) for method in methods)))
+    if not seeds:
+        return None
     first = alone.runs[0]
-    measure = measure_of_clients(first)
+    measure = measure_of_clients([run for series in (alone, *methods) for run in series.runs if run.seed in seeds])
     has_same_clients = len(seeds) < 2 or bool(first.sites) or first.partition_text.startswith("groups")
     gains: dict[Series, list[ClientGain]] = {method: [] for method in methods}
     for group in [seeds] if has_same_clients else [[seed] for seed in seeds]:
@@ -122,8 +137,6 @@ def _gains(
     alone: Series, methods: Sequence[Series], seeds: Sequence[int], measure: Measure, name_ending: str
 ) -> dict[Series, list[ClientGain]]:
     """Return the gains of the clients that all series have tested, as means over seeds that have the same clients."""
-    if not seeds:
-        return {}
     results = {
         series: mean_results([run for run in series.runs if run.seed in seeds], measure) for series in (alone, *methods)
     }
