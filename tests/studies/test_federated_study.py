@@ -1,5 +1,6 @@
 """The pooled reference of a federated study, and studies whose folders are joined."""
 
+import json
 import shutil
 
 import pytest
@@ -74,6 +75,26 @@ def test_runs_of_another_machine_are_found_but_not_those_that_were_left_out(tmp_
 
     train("here", "fedavg", 0, rounds=1)
     assert found() == [("fedavg", 0, 1)]
+
+
+@pytest.mark.slow
+def test_a_study_of_an_earlier_release_warns_of_the_runs_that_it_skips(tmp_path, capsys):
+    def train(folder, seed):
+        return compare([federated(rounds=1, seed=seed)], out=tmp_path / folder, task=make_task(), jobs=1, quiet=True)
+
+    file = train("here", 0).folder / "study.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"marks_left_out": False}))
+    (other,) = train("there", 1).runs
+    shutil.copytree(other.folder, tmp_path / "here" / other.folder.name)
+    capsys.readouterr()
+    assert len(Study.read(tmp_path / "here").runs) == 1
+    assert "skips 1 run" in " ".join(capsys.readouterr().err.split())
+
+    train("here", 0)
+    (tmp_path / "here" / f"{other.folder.name}.left-out").unlink()
+    capsys.readouterr()
+    assert len(Study.read(tmp_path / "here").runs) == 2
+    assert not capsys.readouterr().err
 
 
 @pytest.mark.slow

@@ -367,12 +367,15 @@ class StudyView:
 
     @property
     def copied(self) -> list[Path]:
-        """The runs that were copied into the folder from another study: this one has neither planned nor left them out.
+        """The runs that were copied into the folder from another study.
 
         A study of an earlier release has none, because it has not marked the runs that it leaves out.
         """
-        if not self.record.get("marks_left_out"):
-            return []
+        return self.unclaimed if self.record.get("marks_left_out") else []
+
+    @property
+    def unclaimed(self) -> list[Path]:
+        """The runs in the folder that some study has made, and that this one has neither planned nor left out."""
         others = {record.parent for record in self.folder.glob("*/run.json")} - set(self.planned)
         of_studies = [run for run in sorted(others) if _NAME_IN_STUDY.search(run.name)]
         return [run for run in of_studies if not run.with_name(run.name + LEFT_OUT).exists()]

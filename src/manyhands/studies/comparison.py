@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Unpack, overload
 
+from manyhands.report import numbers
 from manyhands.report.contents import Contents
 from manyhands.report.paper import Look, picture_of
 from manyhands.report.renderers.page import preload
@@ -15,6 +16,7 @@ from manyhands.report.results.series import Bands
 from manyhands.report.results_table import ResultsTable, results_table
 from manyhands.report.views import study_html, study_sentences, write_page
 from manyhands.runs import reading
+from manyhands.runs.folder import LEFT_OUT
 from manyhands.runs.format import TrialRecord
 from manyhands.runs.reading import RunView
 from manyhands.runs.run_summary import RunSummary
@@ -51,7 +53,17 @@ class Study:
         machine.
         """
         folder = Path(accept("folder", Path, folder))
-        return cls(folder=folder, report=folder / "report.html", contents=Contents.read([folder]))
+        contents = Contents.read([folder])
+        if contents.study and (unclaimed := contents.study.unclaimed) != contents.study.copied:
+            skipped = numbers.count(len(unclaimed), "run")
+            terminal.warn(
+                [
+                    f"the study in {folder} skips {skipped}, such as {unclaimed[0].name}. It is from an earlier "
+                    "release, which cannot tell copied runs from outdated ones. To include a run, repeat the "
+                    f"comparison, and delete that run's file NAME{LEFT_OUT}"
+                ]
+            )
+        return cls(folder=folder, report=folder / "report.html", contents=contents)
 
     def __repr__(self) -> str:
         return f"<Study: {self.contents.title}; {len(self.runs)} runs in {self.folder}>"
