@@ -3,6 +3,7 @@
     python benchmarks/coding.py [--repeats 15] [--beside OTHER_CHECKOUT/src]
 
 The gradient has the tensors of four layers of GPT-2, with 28 million numbers. All ways take turns, and nothing is sent.
+The last three ways are for one of eight workers that average slices with one bit.
 With --beside, the eden of another version takes turns too, in a process of its own. Compile its kernels first.
 """
 
@@ -26,6 +27,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 from manyhands.updates import eden_codes
 from manyhands.updates.compiled import compiled
 from manyhands.updates.compression import Coder
+from manyhands.updates.eden import Eden
 from manyhands.updates.quantisation import E3M0
 
 SHAPES = 4 * ((2304, 768), (2304,), (768, 768), (768,), (3072, 768), (3072,), (768, 3072), (768,))
@@ -49,6 +51,21 @@ def eden(gradient: Tensor, bits: int) -> Coding:
         eden_codes.decode_mean(messages, layout, gradient)
 
     return code
+
+
+def owner(gradient: Tensor, work: str) -> Coding:
+    """Its whole ``average``, only the ``decoding`` of the eight messages for its slice, or their ``reading``."""
+    coder, calls = Eden(1).coder(SHAPES, workers=8), []
+    for part in coder.whole:
+        messages = coder._encode([part], gradient, step=0)[: part.bytes_there[0]].repeat(8, 1)
+        answer, owned = messages.new_empty(part.bytes_back[0]), part._there.part_of(0)
+        works = {
+            "average": partial(part.average, 0, messages, 0, answer),
+            "decoding": partial(owned.decode_mean, messages, gradient, gradient),
+            "reading": messages.max,
+        }
+        calls.append(works[work])
+    return lambda: [call() for call in calls]
 
 
 def e3m0(gradient: Tensor) -> Coding:
@@ -76,6 +93,7 @@ def powersgd(gradient: Tensor) -> Coding:
 
 WAYS = {"a copy": copy, "`e3m0`": e3m0, "PyTorch's PowerSGD hook, rank 4": powersgd}
 EDEN_WAYS = {f"`eden:{bits}`": partial(eden, bits=bits) for bits in (1, 2, 4)}
+OWNER_WAYS = {f"an owner's {work}": partial(owner, work=work) for work in ("average", "decoding", "reading")}
 
 
 @cache
@@ -87,7 +105,7 @@ def original_gradient() -> Tensor:
 @cache
 def prepared(way: str) -> tuple[Tensor, Coding]:
     gradient = original_gradient().clone()
-    return gradient, (WAYS | EDEN_WAYS)[way](gradient)
+    return gradient, (WAYS | EDEN_WAYS | OWNER_WAYS)[way](gradient)
 
 
 def milliseconds_of(way: str) -> float:
@@ -103,7 +121,7 @@ def main() -> None:
     parser.add_argument("--repeats", type=int, default=15)
     parser.add_argument("--beside", help="the folder that holds another version's package")
     options = parser.parse_args()
-    ours: dict[str, list[float]] = {way: [] for way in WAYS | EDEN_WAYS}
+    ours: dict[str, list[float]] = {way: [] for way in WAYS | EDEN_WAYS | OWNER_WAYS}
     theirs: dict[str, list[float]] = {}
     if options.beside:
         if not Path(options.beside, "manyhands").is_dir():
@@ -125,7 +143,7 @@ def main() -> None:
             other = median(theirs[way][1:])
             beside = f"{middle / other:.2f} (of {other:.0f} ms)"
         copies = middle / median(ours["a copy"][1:])
-        print(f"| {way} | {middle:.0f} ms ({min(times):.0f} to {max(times):.0f}) | {copies:.1f} | {beside} |")
+        print(f"| {way} | {middle:.1f} ms ({min(times):.1f} to {max(times):.1f}) | {copies:.1f} | {beside} |")
 
 
 if __name__ == "__main__":
