@@ -13,7 +13,7 @@ from manyhands.clusters.simulated.dry_run import dry_run
 from manyhands.strategies import DiLoCo, auto, parse_strategy
 
 pytestmark = pytest.mark.slow
-BATCH, SAMPLES = 256, 2**19
+BATCH, SAMPLES = 256, 2**20
 
 
 @cache
