@@ -49,7 +49,7 @@ def test_json_tells_defaults_that_can_be_read_back(capsys: pytest.CaptureFixture
         options = {option["name"]: option["default"] for option in facts["options"]}
         assert sorted(options) == sorted(options_of(STRATEGIES[facts["name"]]))
         assert all(option["about"] and option["takes"] for option in facts["options"])
-        text = ",".join(f"{name}={value}" for name, value in options.items())
+        text = ",".join(f"{name}={value}" for name, value in options.items() if value)
         assert parse_strategy(f"{facts['name']}:{text}") == STRATEGIES[facts["name"]]()
 
 

@@ -14,6 +14,7 @@ from manyhands.strategies.formula import SYMBOLS
 from manyhands.trainer.traits import traits_of
 from manyhands.utils.config.options import Option, options_of
 from manyhands.utils.config.refusals import refusals_of
+from manyhands.utils.config.values import write
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.terminal import wrapped
 
@@ -84,7 +85,7 @@ def _facts(strategy: type[Strategy]) -> dict[str, Any]:
         "unit": strategy.unit,
         "after_crash": traits_of(strategy()).after_crash,
         "options": [
-            {"name": option.field.name, "takes": option.takes, "default": str(option.default), "about": option.help}
+            {"name": option.field.name, "takes": option.takes, "default": _default(option), "about": option.help}
             for option in _options(strategy)
         ],
         "refuses": [
@@ -92,6 +93,11 @@ def _facts(strategy: type[Strategy]) -> dict[str, Any]:
             for refusal in refusals_of(strategy)
         ],
     }
+
+
+def _default(option: Option) -> str:
+    """Return the default of an option as a text. That of an empty list is empty."""
+    return write(option.default) if isinstance(option.default, tuple) else str(option.default)
 
 
 def _options(strategy: type[Strategy]) -> list[Option]:
