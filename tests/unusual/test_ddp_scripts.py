@@ -1,6 +1,7 @@
 """Right DDP scripts with unusual habits. Each gets the weights that PyTorch's class gives it, and no warning."""
 
 from copy import deepcopy
+from dataclasses import replace
 from functools import partial
 from unittest.mock import patch
 
@@ -15,9 +16,11 @@ import manyhands
 from ddp_scripts import IMPORTED, listening
 from hosts import LivingHosts, own_rank
 from manyhands.own_loop import choosing
+from manyhands.own_loop.drop_in import choosing as drop_in_choosing
 from manyhands.own_loop.drop_in import snapshots
 from manyhands.own_loop.drop_in.training import DropInTraining
 from manyhands.own_loop.link import WorkersLink
+from manyhands.strategies.auto import choose
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
 EDEN, STEPS = "all-reduce:compression=eden:4", 26
@@ -217,6 +220,28 @@ def test_a_habit_gets_ddps_weights_and_no_warning(name, hosts, tmp_path):
     assert first[EDEN][0].dist(second[EDEN][0]) < 1e-5
     progress = first[None][0].dist(nn.utils.parameters_to_vector(new_model().parameters()))
     assert first[EDEN][0].dist(first[None][0]) < 0.2 * progress
+
+
+def train_on_a_very_slow_link(name):
+    """Return the weights, and the lines of manyhands. The times of the trial are stated."""
+    stated = {"step_seconds": 0.05, "alone_seconds": None, "overlap_seconds": 0, "compression_seconds": 0}
+    patch.object(choosing, "measure_link", lambda *_: WorkersLink(1e3, 0, 20)).start()
+    for module in (choosing, drop_in_choosing):
+        patch.object(module, "choose", lambda conditions: choose(replace(conditions, **stated))).start()
+    model, said = new_model(), listening()
+    step = HABITS[name](model, manyhands.DistributedDataParallel(model))
+    torch.manual_seed(own_rank())
+    for _ in range(STEPS):
+        step()
+    return nn.utils.parameters_to_vector(model.parameters()).detach(), ended(said)
+
+
+@pytest.mark.parametrize("name", ["sharpness_aware", "weight_noise_from_the_first_pass"])
+def test_auto_keeps_one_set_of_weights_for_a_script_that_disturbs_them(name, hosts, tmp_path):
+    (first, said), (second, _) = hosts.call(tmp_path, train_on_a_very_slow_link, name)
+    assert first.dist(second) < 1e-5
+    assert 'auto chose "all-reduce:compression=eden' in said
+    assert "between a backward pass and the update" in said
 
 
 # ---- buffers

@@ -1,5 +1,6 @@
 """The run behind a `DistributedDataParallel` with ``"auto"``."""
 
+from torch import Tensor
 from torch.optim import Optimizer
 
 from manyhands.clusters.processes.account import Timestamp
@@ -13,6 +14,8 @@ class AutoTraining(StreamingTraining):
 
     _obstacle = ""
     _update_start: Timestamp | None = None
+    _sample_of_pass: Tensor | None = None
+    """some weights of the trial's last backward pass, until an optimizer updates them"""
 
     @property
     def chooser(self) -> DropInChooser:
@@ -40,10 +43,14 @@ class AutoTraining(StreamingTraining):
         self.chooser.optimizer_kind = OptimizerKind(optimizer, self.worker.hooks)
 
     def _hold_for_update(self) -> None:
+        if self._sample_of_pass is not None:
+            self.chooser.facts.disturbs_weights |= (self.chooser.sample() != self._sample_of_pass).any()
         super()._hold_for_update()
         self._update_start = self._node.timer.timestamp() if self.chooser.is_in_trial else None
 
     def after_optimizer(self, optimizer: Optimizer) -> None:
+        if optimizer in self._optimizers:
+            self._sample_of_pass = None
         if self._update_start and optimizer in self._optimizers:
             self.chooser.note_update(self._update_start)
             self._update_start = None
@@ -63,3 +70,5 @@ class AutoTraining(StreamingTraining):
             facts.why_not_streaming = "no optimizer has the model's parameters"
         super()._end_step()
         self.link = self.chooser.link
+        may_begin_streaming = self.chooser.is_in_trial and not self._streams
+        self._sample_of_pass = self.chooser.sample() if may_begin_streaming else None

@@ -31,6 +31,7 @@ DRIFTING = (
     "the ranks take different steps with the same gradients, so their weights drift apart. If they have resumed from "
     "optimizers of their own, give all the checkpoint of rank 0, or use the strategy streaming-sgd"
 )
+DISTURBS = "the script changes its weights between a backward pass and the update"
 FEWEST_UPDATES = 3
 SAMPLED, ROUNDING = 4, 0.05
 """numbers of each parameter that show such a drift, and the share of their progress by which devices may differ"""
@@ -44,6 +45,8 @@ class ScriptFacts:
     awaits_shares: bool = False
     """whether ``--balance`` is about to change the times of the steps"""
     has_resumed: bool = False
+    disturbs_weights: Tensor | bool = False
+    """whether they have changed between a backward pass and its update, as with SAM. A tensor saves a wait for a GPU"""
     why_not_streaming: str = ""
     broadcast_bytes: int = 0
     """of the buffers that DDP has sent in the last step"""
@@ -81,19 +84,22 @@ class DropInChooser(StrategyChooser):
             if self._is_preliminary and self.facts.awaits_shares:
                 return
             self._is_preliminary = self.facts.awaits_shares and not self.choice
-            self._first_sample = self._sample()
+            self._first_sample = self.sample()
         super()._time_step()
 
-    def _sample(self) -> Tensor:
+    def sample(self) -> Tensor:
+        """Return a few numbers of each parameter, on its device."""
         numbers = [parameter.detach().flatten()[:SAMPLED].float() for parameter in self._weights.parameters]
-        return torch.cat(numbers).cpu()
+        return torch.cat(numbers)
 
     def _report(self) -> dict[str, Any]:
+        disturbs_weights = bool(self.facts.disturbs_weights)
+        shows_drift = self.facts.has_resumed and not disturbs_weights
         return super()._report() | {
-            "why_not_streaming": self.facts.why_not_streaming,
+            "why_not_streaming": self.facts.why_not_streaming or (DISTURBS if disturbs_weights else ""),
             "share": self._node.weighting.factor,
             "updates": self.facts.updates,
-            "progress": self._sample() - self._first_sample if self.facts.has_resumed else None,
+            "progress": (self.sample() - self._first_sample).cpu() if shows_drift else None,
         }
 
     def _conditions(self, told: Sequence[Mapping[str, Any]]) -> TrainingConditions:
