@@ -200,3 +200,9 @@ def test_runs_without_the_metric_of_each_client_have_gains_in_accuracy(fake, run
     evaluation = fake.read_json(joined / "evaluation.json") | {"by_client": {"AUC": [0.7, 0.7, 0.7]}}
     fake.write_json(joined / "evaluation.json", evaluation)
     assert gains(tmp_path)[-1][3:] == ["80.00 %", "90.00 %", "+10.00 points"]
+
+
+def test_a_clear_change_at_one_client_does_not_vouch_for_the_others(run, tmp_path):
+    run("fedavg", (0.95, 0.78, 0.8), tested=100)
+    run("alone", (0.6, 0.8, 0.8), tested=100)
+    assert "It is worse at birch (−2.00 points). The change at birch could be chance." in summary(tmp_path)

@@ -61,10 +61,14 @@ def _who_loses(losers: Sequence[ClientGain], joining: Joining) -> str:
 
 
 def _about_chance(gains: Sequence[ClientGain], joining: Joining) -> str:
-    if not all(client.may_be_chance for client in gains):
+    if all(client.may_be_chance for client in gains):
+        most = numbers.count(max(client.test_samples for client in gains), "test sample")
+        return f" With at most {most} per {joining.noun}, any change could be chance."
+    unsure = [client.name for client in gains if client.gain and client.may_be_chance]
+    if not unsure:
         return ""
-    most = numbers.count(max(client.test_samples for client in gains), "test sample")
-    return f" With at most {most} per {joining.noun}, any change could be chance."
+    who = numbers.listed(unsure) if len(unsure) <= FEW else numbers.count(len(unsure), joining.noun)
+    return f" The change at {who} could be chance."
 
 
 def joining_table(joining: Joining, key: str, where: str = "") -> Table:
