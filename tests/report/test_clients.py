@@ -460,3 +460,11 @@ def test_fewer_than_ten_clients_have_no_tenth(
     assert ["tenth" in figures[key].title for key in ("fairness", "worst_decile_by_round")] == [tenths] * 2
     assert ("Worst 10 %" in figures["fairness"].chart.header) == tenths
     assert ("Worst 10 %" in of_run(folder)["run_fairness"].chart.alt) == tenths
+
+
+def test_local_steps_that_change_nothing_are_not_mentioned(fake: ModuleType, tmp_path: Path, rows_of: RowsOf) -> None:
+    folder = fake.with_clients(fake.write_run(tmp_path / "run", "fedavg"))
+    history = folder / "history.jsonl"
+    assert "After local steps" in " ".join(sentences(rows_of(folder)))
+    history.write_text(history.read_text().replace('"personalisation_gain": 0.05', '"personalisation_gain": 0.0'))
+    assert "After local steps" not in " ".join(sentences(rows_of(folder)))

@@ -131,7 +131,7 @@ def _fairness(rows: Sequence[Row]) -> str:
             f"{numbers.percent(best.best)} for the best {part}. {last} is the least accurate: "
             f"{numbers.percent(least.worst)}."
         )
-    gains = [(label, found.gain) for label, found in known if found.gain is not None]
+    gains = [(label, found.gain) for label, found in known if found.gain and found.gain.mean]
     if not gains:
         return sentence
     most, gain = max(gains, key=lambda pair: pair[1].mean)
