@@ -109,6 +109,13 @@ def test_scaffold_follows_its_reference_with_an_update_of_the_task(tmp_path: Pat
     assert difference(Case("scaffold", run, task=lambda: task_with("adam", update=update)), tmp_path / "run") <= 2e-5
 
 
+@pytest.mark.parametrize("method", ["scaffold", "slow-momentum"])
+def test_a_rate_may_decay_below_the_range_of_float32(method, tmp_path: Path):
+    specification = Specification(strategy=method, workers=2, epochs=6, optimizer="sgd", schedule="exponential:1e-12")
+    history = train(specification, task=clouds(), out=tmp_path).history
+    assert history[-1]["test_loss"] == pytest.approx(history[2]["test_loss"])
+
+
 def test_fednova_refuses_a_rate_that_changes_within_a_round(tmp_path: Path):
     with pytest.raises(UserError, match='changes it after each step: give the task scheduler_interval="epoch"'):
         train(Specification(strategy="fednova"), task=task_with("sgd", scheduler=decaying), out=tmp_path / "run")

@@ -15,6 +15,9 @@ from manyhands.utils.config.keywords import OrText
 from manyhands.utils.config.values import Family, Value
 from manyhands.utils.errors import UserError
 
+NEGLIGIBLE_LR = 1e-30
+"""a learning rate that no longer moves weights. Dividing by a smaller one can exceed the range of float32"""
+
 
 @dataclass(frozen=True)
 class Schedule(Value):

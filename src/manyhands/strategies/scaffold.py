@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING
 
 from manyhands.learner.mesh import Ranks
 from manyhands.nodes.message import Tensors
+from manyhands.optim.schedule import NEGLIGIBLE_LR
 from manyhands.strategies.base import Kept, register
 from manyhands.strategies.federated import Federated
 from manyhands.strategies.fednova import reach
@@ -53,7 +54,7 @@ class Scaffold(Federated):
         if not await node.train(batches, offset=theirs - own, mean_gradient=mean_gradient):
             return ()
         change = node.weights - weights
-        if not batches or node.lr == 0:  # at the end of some schedules, the weights have not changed
+        if not batches or node.lr < NEGLIGIBLE_LR:  # at the end of some schedules, the weights have not changed
             return change, own * 0
         if mean_gradient is None:
             variate_change = change[: len(own)] / (-node.lr * reach(node, len(batches))) - theirs

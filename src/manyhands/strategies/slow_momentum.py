@@ -1,6 +1,7 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from manyhands.optim.schedule import NEGLIGIBLE_LR
 from manyhands.strategies.base import register
 from manyhands.strategies.capabilities import MEAN_OF_WEIGHTS
 from manyhands.strategies.local_sgd import Periodic
@@ -37,7 +38,7 @@ class SlowMomentum(Periodic):
             await node.learn(batch)
             if self.ends_period(node, batch):
                 weights = await self.average(node)
-                if node.lr > 0:  # at the end of some schedules, the weights have not changed
+                if node.lr >= NEGLIGIBLE_LR:  # at the end of some schedules, the weights have not changed
                     anchor, mean = (vector[: len(velocity)] for vector in (self.anchor(node), weights))
                     velocity.mul_(self.slow_momentum).add_(anchor - mean, alpha=1 / node.lr)
                     weights = weights.clone()  # batch statistics remain plain means
