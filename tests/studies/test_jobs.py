@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -13,9 +14,11 @@ from typing import Any
 import pytest
 
 import waiting
+from manyhands.studies import jobs
 from manyhands.studies.jobs import _Helper, side_by_side
 from manyhands.utils.errors import RunError
 from manyhands.utils.system.forks import why_no_fork
+from manyhands.utils.system.signals import PostponedStop
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_no_fork()), reason="processes cannot be copied here")]
 
@@ -99,3 +102,31 @@ def test_runs_can_be_interrupted_even_if_the_command_ignores_ctrl_c(tmp_path: Pa
     finally:
         signal.signal(signal.SIGINT, before)
     assert (tmp_path / "file").read_text() == "True"
+
+
+def test_a_second_ctrl_c_stops_runs_that_wait_for_a_checkpoint(
+    tmp_path: Path, errors: dict[int, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    began, held, told = tmp_path / "began", tmp_path / "held", []
+
+    def long_round(_: Any) -> None:
+        with PostponedStop(lambda: True).in_force(announce=held.touch):
+            began.touch()
+            waiting.until(lambda: False)
+            (tmp_path / "ended").touch()
+
+    def press_twice() -> None:
+        for is_time in (began.exists, lambda: held.exists() and told):
+            waiting.until(is_time)
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+    monkeypatch.setattr(jobs.terminal, "tell", told.append)
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        threading.Thread(target=press_twice, daemon=True).start()
+        with pytest.raises(KeyboardInterrupt):
+            side_by_side([long_round], 1, [partial(noting, errors, 0)])
+    finally:
+        signal.signal(signal.SIGINT, before)
+    assert "press Ctrl-C again" in told[0]
+    assert not (tmp_path / "ended").exists()

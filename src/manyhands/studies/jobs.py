@@ -6,7 +6,7 @@ The processes are copies of this one, so they share its data. What a run compute
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, contextmanager, suppress
 from math import nan
 from multiprocessing.connection import Connection
@@ -26,6 +26,8 @@ MEMORY = 2**30
 """bytes that should be free for each run"""
 PAUSE = 0.3
 """seconds between two reports of a run's progress"""
+PATIENCE = 1.0
+"""seconds after Ctrl-C until the user learns why the runs have not stopped yet"""
 
 Run = Callable[[Observer | None], None]
 """trains, and shows the progress to an observer"""
@@ -79,8 +81,7 @@ def side_by_side(
                 future.result()
         except BaseException:
             waiting.clear()
-            for helper in helpers:
-                helper.interrupt()
+            _stop(helpers, futures)
             raise
         finally:
             pool.shutdown()
@@ -88,6 +89,18 @@ def side_by_side(
                 helper.close()
     if waiting:
         raise RunError("all processes were ended, perhaps for lack of memory; run the same command again to continue")
+
+
+def _stop(helpers: "Sequence[_Helper]", futures: Sequence[Future[None]]) -> None:
+    """Interrupt the runs, and wait while they reach a checkpoint. Another Ctrl-C is passed on, and ends that wait."""
+    while True:
+        with suppress(KeyboardInterrupt):
+            for helper in helpers:
+                helper.interrupt()
+            if wait(futures, PATIENCE).not_done:
+                terminal.tell("the runs stop after their next checkpoint; press Ctrl-C again to stop without it")
+                wait(futures)
+            return
 
 
 class _Helper:
