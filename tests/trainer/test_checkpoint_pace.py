@@ -55,17 +55,22 @@ def results(folder):
     return [(folder / name).read_bytes() for name in ("model.safetensors", "history.jsonl", "ledger.json")]
 
 
+def interrupt():
+    raise KeyboardInterrupt
+
+
 def kept(folder):
     return [int(path.name) for path in RunFolder(folder).checkpoints()]
 
 
 @contextmanager
-def signalled_in_round_5(names):
-    """Let the server raise the signals with these names in the middle of its fifth round."""
+def signalled_in_round(number, names, clock):
+    """Let the server raise the signals with these names in the middle of a round, counted from 1."""
     update = Scaffold.update
 
     def signalling(strategy, node, mean, clients):
-        for name in names.split() if node.completed == 4 else ():
+        is_rehearsal = not clock.written
+        for name in names.split() if node.completed == number - 1 and not is_rehearsal else ():
             signal.raise_signal(getattr(signal, name))
         update(strategy, node, mean, clients)
 
@@ -112,12 +117,12 @@ def test_small_ones_follow_each_evaluation(clock, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("stop", [5, 8])
 def test_a_run_that_its_observer_stops_repeats_no_round(stop, clock, tmp_path):
-    def interrupt(row):
+    def observe(row):
         if row["completed"] == stop:
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        train(RUN, task=TASK, out=tmp_path / "run", observer=interrupt)
+        train(RUN, task=TASK, out=tmp_path / "run", observer=observe)
     rows = []
     resumed = train(RUN, task=TASK, out=tmp_path / "run", observer=rows.append)
     assert [row["completed"] for row in rows] == list(range(stop + 1, 9))
@@ -130,10 +135,7 @@ def test_a_run_that_its_observer_stops_repeats_no_round(stop, clock, tmp_path):
     [("SIGINT", 5), ("SIGTERM", 5), ("SIGTERM SIGHUP", 5), ("SIGINT SIGINT", 0), ("SIGTERM SIGTERM", 0)],
 )
 def test_a_signal_waits_for_the_end_of_the_round_unless_it_is_repeated(names, saved, clock, tmp_path):
-    def interrupt():
-        raise KeyboardInterrupt
-
-    with handlers_restored(), signalled_in_round_5(names):
+    with handlers_restored(), signalled_in_round(5, names, clock):
         signals.on_termination(interrupt)
         with pytest.raises(KeyboardInterrupt), signals.termination_postponed(0, lambda: None):
             train(RUN, task=TASK, out=tmp_path / "run")
@@ -142,6 +144,28 @@ def test_a_signal_waits_for_the_end_of_the_round_unless_it_is_repeated(names, sa
     assert RunFolder(tmp_path / "run").read_run()["status"] == "stopped"
     resumed = train(RUN, task=TASK, out=tmp_path / "run")
     assert results(resumed) == results(train(RUN, task=TASK, out=tmp_path / "whole"))
+
+
+@pytest.mark.unix
+def test_a_round_that_ends_within_the_grace_is_saved(clock, tmp_path):
+    with handlers_restored(), signalled_in_round(1, "SIGTERM", clock):  # just after a checkpoint
+        signals.on_termination(lambda: None)
+        with signals.termination_postponed(600, lambda: None):
+            train(RUN, task=TASK, out=tmp_path)
+    assert clock.written == [0, 1, 8]
+
+
+@pytest.mark.unix
+def test_a_run_that_is_stopped_in_its_last_round_keeps_one_checkpoint(clock, tmp_path):
+    with handlers_restored(), signalled_in_round(8, "SIGINT", clock), pytest.raises(KeyboardInterrupt):
+        train(RUN, task=TASK, out=tmp_path)
+    assert kept(train(RUN, task=TASK, out=tmp_path)) == [8]
+
+
+def test_a_run_that_cannot_grow_writes_and_keeps_nothing_for_that(clock, tmp_path):
+    train(replace(RUN, strategy="fedbuff", evaluate_every=3), task=TASK, out=tmp_path)
+    assert clock.written == [0, 8]
+    assert kept(tmp_path) == [8]
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,11 @@
 
 from manyhands.nodes.watched_plan import MET_END
 from manyhands.trainer.checkpoint import Checkpoint
+from manyhands.trainer.cluster import Sites
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.own_strategy import runs_own_code
+from manyhands.trainer.record_privacy import record_privacy
+from manyhands.trainer.specification import Specification
 from manyhands.trainer.traits import traits_of
 
 
@@ -11,17 +14,27 @@ def may_grow_from(experiment: Experiment, completed: int) -> bool:
     """Return whether a longer run may have to go on after these epochs or rounds, and repeat the last ones."""
     specification = experiment.specification
     is_last_but_one = completed < specification.total <= completed + specification.evaluation_period
-    return is_last_but_one and (runs_own_code(specification.strategy) or not _ends_as_longer_runs_do(experiment))
+    if not is_last_but_one or _never_grows(specification):
+        return False
+    return runs_own_code(specification.strategy) or not _ends_as_longer_runs_do(experiment)
 
 
-def can_grow_from(experiment: Experiment, last: Checkpoint, *, has_stopped: bool) -> bool:
-    """Return whether each longer run can go on from the ``last`` checkpoint of a finished one.
+def needs_earlier_checkpoint(experiment: Experiment, last: Checkpoint, *, has_stopped: bool) -> bool:
+    """Return whether a longer run may have to go on from before the ``last`` checkpoint of a finished one.
 
     ``has_stopped``: whether ``--until`` or ``--patience`` would end the training there. A longer run then repeats that
     evaluation, to write its results.
     """
+    if _never_grows(experiment.specification):
+        return False
     has_met_end = any(numbers.get(MET_END) for numbers in last.nodes.values())
-    return _ends_as_longer_runs_do(experiment) and not (has_met_end or has_stopped)
+    return has_met_end or has_stopped or not _ends_as_longer_runs_do(experiment)
+
+
+def _never_grows(specification: Specification) -> bool:
+    """Whether the options alone show that no longer run can go on from this one."""
+    is_at_sites = isinstance(specification.cluster, Sites)
+    return is_at_sites or specification.strategy.evaluates_while_training or bool(record_privacy(specification))
 
 
 def _ends_as_longer_runs_do(experiment: Experiment) -> bool:

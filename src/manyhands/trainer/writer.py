@@ -25,7 +25,7 @@ from manyhands.trainer.checkpoint_pace import CheckpointPace
 from manyhands.trainer.earlier_privacy import with_earlier_rounds
 from manyhands.trainer.early import EarlyRows, Snapshot, position
 from manyhands.trainer.evaluator import PERSONAL, AtClient, Compute, Evaluator, Job
-from manyhands.trainer.growth_checkpoints import can_grow_from
+from manyhands.trainer.growth_checkpoints import needs_earlier_checkpoint
 from manyhands.trainer.kernel_choice import Kernels
 from manyhands.trainer.own_results import OwnResults
 from manyhands.trainer.own_strategy import must_earn_epsilon
@@ -275,7 +275,7 @@ class RunWriter:
         is_stopping: bool,
     ) -> None:
         """Write what follows a row: the results if the training is over, and a checkpoint if it is due."""
-        over, folder = self.recorder.is_over, self.recorder.folder
+        over = self.recorder.is_over
         self.experiment.observe(self.scores)
         if completed or self._accounted:
             self._note_privacy(completed if over else self.experiment.plan.total)
@@ -287,13 +287,19 @@ class RunWriter:
                 report.numbers.pop("logged", None)
         self._note_course(completed, reports)
         checkpoint = self.checkpoint(completed, now, reports, cluster)
+        write = partial(self._write_checkpoint, checkpoint, evaluation)
         if self.pace:
-            self.pace.offer(checkpoint, partial(checkpoint.save, folder), is_required=over or is_stopping)
+            self.pace.offer(checkpoint, write, is_required=over or is_stopping)
         else:
-            checkpoint.save(folder)
-        if over and self._strategy.unit == "round":  # each checkpoint may have the states of all clients
+            write()
+
+    def _write_checkpoint(self, checkpoint: Checkpoint, evaluation: Evaluation) -> None:
+        """Save it. The last one of a federated run replaces the one before, unless a longer run needs that."""
+        folder = self.recorder.folder
+        checkpoint.save(folder)
+        if self.recorder.is_over and self._strategy.unit == "round":  # each may have the states of all clients
             has_stopped = self.recorder.has_reason_to_stop(evaluation)
-            if can_grow_from(self.experiment, checkpoint, has_stopped=has_stopped):
+            if not needs_earlier_checkpoint(self.experiment, checkpoint, has_stopped=has_stopped):
                 folder.remove(folder.checkpoints()[:-1])
 
     def _evaluate(self, model: RecordedModel, compute: Compute | None = None) -> Evaluation:

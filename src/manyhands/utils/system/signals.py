@@ -127,11 +127,8 @@ class PostponedStop:
         self._is_worth_waiting = is_worth_waiting
         self._handlers: dict[int, Any] = {}
         self._held: list[int] = []
-
-    @property
-    def is_requested(self) -> bool:
-        """Whether a signal is held back."""
-        return bool(self._held)
+        self.is_requested = False
+        """whether a signal has come since the last `carry_out`. If it was passed on, its handler may be waiting too"""
 
     @contextmanager
     def in_force(self, announce: Callable[[], None]) -> Iterator[None]:
@@ -139,6 +136,7 @@ class PostponedStop:
         owner = os.getpid()
 
         def handle(number: int, frame: object) -> None:
+            self.is_requested = True
             if number in self._held:
                 self.carry_out()
             elif os.getpid() == owner and self._is_worth_waiting():  # a forked process inherits the handler
@@ -162,6 +160,7 @@ class PostponedStop:
 
     def carry_out(self) -> None:
         """Do now what the signal that is held back would have done, if there is one."""
+        self.is_requested = False
         if not self._held:
             return
         number, self._held = self._held[0], []
