@@ -1,10 +1,13 @@
 """The share of its time that a federated simulation spends on checkpoints.
 
-    python benchmarks/checkpoints.py [--rounds 100] [--samples 500] [--out FOLDER]
+    python benchmarks/checkpoints.py [--rounds 2] [--samples 500] [--out FOLDER]
 
 SCAFFOLD trains ResNet-18 with 10 of 100 clients in each round, on random images of CIFAR-10's size. Each client that
-has trained keeps a variate of 45 MB, so the run needs up to 6 GB of memory and 14 GB on the disk. It deletes its files.
-The time of the checkpoints includes that of the last one, which a short run cannot spread over many rounds.
+has trained keeps a variate of 45 MB, so a long run needs 6 GB of memory and 14 GB on the disk. It deletes its files.
+
+The clock runs from the start of the first checkpoint to the end of the last, so preparing the run does not lower the
+share. Nor does a short run: almost each turn then adds a client to the last checkpoint. Random images teach
+nothing, so the run may warn that the training has not helped.
 """
 
 import argparse
@@ -12,15 +15,15 @@ import time
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from unittest import mock
 
 import torch
 
 import manyhands as mh
 from manyhands.plugins.zoo.models import build
-from manyhands.runs.folder import RunFolder
 from manyhands.trainer.checkpoint import Checkpoint
+from manyhands.trainer.checkpoint_pace import CheckpointPace
 
 CLIENTS, SHAPE, CLASSES = 100, (3, 32, 32), 10
 
@@ -30,6 +33,7 @@ class Written(NamedTuple):
 
     completed: int
     size: int
+    start: float
     seconds: float
 
 
@@ -42,23 +46,23 @@ def random_task(samples: int) -> mh.Task:
 
 
 def timed_training(specification: mh.Specification, task: mh.Task, out: Path) -> tuple[float, list[Written]]:
-    """Train, and return the seconds of the whole run and each of its checkpoints."""
-    written, save = [], Checkpoint.save
+    """Train, and return the seconds from the first checkpoint to the end of the last, and each checkpoint."""
+    written, offer = [], CheckpointPace.offer
 
-    def timed_save(checkpoint: Checkpoint, folder: RunFolder) -> None:
+    def timed_offer(pace: CheckpointPace, checkpoint: Checkpoint, *arguments: Any, **options: Any) -> None:
         start = time.perf_counter()
-        save(checkpoint, folder)
-        written.append(Written(checkpoint.completed, checkpoint.size, time.perf_counter() - start))
+        offer(pace, checkpoint, *arguments, **options)
+        if not pace.is_behind:
+            written.append(Written(checkpoint.completed, checkpoint.size, start, time.perf_counter() - start))
 
-    start = time.perf_counter()
-    with mock.patch.object(Checkpoint, "save", timed_save):
+    with mock.patch.object(CheckpointPace, "offer", timed_offer):
         mh.train(specification, task=task, out=out, quiet=True)
-    return time.perf_counter() - start, written
+    return written[-1].start + written[-1].seconds - written[0].start, written
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=100)
+    parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--samples", type=int, default=500, help="of each client; CIFAR-10 has 500")
     parser.add_argument("--out", type=Path, default=Path(), help="a folder on the disk to measure")
     options = parser.parse_args()
