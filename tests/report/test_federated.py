@@ -206,3 +206,18 @@ def test_a_clear_change_at_one_client_does_not_vouch_for_the_others(run, tmp_pat
     run("fedavg", (0.95, 0.78, 0.8), tested=100)
     run("alone", (0.6, 0.8, 0.8), tested=100)
     assert "It is worse at birch (−2.00 points). The change at birch could be chance." in summary(tmp_path)
+
+
+def test_real_sites_have_gains_in_the_metric_that_they_have_sent(fake, run, tmp_path):
+    for strategy, values in [("fedavg", [0.9, 0.7, None]), ("alone", [0.6, 0.7, None])]:
+        folder = run(strategy)
+        record = fake.read_json(folder / "run.json") | {"metrics": [AUC.to_json(), ACCURACY.to_json()]}
+        fake.write_json(folder / "run.json", record)
+        counts = dict.fromkeys(["samples", "test_samples", "answered", "missed", "connections"], 1)
+        sites = [
+            {"rank": rank, "name": name, "state": "finished", "why": "", "since": "2026-01-01T00:00:00+00:00", **counts}
+            | {"test": {"completed": 10, "loss": 0.5, "metrics": {"AUC": value}}}
+            for rank, (name, value) in enumerate(zip(HOSPITALS, values, strict=True))
+        ]
+        fake.write_json(folder / "sites.json", {"run": "1", "sites": sites, "events": [], "model": None})
+    assert [(row[0], row[-1]) for row in gains(tmp_path)][-1] == ("alder", "+0.300")
