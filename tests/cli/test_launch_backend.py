@@ -1,11 +1,14 @@
 """``manyhands launch`` tries the script's backend. A fault ends the job with its cause, and the remedy works."""
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+import torch.distributed as dist
 
 from launches import FIRST, terminals_in
-from manyhands.clusters.launch.backend_check import NcclBuild
+from manyhands.clusters.launch import backend_check
+from manyhands.clusters.launch.backend_check import BackendCheck, NcclBuild
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix, pytest.mark.fails_a_trial]
 TRAINING = """
@@ -57,6 +60,18 @@ def test_a_fault_is_named_before_the_script_goes_on(fault, backend, cause, start
     host = start(f"{FIRST} --hosts 1 --per-host 2 train.py {backend}", TRAINING.format(fault=fault))
     host.ends(2, cause)
     assert "mean gradient" not in host.output
+
+
+@pytest.mark.parametrize(("answer", "warnings", "stops"), [(5, 0, 0), (90, 1, 0), (9999, 1, 1)])
+def test_a_slow_start_on_gpus_earns_a_warning(answer, warnings, stops, monkeypatch):
+    said, reasons, seconds = [], [], iter(range(9999))
+    monkeypatch.setattr(backend_check, "gpu_count", lambda: 1)
+    monkeypatch.setattr(backend_check, "notify", said.append)
+    check = BackendCheck(None, dist.HashStore(), 0, 1)
+    check.cancel()
+    monkeypatch.setattr(check, "_stop", reasons.append)
+    check._watch_time(SimpleNamespace(wait=lambda _: next(seconds) == answer))
+    assert (len(said), len(reasons)) == (warnings, stops)
 
 
 def test_two_builds_of_nccl_are_named_and_gloo_trains(start):

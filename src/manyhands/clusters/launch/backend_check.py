@@ -23,6 +23,8 @@ from manyhands.utils.system.threads import alongside
 
 TIME_LIMIT, TIME_PER_RANK = 20, 4
 """seconds. The second counts if it gives more, because NCCL needs long to connect many GPUs"""
+LIMIT_WITH_GPUS = 600
+"""seconds, as PyTorch gives NCCL. Its start can be slow, so on a host with GPUs the usual limit only earns a warning"""
 NUMBERS = 1024
 """enough for several packets"""
 USE_GLOO = "give init_process_group the backend 'gloo'"
@@ -129,23 +131,38 @@ class BackendCheck:
             raise Unsupported(f"rank {self._rank} has got wrong numbers")
 
     def _watch_time(self, is_over: threading.Event) -> None:
-        """Count single seconds, so that the time of a suspended process does not run."""
         seconds = max(TIME_LIMIT, TIME_PER_RANK * self._world)
-        if any(is_over.wait(1) for _ in range(seconds)):
+        if _ends_within(is_over, seconds):
             return
+        if gpu_count() and not self._known_fault:
+            notify(
+                f"rank {self._rank} has had no answer for {seconds} s, and waits {LIMIT_WITH_GPUS} s more, because "
+                f"NCCL can be slow to start. If none comes: {self._remedy}"
+            )
+            if _ends_within(is_over, LIMIT_WITH_GPUS):
+                return
+            seconds += LIMIT_WITH_GPUS
 
         def time_out() -> None:
             cause = f"rank {self._rank} has had no answer for {seconds} s"
-            remedy = f"{NCCL_REMEDY if self._uses_nccl else BACKEND.remedy}. With {PLAIN}=1, it waits longer"
-            raise self._known_fault or KnownFault(cause, remedy)
+            raise self._known_fault or KnownFault(cause, f"{self._remedy}. With {PLAIN}=1, it waits longer")
 
         BACKEND.passes(time_out, say=self._stop)
+
+    @property
+    def _remedy(self) -> str:
+        return NCCL_REMEDY if self._uses_nccl else BACKEND.remedy
 
     def _stop(self, line: str) -> NoReturn:
         if launcher.ARRIVAL not in os.environ:
             self._place.stop_script(line)
         notify(f"the script {line}")  # in an elastic job, a host may just have left, so the agent must try again
         os._exit(1)
+
+
+def _ends_within(is_over: threading.Event, seconds: int) -> bool:
+    """Count single seconds, so that the time of a suspended process does not run."""
+    return any(is_over.wait(1) for _ in range(seconds))
 
 
 def _chosen_gpu() -> int | None:
