@@ -129,15 +129,15 @@ def test_other_settings_and_another_checkpoint_are_named(room):
     script = (
         "import os, signal, torch\n"
         "torch.distributed.init_process_group('gloo')\n"
-        "if os.path.exists('last.pt'): torch.load('last.pt')\n"
-        "torch.optim.SGD([torch.ones(1, requires_grad=True)]).step()\n"
+        "rate = torch.load('last.pt')['lr'] if os.path.exists('last.pt') else 1\n"
+        "torch.optim.SGD([torch.ones(1, requires_grad=True)], rate).step()\n"
         "signal.pause()\n"
     )
     for folder, rate in ((room.work, 1), (room.as_seen_by(3, room.work), 2)):
         (folder / "job" / "settings").mkdir(parents=True)
         (folder / "job" / "settings" / "base.yaml").write_text(f"lr: {rate}")
         (folder / "job" / "train.py").write_text(script)
-    torch.save({"epoch": 8}, room.work / "job" / "last.pt")
+    torch.save({"epoch": 8, "lr": 0.5, "model": {"weight": torch.ones(1)}}, room.work / "job" / "last.pt")
     with terminals_in(room.folder) as start_elsewhere:
         words = room.command("--ssh lab3 --wait 9999 --timeout 9999 train.py")
         job = start_elsewhere(f"env --chdir={room.work}/job {words}", "")
