@@ -106,6 +106,19 @@ def test_a_job_that_trains_elsewhere_waits_for_its_first_machine_and_fetches_the
     assert (job.folder / "progress").read_text() == job.shows(r"saved (\d+)")
 
 
+def test_a_checkpoint_that_the_user_has_deleted_is_gone_on_all_machines(room):
+    project = room.work / "job"
+    project.mkdir()
+    (project / "train.py").write_text("import os; print('finds', os.path.exists('last.pt')); open('last.pt', 'w')")
+    words = room.command(f"--ssh lab3 --copy {PATIENT} train.py")
+    with terminals_in(room.folder) as start_elsewhere:
+        for _ in range(2):
+            job = start_elsewhere(f"env --chdir={project} {words}", "")
+            job.ends(0)
+            assert job.output.count("finds False") == 2
+            (project / "last.pt").unlink()
+
+
 def test_a_machine_that_sleeps_is_lost_and_its_script_ends_when_it_wakes(room, start):
     job = start("--ssh lab1 --hosts 1:2 --wait 9999 --timeout 20 --skip-checks train.py --auto")
     job.shows("saved 3")

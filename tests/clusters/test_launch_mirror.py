@@ -2,8 +2,10 @@
 
 import json
 import os
+import re
 import secrets
 import shutil
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -12,7 +14,8 @@ import pytest
 from manyhands.clusters.launch.project import Project
 from manyhands.clusters.launch.ssh.channel import Message
 from manyhands.clusters.launch.ssh.mirror import Mirror, Offer, Original
-from manyhands.clusters.launch.ssh.transfer import FileReceiver, send_files
+from manyhands.clusters.launch.ssh.results import ResultReceiver
+from manyhands.clusters.launch.ssh.transfer import send_files
 from manyhands.utils.errors import UserError
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
@@ -131,15 +134,65 @@ def test_machines_with_one_disk_get_the_files_once(project):
     assert not second.claim("1")
 
 
+def fetch(mirror, script="train.py"):
+    """Return the files at home. A name that was set aside ends with a plus."""
+    original = Original(script, [])
+    offer = Offer.read(json.loads(json.dumps(original.offer([])[0])))
+    with closing(ResultReceiver(original, offer)) as receiver:
+        results, receiver.bases = mirror.results(offer, [])
+        deliver(mirror.root, results, receiver)
+    return {re.sub(r"\.fetched-[\d-]+", "+", name): text for name, text in files_in(original.root).items()}
+
+
 def test_results_come_home_but_replace_nothing_that_the_user_has_changed(project):
-    write(project, {"last.pt": "0", "notes": "0", "gone": "0"})
+    write(project, {"last.pt": "0", "best.pt": "0", "gone": "0", "settings": "0"})
     mirror, _ = update()
-    write(mirror.root, {"last.pt": "100", "notes": "theirs", "train.py": "theirs", "out/model.pt": "1"})
-    write(project, {"notes": "mine"})
+    write(mirror.root, {"last.pt": "100", "best.pt": "90", "train.py": "theirs", "out/model.pt": "1", "settings": ""})
+    write(project, {"best.pt": "mine"})
     (project / "gone").unlink()
-    offer, _ = Original("train.py", []).offer([], notes_deletions=False)
-    deliver(mirror.root, mirror.results(offer, []), FileReceiver(project))
-    assert files_in(project) == {"last.pt": "100", "notes": "mine", "train.py": "pass", "out/model.pt": "1"}
+    kept = {"best.pt": "mine", "train.py": "pass", "settings": "0"}
+    aside = {"best.pt+": "90", "train.py+": "theirs", "settings+": ""}
+    assert fetch(mirror) == {"last.pt": "100", "out/model.pt": "1"} | kept | aside
+
+
+def test_a_result_that_the_user_has_deleted_does_not_return(project):
+    mirror, _ = update()
+    write(mirror.root, {"last.pt": "100"})
+    assert "last.pt" in fetch(mirror)
+    (project / "last.pt").unlink()
+    assert fetch(mirror) == files_in(mirror.root) == {"train.py": "pass"}
+
+
+def test_a_result_comes_home_once_and_an_older_one_does_not_replace_it(project):
+    mirror, _ = update()
+    write(mirror.root, {"last.pt": "100"})
+    fetch(mirror)
+    write(mirror.root, {"last.pt": "5"})
+    os.utime(mirror.root / "last.pt", (1, 1))
+    assert fetch(mirror) == {"train.py": "pass", "last.pt": "100", "last.pt+": "5"}
+    next(project.glob("*.fetched-*")).unlink()
+    assert fetch(mirror) == {"train.py": "pass", "last.pt": "100"}
+
+
+def test_results_beside_the_copied_folders_destroy_nothing_there(project, monkeypatch):
+    write(project, {"code/a.py": "", "work/.keep": "", "last.pt": "mine", "latest/thesis": "mine", "out": "mine"})
+    before = files_in(project)
+    monkeypatch.chdir("work")
+    mirror, _ = update("../code/a.py")
+    write(mirror.root, {"last.pt": "1", "latest": "1", "out/x": "1", "new.pt": "1"})
+    aside = {"last.pt+": "1", "latest+": "1", "out+/x": "1"}
+    assert fetch(mirror, "../code/a.py") == before | aside | {"new.pt": "1"}
+    write(mirror.root, {"new.pt": "20"})
+    assert fetch(mirror, "../code/a.py") == before | aside | {"new.pt": "20"}
+
+
+def test_a_mirror_without_its_record_follows_no_old_deletion(project):
+    write(project, {"last.pt": "0"})
+    update()
+    (project / "last.pt").unlink()
+    mirror, _ = update()
+    write(mirror.root, {"last.pt": "100", ".manyhands-mirror/received.json": ""})
+    assert fetch(mirror)["last.pt"] == "100"
 
 
 @pytest.mark.parametrize("damage", ["", "[]", '{"entries": {"train', '{"entries": {"a": 1}, "time": "", "names": 1}'])

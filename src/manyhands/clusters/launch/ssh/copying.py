@@ -9,7 +9,8 @@ from manyhands.clusters.launch.ssh import transfer
 from manyhands.clusters.launch.ssh.channel import Message
 from manyhands.clusters.launch.ssh.connection import KeeperConnection, News
 from manyhands.clusters.launch.ssh.journal import Journal, names_of
-from manyhands.clusters.launch.ssh.mirror import JOBS, Offer, Original
+from manyhands.clusters.launch.ssh.mirror import JOBS, Offer, Original, read_listing
+from manyhands.clusters.launch.ssh.results import ResultReceiver
 from manyhands.utils.config.units import format_size
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal
@@ -36,6 +37,10 @@ class Copier:
             self._journal.warn_once(f"--copy leaves out what you may not read: {name_some(survey.unreadable)}")
         self._is_first_offer = False
         return offer
+
+    def note_results(self) -> None:
+        """Call this at the end. If the user deletes a result to begin anew, the mirrors must lose theirs too."""
+        self._original.offer((), notes_deletions=self._trains_here)
 
     def update(self, connections: Sequence[KeeperConnection], checkpoints: Collection[str]) -> None:
         """Return when all mirrors are up to date, or one of their hosts has ended."""
@@ -82,17 +87,25 @@ class Copier:
             _add(bar, len(message.payload))
 
         def announce(message: Message) -> None:
-            if sizes := message.content:
+            sizes, bases = message.content
+            receiver.bases = read_listing(bases)
+            if sizes:
                 bar.move(total=sum(sizes))
                 self._journal.say(
                     f"fetching the script's files ({format_size(sum(sizes))}) from {connection.host.name}"
                 )
 
-        offer, receiver = self.offer(), transfer.FileReceiver(self._original.root)
+        offer = self.offer()
+        receiver = ResultReceiver(self._original, offer)
         with closing(receiver), terminal.bar("fetching", None, "B") as bar:
             connection.handlers.update(dict.fromkeys(transfer.KINDS, take), results=announce)
             connection.send("fetch", offer)
             self._news.wait_until(lambda: "sent" in connection.answers or connection.has_ended or errors)
+        if receiver.set_aside:
+            self._journal.warn(
+                f"some files of {connection.host.name} could not replace yours safely, so yours stay in use. Those of "
+                f"{connection.host.name} are now here as {name_some(receiver.set_aside)}"
+            )
         if errors:
             raise UserError(
                 f"cannot write the results into {self._original.root} ({errors[0].strerror}): they are still in "

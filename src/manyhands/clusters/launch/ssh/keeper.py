@@ -193,8 +193,8 @@ class HostKeeper:
                 processes.kill_descendants(other.pid)
 
     def _send_results(self, mirror: Mirror, offer: Offer, excluded: list[str]) -> None:
-        results = mirror.results(offer, excluded)
-        self._channel.send("results", [entry.size for entry in results.values() if entry.is_file])
+        results, bases = mirror.results(offer, excluded)
+        self._channel.send("results", [[entry.size for entry in results.values() if entry.is_file], bases])
         send_files(self._channel, mirror.root, results, lambda _: None)
 
     def _update(self, mirror: Mirror, offer: Offer) -> None:

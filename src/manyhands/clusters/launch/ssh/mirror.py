@@ -11,6 +11,7 @@ import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from hashlib import sha256
+from math import inf
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
@@ -39,10 +40,13 @@ class Offer(NamedTuple):
     """when each path was found to be deleted"""
     checkpoints: list[str]
     """files that the first host has saved, which replace those of the other hosts"""
+    fetched: Listing
+    """what has come home from a mirror, as it was there"""
 
     @classmethod
     def read(cls, fields: Sequence[Any]) -> "Offer":
-        return cls(read_listing(fields[0]), *fields[1:])
+        entries, moment, deletions, checkpoints, fetched = fields
+        return cls(read_listing(entries), moment, deletions, checkpoints, read_listing(fetched))
 
 
 def read_listing(fields: dict[str, Any]) -> Listing:
@@ -53,21 +57,33 @@ DAMAGED = (OSError, ValueError, TypeError, LookupError, AttributeError, Overflow
 """the errors of a record that is missing or damaged. Without one, a mirror deletes less, and keeps less of its own."""
 
 
-def _read_names(file: Path) -> tuple[set[str], dict[str, int]]:
-    """Return the names that the original has had, and its `Offer.deletions`."""
-    with suppress(*DAMAGED):
-        record = json.loads(file.read_bytes())
-        return set(map(str, record["names"])), {name: int(moment) for name, moment in record["deletions"].items()}
-    return set(), {}
+class _History(NamedTuple):
+    """What the original remembers between two offers."""
+
+    names: list[str]
+    deletions: dict[str, int]
+    fetched: Listing
 
 
-def _read_received(file: Path) -> tuple[Listing, int]:
-    """Return the entries and the time of a mirror's last update."""
+def _read_history(file: Path) -> _History:
     with suppress(*DAMAGED):
         record = json.loads(file.read_bytes())
-        entries = read_listing(record["entries"])
-        return {name: entry._replace(mode=int(entry.mode)) for name, entry in entries.items()}, int(record["time"])
-    return {}, 0
+        deletions = {name: int(moment) for name, moment in record["deletions"].items()}
+        return _History(list(map(str, record["names"])), deletions, _read_entries(record["fetched"]))
+    return _History([], {}, {})
+
+
+def _read_received(file: Path) -> tuple[Listing, float]:
+    """Return the entries and the time of a mirror's last update. If that is not known, no deletion is later."""
+    with suppress(*DAMAGED):
+        record = json.loads(file.read_bytes())
+        return _read_entries(record["entries"]), int(record["time"])
+    return {}, inf
+
+
+def _read_entries(fields: dict[str, Any]) -> Listing:
+    """Like `read_listing`, for a record that may be damaged."""
+    return {name: entry._replace(mode=int(entry.mode)) for name, entry in read_listing(fields).items()}
 
 
 class Original:
@@ -103,14 +119,21 @@ class Original:
     def offer(self, checkpoints: Collection[str], *, notes_deletions: bool = True) -> tuple[Offer, Survey]:
         """List the files, and remember their names. ``checkpoints``: paths from the working folder."""
         survey, now = self.project.survey(), time.time_ns()
-        names, deletions = _read_names(self._record)
-        missing = names - survey.entries.keys()
-        for name in missing if notes_deletions else ():
-            if str(PurePosixPath(name).parent) not in missing and not os.path.lexists(self.root / name):
-                deletions[name] = now
+        names, deletions, fetched = _read_history(self._record)
+        gone = {name for name in {*names, *fetched} - survey.entries.keys() if not os.path.lexists(self.root / name)}
+        if notes_deletions:
+            deletions |= {name: now for name in gone if str(PurePosixPath(name).parent) not in gone}
+        fetched = {name: entry for name, entry in fetched.items() if name not in gone}
+        self._remember(_History(list(survey.entries), deletions, fetched))
+        return Offer(survey.entries, now, deletions, list(map(self._name, checkpoints)), fetched), survey
+
+    def note_fetched(self, entries: Listing) -> None:
+        history = _read_history(self._record)
+        self._remember(history._replace(fetched=history.fetched | entries))
+
+    def _remember(self, history: _History) -> None:
         with suppress(OSError):
-            write_private(self._record, json.dumps({"names": list(survey.entries), "deletions": deletions}).encode())
-        return Offer(survey.entries, now, deletions, list(map(self._name, checkpoints))), survey
+            write_private(self._record, json.dumps(history._asdict()).encode())
 
 
 class Mirror:
@@ -153,16 +176,13 @@ class Mirror:
         self.note(offer._replace(entries={name: entry for name, entry in received.items() if name not in wanted}))
         return list(wanted)
 
-    def results(self, offer: Offer, excluded: Sequence[str]) -> Listing:
-        """Return what a script has written here, except where the user's own file has changed too, and except code."""
+    def results(self, offer: Offer, excluded: Sequence[str]) -> tuple[Listing, Listing]:
+        """Return what a script has written here and is not home yet, and what was received under these names."""
         received, results = self._follow_deletions(offer), {}
         for name, entry in Project(self.root, [self.root], excluded).survey().entries.items():
-            original = offer.entries.get(name)
-            is_new_here = not entry.matches(original) and not entry.matches(received.get(name))
-            may_replace = not original or (original.matches(received.get(name)) and not name.endswith(".py"))
-            if is_new_here and may_replace:
+            if not any(entry.matches(known.get(name)) for known in (offer.entries, offer.fetched, received)):
                 results[name] = entry
-        return results
+        return results, {name: received[name] for name in results if name in received}
 
     def note(self, offer: Offer) -> None:
         """Remember that this mirror has got these entries."""

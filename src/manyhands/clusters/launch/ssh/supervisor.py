@@ -54,6 +54,8 @@ class Supervisor:
         """Return why the results have not come home; empty if they are here."""
         try:
             self._fetch_results()
+            if self._copier and self._first_processes:
+                self._copier.note_results()
         except (UserError, RunError) as error:
             self._journal.warn(str(error))
             return str(error)
