@@ -134,6 +134,14 @@ def test_machines_with_one_disk_get_the_files_once(project):
     assert not second.claim("1")
 
 
+def test_a_second_job_does_not_break_the_update_of_the_first(project):
+    mirror = Mirror("job")
+    receiver = mirror.claim("first")
+    mirror.claim("second", is_shared=True)
+    deliver(project, Project.of_script("train.py").survey().entries, receiver)
+    assert files_in(mirror.root) == {"train.py": "pass"}
+
+
 def fetch(mirror, script="train.py"):
     """Return the files at home. A name that was set aside ends with a plus."""
     original = Original(script, [])

@@ -145,7 +145,6 @@ class HostKeeper:
         else:
             _enter_own_folder(order)
         client, _, server, *_ = (os.environ.get("SSH_CONNECTION") or "   ").split(" ")
-        keepers = processes.others_running(MODULE)
         return HostFacts(
             client_address=client,
             server_address=server,
@@ -153,9 +152,13 @@ class HostKeeper:
             folder=os.getcwd(),
             checksums=checksums_of(order.compared),
             has_last_save=bool(order.last_save and _has_file(*order.last_save)),
-            has_other_job=any(other.folder == os.getcwd() and self._job not in other.arguments for other in keepers),
+            has_other_job=self._has_other_job(),
             skipped_variables=sorted(order.library_variables.keys() - fitting_this_host(order.library_variables)),
         )
+
+    def _has_other_job(self) -> bool:
+        keepers = processes.others_running(MODULE)
+        return any(other.folder == os.getcwd() and self._job not in other.arguments for other in keepers)
 
     def _enter_mirror(self, order: KeeperOrder) -> None:
         try:
@@ -198,7 +201,7 @@ class HostKeeper:
         send_files(self._channel, mirror.root, results, lambda _: None)
 
     def _update(self, mirror: Mirror, offer: Offer) -> None:
-        receiver = mirror.claim(f"{self._job}-{offer.time}")
+        receiver = mirror.claim(f"{self._job}-{offer.time}", is_shared=self._has_other_job())
         self._channel.send("wanted", mirror.wanted(offer) if receiver else [])
         if receiver:
             with closing(receiver):

@@ -147,15 +147,19 @@ class Mirror:
         self._books.mkdir(exist_ok=True)
         self._record, self._saved = self._books / "received.json", self._books / "saved"
 
-    def claim(self, token: str) -> FileReceiver | None:
-        """Begin an update. Returns None if another machine that shares this disk has begun the one with this token."""
+    def claim(self, token: str, *, is_shared: bool = False) -> FileReceiver | None:
+        """Begin an update. Returns None if another machine that shares this disk has begun the one with this token.
+
+        ``is_shared``: whether another job uses this mirror, whose update may still be going on.
+        """
         scratch = self._books / f"update-{token}"
         try:
             scratch.mkdir()
         except FileExistsError:
             return None
-        for leftover in set(self._books.glob("update-*")) - {scratch}:
-            shutil.rmtree(leftover, ignore_errors=True)
+        if not is_shared:
+            for leftover in set(self._books.glob("update-*")) - {scratch}:
+                shutil.rmtree(leftover, ignore_errors=True)
         return FileReceiver(self.root, scratch)
 
     def wanted(self, offer: Offer) -> list[str]:
