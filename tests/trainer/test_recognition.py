@@ -127,6 +127,22 @@ def test_so_is_one_whose_miniature_diverges():
     assert "its code changed" in edited(run, loss=steep).change
 
 
+class Remembering(FedAvg):
+    def update(self, node, mean, clients):
+        velocity = node.kept("velocity", torch.zeros_like(mean[0]))
+        self.apply(node, velocity.mul_(0.1 * SETTINGS["value"]).add_(mean[0]))
+
+
+def test_an_edit_for_round_two_is_noticed_after_a_run_of_one_round_has_grown(tmp_path):
+    short, long = (replace(RUN, strategy=Remembering(), rounds=rounds) for rounds in (1, 3))
+    first, grown = folders(tmp_path, short), folders(tmp_path, long)
+    assert RunFolder(grown[0]).read_run()["grown_from"] == [1]
+    assert folders(tmp_path, long) == grown
+    SETTINGS["value"] = 2
+    assert folders(tmp_path, long) != grown
+    assert folders(tmp_path, short) == first
+
+
 def test_a_late_milestone_of_a_scheduler_is_noticed():
     def scheduler(optimizer):
         return torch.optim.lr_scheduler.MultiStepLR(optimizer, [300 + SETTINGS["value"]])

@@ -151,6 +151,12 @@ class Fingerprint:
         return self.experiment() if self._has_data else self._made_up
 
     @property
+    def rehearsable_length(self) -> int:
+        """The epochs or rounds that a new rehearsal would have; 0 if there can be none."""
+        experiment = self._rehearsed()
+        return next((size["length"] for size in sizes_for(experiment)), 0) if experiment else 0
+
+    @property
     def schedule(self) -> Observation:
         return self._once("schedule", lambda: observe_schedule(self.experiment()), self.series)
 

@@ -71,6 +71,12 @@ class StoredRun:
         first = self.record.get("source") or {}
         return [first, *self._later] if "division" in first or not self._later else self._later
 
+    @property
+    def _comparable(self) -> list[Json]:
+        """The fingerprints, without those from before the run has grown: their rehearsals are too short."""
+        latest = _rehearsed_length(self._fingerprints[-1])
+        return [one for one in self._fingerprints if not 0 < _rehearsed_length(one) < latest]
+
     def options_for(self, today: Fingerprint, names_in_use: Collection[str] = ()) -> Json:
         """Return the run's specification, with the values of ``today`` for all that changes no training."""
         run = today.specification
@@ -85,7 +91,7 @@ class StoredRun:
 
     def verdict(self, today: Fingerprint, *, unchanged: bool = False) -> Verdict:
         """Compare all but the specification. With ``unchanged``, a difference in what the code does is overruled."""
-        fingerprints = self._fingerprints
+        fingerprints = self._comparable
         if change := self._other_settings(today):
             return Verdict(change, "options")
         of_this_machine = [one for one in fingerprints if one.get("machine") == today.plain.get("machine")]
@@ -133,10 +139,10 @@ class StoredRun:
 
     def accept(self, today: Fingerprint, verdict: Verdict) -> None:
         """Let the run be known by today's fingerprint too, if that tells anything new. The folder may be read-only."""
-        known, now = self._fingerprints, today.plain
+        known, now = self._comparable, today.plain
         is_new_machine = all(one.get("machine") != now.get("machine") for one in known)
         has_new_names = any(known[-1].get(entry) != now[entry] for entry in ("names", "options"))
-        is_new = is_new_machine or has_new_names or verdict.doubt or verdict.overruled
+        is_new = is_new_machine or has_new_names or verdict.doubt or verdict.overruled or self._has_outgrown(today)
         is_all_built_in = "machine" not in now and not now["names"]
         if is_all_built_in or not (verdict.is_settled and is_new):
             return
@@ -145,6 +151,18 @@ class StoredRun:
                 self.folder.set_aside(damaged)
             self._later.append(today.to_json())
             self.folder.write_json(RECOGNISED, {"fingerprints": self._later})
+
+    def _has_outgrown(self, today: Fingerprint) -> bool:
+        """Whether the run has grown so much that its rehearsal would now be longer."""
+        length = _rehearsed_length(self._comparable[-1])
+        if "grown_from" not in self.record or not length or length >= today.rehearsable_length:
+            return False
+        return _rehearsed_length(today.to_json()) > length
+
+
+def _rehearsed_length(fingerprint: Json) -> int:
+    """Return the epochs or rounds of a fingerprint's rehearsal; 0 if it has none."""
+    return int(fingerprint.get("rehearsal", {}).get("size", {}).get("length", 0))
 
 
 @dataclass(frozen=True)
