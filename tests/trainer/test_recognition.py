@@ -333,6 +333,19 @@ def test_an_earlier_release_is_doubted_once_and_its_replaced_code_never_returns(
 # ---- cost and traces
 
 
+def test_a_trial_that_has_diverged_is_not_repeated(tmp_path):
+    def squares(outputs, targets):
+        return (outputs[:, 0] - targets).square().mean()
+
+    def trials():
+        run = replace(RUN, rounds=6)
+        study = mh.compare([run], task=task(loss=squares), out=tmp_path, jobs=1, tune={"lr": [0.1, 10, 1e30]})
+        assert [trial.get("outcome") for trial in study.trials] == [None, "diverged", "diverged"]
+        return {file: file.stat().st_mtime_ns for file in tmp_path.glob("tuning/*/run.json")}
+
+    assert trials() == trials()
+
+
 def test_a_series_is_rehearsed_once_and_a_built_in_one_never(tmp_path, monkeypatch):
     rates, observe = [], rehearsal._observe
     monkeypatch.setattr(rehearsal, "_observe", lambda *given: rates.append(given[2]) or observe(*given))

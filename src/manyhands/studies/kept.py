@@ -28,11 +28,14 @@ class Match(NamedTuple):
 class KeptRuns:
     """The runs in the folder ``out`` of a study. Each stands for at most one of the ``planned`` runs.
 
-    With ``unchanged``, differences in the rehearsals do not count. Raises UserError if a run has a newer format.
+    With ``unchanged``, differences in the rehearsals do not count. In a folder of ``trials``, a run that has diverged
+    needs no checkpoint, because that is its result. Raises UserError if a run has a newer format.
     """
 
-    def __init__(self, out: Path, planned: Sequence[PlannedRun] = (), *, unchanged: bool = False) -> None:
-        self.out, self._unchanged = out, unchanged
+    def __init__(
+        self, out: Path, planned: Sequence[PlannedRun] = (), *, unchanged: bool = False, trials: bool = False
+    ) -> None:
+        self.out, self._unchanged, self._has_trials = out, unchanged, trials
         self.damaged: dict[Path, str] = {}
         """the folders of runs that cannot be read or cannot continue, each with a line that says so"""
         self.stored = self._read()
@@ -57,7 +60,7 @@ class KeptRuns:
                 record = folder.read_run()
                 if folder.is_finished():
                     folder.read_last_row()
-                elif not folder.is_busy() and folder.has_progress():
+                elif not (self.has_ended(folder) or folder.is_busy()) and folder.has_progress():
                     folder.read_last_checkpoint()
             except NewerFormatError:
                 raise
@@ -69,6 +72,12 @@ class KeptRuns:
         with suppress(UserError):
             shown = {path: place for place, path in enumerate(StudyView.read(self.out).planned)}
         return sorted(stored, key=lambda run: shown.get(run.folder.path, len(shown)))
+
+    def has_ended(self, folder: RunFolder) -> bool:
+        """Whether a run has its result: it has finished, or it is a trial that has diverged."""
+        with suppress(UserError):
+            return folder.is_finished() or (self._has_trials and folder.has_diverged())
+        return False
 
     def _of_seed(self, planned: PlannedRun) -> list[StoredRun]:
         return [run for run in self.stored if run.record["specification"]["seed"] == planned.content["seed"]]

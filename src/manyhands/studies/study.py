@@ -123,7 +123,7 @@ def run_study(
     _warn_of_namesakes(planned)
     folder, names = RunFolder(out), labels([one.with_true_workers for one in planned])
     begun = folder.is_begun("study")
-    kept = KeptRuns(out, planned, unchanged=unchanged)
+    kept = KeptRuns(out, planned, unchanged=unchanged, trials=study.scored_on != "test")
     if begun:
         _keep_if_damaged(folder, tell)
     runs = [
@@ -144,7 +144,7 @@ def run_study(
         if not run.folder.is_begun():
             run.planned.fingerprint.to_json()  # rehearses each series here, and not in each process that trains a seed
         run.planned.preparations.findings.loaded.clear()
-    while left := [run for run in runs if run.is_free()]:
+    while left := [run for run in runs if run.is_free() and not kept.has_ended(run.folder)]:
         with watching(len(left)) as display:
             _train_all(left, jobs and min(jobs, most_processes()), display, when_idle)
     for run in runs:
@@ -370,7 +370,7 @@ def _accept_kept(runs: "Sequence[_Run]", warned: set[str]) -> None:
 
 def _news(kept: KeptRuns, runs: "Sequence[_Run]") -> Iterator[str]:
     """Yield lines about what is there already, what is trained again, and what the report leaves out."""
-    missing = [run for run in runs if not run.folder.is_finished()]
+    missing = [run for run in runs if not kept.has_ended(run.folder)]
     if finished := len(runs) - len(missing):
         yield f"{finished} of {len(runs)} runs are already in {kept.out}"
     if grown := sum(run.has_grown for run in runs):
