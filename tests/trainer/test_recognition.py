@@ -269,6 +269,17 @@ def test_a_doubt_keeps_the_run_and_says_so(strategy, reason, tmp_path, monkeypat
     assert reason in capsys.readouterr().err
 
 
+def test_a_doubt_and_a_new_name_of_the_task_do_not_refuse_a_stopped_run(tmp_path):
+    def interrupt(row):
+        if row["completed"] == 2:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        mh.train(replace(RUN, strategy=Unseeded(), rounds=3), task=task(), out=tmp_path, observer=interrupt)
+    mh.resume(tmp_path, task=task(name="paper"), quiet=True)
+    assert RunFolder(tmp_path).is_finished()
+
+
 def test_a_partition_with_its_own_chance_hides_no_edit(tmp_path, capsys):
     class Shuffled(Partition):
         def _owners(self, targets, workers, rng):

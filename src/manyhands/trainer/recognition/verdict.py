@@ -129,13 +129,13 @@ class StoredRun:
         return {} if now in known else {kind: name for kind, name in known[-1].items() if now.get(kind, name) != name}
 
     def _with_old_names(self, verdict: Verdict, today: Fingerprint) -> Verdict:
-        """A new name needs proof. Even then, a class may be another method, which differs only late."""
-        old = self.old_names(today)
-        if old and verdict.doubt:
+        """A new name of a class needs proof. Even then, it may be another method, which differs only late."""
+        classes = [name for kind, name in self.old_names(today).items() if kind != "task"]
+        if not classes:
+            return verdict
+        if verdict.doubt:
             return Verdict("its name changed", "options")
-        if classes := [name for kind, name in old.items() if kind != "task"]:
-            return replace(verdict, remark=f"the name was {classes[0]}, because a rehearsal shows no other difference")
-        return verdict
+        return replace(verdict, remark=f"the name was {classes[0]}, because a rehearsal shows no other difference")
 
     def accept(self, today: Fingerprint, verdict: Verdict) -> None:
         """Let the run be known by today's fingerprint too, if that tells anything new. The folder may be read-only."""
