@@ -406,3 +406,27 @@ def test_a_rehearsal_leaves_no_trace(tmp_path, monkeypatch, capsys, caplog):
     assert [path.name for path in tmp_path.iterdir()] == ["rehearsed"]
     monkeypatch.setattr(fingerprint, "has_own_code", lambda _: False)
     assert outcome("plain") == rehearsed
+
+
+def test_nor_does_it_advance_an_optimizer_or_a_scheduler_of_the_server():
+    def server_step():
+        rate = nn.Parameter(torch.ones(()))
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(torch.optim.Adam([rate], 0.1), 0.9)
+
+        def step():
+            rate.grad = rate.detach().square()
+            scheduler.optimizer.step()
+            scheduler.step()
+            return rate.item(), scheduler.last_epoch
+
+        step()
+        return step
+
+    rehearsed, untouched = server_step(), server_step()
+
+    class Stepping(FedAvg):
+        def update(self, node, mean, clients):
+            self.apply(node, mean[0], rehearsed()[0])
+
+    assert "size" in Fingerprint(lab.prepare(replace(RUN, strategy=Stepping()), task())).rehearsal
+    assert rehearsed() == untouched()

@@ -11,6 +11,8 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from manyhands.utils import seeds
 from manyhands.utils.config.own_code import is_yours
@@ -28,9 +30,13 @@ _DICTS, _SEQUENCES = (dict, defaultdict, OrderedDict, Counter), (list, deque, se
 def keeping_state(*roots: object) -> Iterator[list[Any]]:
     """After the block, all variables, attributes, collections and tensors that the roots lead to are as before.
 
-    Yields their random generators, for `seeds.borrowed`. It leaves alone what the objects of libraries hold.
+    Yields their random generators, for `seeds.borrowed`. It leaves alone what the objects of libraries hold, apart from
+    PyTorch's layers, optimizers and schedulers.
     """
     values = reachable(*roots)
+    for kind in (LRScheduler, Optimizer):  # a scheduler leads to its optimizer
+        if attributes := [vars(value) for value in values if issubclass(type(value), kind)]:
+            values = reachable(*values, *attributes)
     with ExitStack() as restorers:
         keeper = _Keeper(restorers)
         for function in filter(is_own_function, values):
@@ -69,7 +75,7 @@ class _Keeper:
                 members = {name: member for name, member in vars(value).items() if not name.startswith("__")}
                 self._later(_restore_members, value, members)
                 self._keep_collection(tuple(members.values()))
-        elif issubclass(kind, SimpleNamespace | Namespace | torch.optim.Optimizer) or is_yours(str(kind.__module__)):
+        elif issubclass(kind, SimpleNamespace | Namespace | Optimizer | LRScheduler) or is_yours(str(kind.__module__)):
             with suppress(AttributeError):
                 self._keep_collection(object.__getattribute__(value, "__dict__"))
 
