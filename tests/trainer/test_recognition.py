@@ -18,7 +18,7 @@ from manyhands.optim.schedule import Schedule
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedAvg
 from manyhands.tasks.partition import Partition
-from manyhands.trainer.recognition import data, fingerprint, rehearsal
+from manyhands.trainer.recognition import data, fingerprint, miniature, rehearsal
 from manyhands.trainer.recognition.fingerprint import Fingerprint
 from manyhands.trainer.recognition.verdict import Verdict
 from verdicts import verdict_on
@@ -278,6 +278,15 @@ def test_a_doubt_and_a_new_name_of_the_task_do_not_refuse_a_stopped_run(tmp_path
         mh.train(replace(RUN, strategy=Unseeded(), rounds=3), task=task(), out=tmp_path, observer=interrupt)
     mh.resume(tmp_path, task=task(name="paper"), quiet=True)
     assert RunFolder(tmp_path).is_finished()
+
+
+def test_a_model_that_is_too_large_keeps_its_runs_if_only_the_task_is_renamed(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(miniature, "MOST_WEIGHTS", 1)
+    first = folders(tmp_path, RUN)
+    assert folders(tmp_path, RUN, task=task(name="paper")) == first
+    assert "the model is too large" in capsys.readouterr().err
+    smoothed = task(name="smoothed", loss=nn.CrossEntropyLoss(label_smoothing=0.1))
+    assert folders(tmp_path, RUN, task=smoothed) != first
 
 
 def test_a_partition_with_its_own_chance_hides_no_edit(tmp_path, capsys):

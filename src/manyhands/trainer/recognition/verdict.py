@@ -81,12 +81,12 @@ class StoredRun:
         """Return the run's specification, with the values of ``today`` for all that changes no training."""
         run = today.specification
         stored = self.legacy.options(today.options)
-        if "size" in self._fingerprints[-1].get("rehearsal", ()):  # otherwise, only its name says what the run is
-            inherited = {getattr(base, "name", "") for part in own_values(run) for base in type(part).__mro__[1:]}
-            for known in self._fingerprints:
-                stored = options.with_new_names(
-                    stored, known["names"], today.plain["names"], {*names_in_use, *inherited}
-                )
+        inherited = {getattr(base, "name", "") for part in own_values(run) for base in type(part).__mro__[1:]}
+        for known in self._fingerprints:
+            names = known.get("names", {})
+            if not _rehearsed_length(self._fingerprints[-1]):  # then only its name says what a method is
+                names = {kind: name for kind, name in names.items() if kind == "task"}
+            stored = options.with_new_names(stored, names, today.plain["names"], {*names_in_use, *inherited})
         return options.without_idle_options(stored, self.record, run, today.options)
 
     def verdict(self, today: Fingerprint, *, unchanged: bool = False) -> Verdict:
