@@ -6,10 +6,11 @@ import functools
 import numpy as np
 import pytest
 import torch
-from unusual_programs import assert_same_weights
+from unusual_programs import SPLIT, assert_same_weights
 
 import manyhands as mh
 from manyhands.strategies import FedAvg
+from manyhands.utils.errors import RunError
 
 pytestmark = pytest.mark.slow
 
@@ -142,3 +143,31 @@ def test_a_method_that_keeps_the_shared_weights_unchanged_at_first_is_not_blamed
                 super().update(node, mean, clients)
 
     assert not train(strategy=Waiting(), rounds=3, optimizer="adamw").warnings
+
+
+CALLS = {
+    "a slice of workers": lambda node: sum(node.samples_of(slice(None))) == SPLIT,
+    "a shape as a size": lambda node: node.choose([4, 5, 6], (2,), "pair") == node.choose([4, 5, 6], 2, "pair"),
+    "a number without compression": lambda node: node.decompress(node.compress(0.5), 1) == 0.5,
+    "a list without compression": lambda node: len(node.decompress(node.compress([node.weights] * 2), 1)) == 2,
+}
+
+
+def calling(call):
+    class Mine(mh.Strategy):
+        async def worker(self, node):
+            async for batch in node.batches():
+                assert call(node)
+                node.step(await node.mean_gradient(batch))
+
+    return Mine
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_a_call_that_works_is_not_refused(name, train):
+    assert not train(strategy=calling(CALLS[name])()).warnings
+
+
+def test_a_compression_still_names_a_number(train):
+    with pytest.raises(RunError, match="takes a tensor, but it got the number"):
+        train(strategy=calling(CALLS["a number without compression"])(compression="sign"))

@@ -193,6 +193,8 @@ def weights_of(node: Node, model: object) -> None:
 
 @_checks()
 def samples_of(node: Node, worker: Any) -> None:
+    if isinstance(worker, slice):
+        return
     workers = node.setup.everybody
     with suppress(TypeError):
         if -workers <= index(worker) < workers:
@@ -203,6 +205,8 @@ def samples_of(node: Node, worker: Any) -> None:
 @_checks()
 def choose(node: Node, candidates: Any, size: Any, *_: object, **__: object) -> None:
     _require(hasattr(candidates, "__getitem__"), "a list of candidates", candidates)
+    if isinstance(size, tuple | list) and len(size) == 1:  # a shape, as NumPy takes it
+        (size,) = size
     fits = hasattr(size, "__index__") and 0 <= size <= len(candidates)
     _require(fits, f"a whole number of at most {len(candidates)} as its size", size)
 
@@ -246,11 +250,22 @@ def all_reduce(node: Node, tensor: object, *_: object, **__: object) -> None:
     _tensor(tensor)
 
 
-@_checks("reduce_scatter", "start_mean", "compress")
+@_checks("reduce_scatter", "start_mean")
 def mean(node: Node, vector: object, *_: object, **__: object) -> None:
     _tensor(vector)
 
 
 @_checks()
+def compress(node: Node, vector: object, *_: object, **__: object) -> None:
+    _require(_can_be_coded(node, vector), "a tensor", vector)
+
+
+@_checks()
 def decompress(node: Node, payload: object, *_: object, **__: object) -> None:
-    _tensor(payload, "a tensor from node.compress")
+    _require(_can_be_coded(node, payload), "a tensor from node.compress", payload)
+
+
+def _can_be_coded(node: Node, value: object) -> bool:
+    """Without a compression, any value comes back as it is. Only the usual mistakes are refused then."""
+    is_mistake = value is None or iscoroutine(value) or isinstance(value, Message)
+    return isinstance(value, Tensor) or (node.compressor.is_exact and not is_mistake)
