@@ -160,7 +160,8 @@ def warn_of_side_vectors(strategy: Strategy, node: "Node", reply: Tensors) -> No
     if not (reply and overrides(type(strategy), "client")) or (node.compressor.is_exact and not is_attacker):
         return
     sizes = [vector.numel() for vector in reply]
-    if min(sizes) < min(max(sizes), node.layout.parameters):
+    is_one_update = sum(sizes) in (node.layout.parameters, node.layout.trained_size)  # in parts, such as its layers
+    if min(sizes) < min(max(sizes), node.layout.parameters) and not is_one_update:
         cause = "the attack" if node.compressor.is_exact else f"the compression {strategy.compression}"
         node.warn(
             f"{cause} changes every vector in a reply of {strategy.name}, also that of length {min(sizes):,}. To send "
@@ -168,14 +169,19 @@ def warn_of_side_vectors(strategy: Strategy, node: "Node", reply: Tensors) -> No
         )
 
 
+def version_of(tensor: object) -> int | None:
+    """Return how often a ``tensor`` was changed in place; None for anything else, such as a dry run's stand-in."""
+    return getattr(tensor, "_version", None)
+
+
 @contextmanager
 def watching_personal(strategy: Strategy, node: "Node") -> Iterator[None]:
     """Warn if a client gets the weights for its test in this block, where their journey counts as training."""
     before = node.state.get("personal")
-    version = None if before is None else before._version
+    version = version_of(before)
     yield
     after = node.state.get("personal")
-    if after is not None and (after is not before or after._version != version):
+    if after is not None and (after is not before or version_of(after) != version):
         node.warn(
             f"client_answer of {type(strategy).__name__} sets the weights that are tested, and the bytes and time of "
             "ask_clients count as training. To test a model of the server for free, define tested_weights(node, client)"
