@@ -7,7 +7,7 @@ import torch
 from unusual_programs import assert_same_weights, specify, task
 
 import manyhands as mh
-from manyhands.strategies import FedAvg, Gossip
+from manyhands.strategies import FedAvg, FedBN, FedPer, FedRep, Gossip, Moon
 
 pytestmark = pytest.mark.slow
 MOMENTUM = {"optimizer": "sgd:momentum=0.9", "lr": 0.1}
@@ -89,3 +89,18 @@ def test_an_option_chooses_how_to_learn_from_actions_only_if_it_names_a_way(valu
     kind = make_dataclass("Mine", [("algorithm", str, value)], bases=(Gossip,), namespace=members, frozen=True)
     point = mh.StartingPoint(mh.Specification(task="cartpole/mlp", strategy=kind(), workers=2))
     assert point.algorithm.name == expected
+
+
+@pytest.mark.parametrize(
+    ("parent", "name", "value"),
+    [
+        (FedPer, "personal_layers", 2),
+        (FedRep, "personal_layers", (0, 1)),
+        (FedBN, "personal_layers", True),
+        (Moon, "head", 128),
+    ],
+)
+def test_an_option_with_numbers_is_not_taken_for_names_of_layers(parent, name, value, train):
+    members, kind = {"__module__": __name__}, tuple[int, ...] if isinstance(value, tuple) else type(value)
+    mine = make_dataclass("Mine", [(name, kind, value)], bases=(parent,), namespace=members, frozen=True, kw_only=True)
+    assert_same_weights(train(strategy=mine()), train(strategy=parent()))

@@ -2,7 +2,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from manyhands.strategies.base import register
-from manyhands.strategies.fedper import Personal, named_layers
+from manyhands.strategies.fedper import Personal, named_layers, names_in
 from manyhands.utils.config.keywords import OrText
 
 if TYPE_CHECKING:
@@ -28,4 +28,5 @@ class FedBN(Personal):
     sends = "C · (P − H) per round; server: n · C · (P − H) per round"
 
     def own(self, layout: "Layout") -> "Ranges":
-        return named_layers(layout, self.personal_layers) if self.personal_layers else layout.norms
+        names = names_in(self.personal_layers)
+        return named_layers(layout, names) if names else layout.norms

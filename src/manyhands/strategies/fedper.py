@@ -1,4 +1,4 @@
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -98,7 +98,12 @@ class FedPer(Personal):
     sends = "C · (P − H) per round; server: n · C · (P − H) per round"
 
     def own(self, layout: "Layout") -> "Ranges":
-        return last_layers(layout, self.layers, self.personal_layers)
+        return last_layers(layout, self.layers, names_in(self.personal_layers))
+
+
+def names_in(option: object) -> list[str]:
+    """Return the names in ``personal_layers``. A subclass may have its own option of that name, such as a count."""
+    return [name for name in option if isinstance(name, str)] if isinstance(option, Iterable) else []
 
 
 def named_layers(layout: "Layout", names: Sequence[str]) -> "Ranges":

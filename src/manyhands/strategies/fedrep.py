@@ -2,7 +2,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated
 
 from manyhands.strategies.base import register
-from manyhands.strategies.fedper import Personal, last_layers
+from manyhands.strategies.fedper import Personal, last_layers, names_in
 from manyhands.strategies.refusals import record_privacy
 from manyhands.utils import limits
 from manyhands.utils.bounds import Bounds, Whole
@@ -39,7 +39,7 @@ class FedRep(Personal):
     refuses = (record_privacy("its clients pass over their data once more, to train the head"),)
 
     def own(self, layout: "Layout") -> "Ranges":
-        return last_layers(layout, self.layers, self.personal_layers)
+        return last_layers(layout, self.layers, names_in(self.personal_layers))
 
     async def train(self, node: "Node") -> bool:
         head, representation = self.own(node.layout), self.shared(node.layout)

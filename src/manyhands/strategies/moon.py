@@ -49,7 +49,7 @@ class Moon(FedAvg):
 
     def named_head(self, layout: "Layout") -> str:
         """Return the name of the layer that `head` means, or an empty one for the last. May raise UserError."""
-        if not self.head:
+        if not (self.head and isinstance(self.head, str)):  # a subclass may have its own option, such as a width
             return ""
         matches = [name for name in layout.layer_names if name == self.head or fnmatchcase(name, self.head)]
         if len(matches) != 1:
@@ -59,13 +59,13 @@ class Moon(FedAvg):
 
     def check_model(self, layout: "Layout") -> None:
         super().check_model(layout)
-        candidates = (*layout.linears, *layout.final_convolutions)
-        if not (self.head or candidates):
+        name, candidates = self.named_head(layout), (*layout.linears, *layout.final_convolutions)
+        if not (name or candidates):
             raise UserError(
                 f"{self.name} compares the inputs of the last linear layer, but the model has none: name another "
                 "layer with --strategy.head"
             )
-        head = layout.positions(self.named_head(layout)) if self.head else candidates[-1]
+        head = layout.positions(name) if name else candidates[-1]
         if self.mu and layout.mask(head)[: layout.parameters].all():
             raise UserError(
                 f"{self.name} compares the inputs of {self.head or 'the last linear layer'}, but this model has no "
