@@ -48,6 +48,8 @@ CHECKPOINTS = {
         "at": datetime.date(2020, 1, 1),
     },
     "other tensors": lambda: {"model": STATE, "metrics": {"accuracy": torch.ones(())}, "rng": torch.get_rng_state()},
+    "a version and a loss": lambda: {"model": STATE, "torch": torch.__version__, "loss": nn.CrossEntropyLoss()},
+    "a list": lambda: [STATE, adam(), 3],
     "optimizer": lambda: {"optimizer": adam(), "state": {"net": STATE}},
     "two networks": lambda: {"critic": network(1).state_dict(), "actor": STATE},
     "twice": lambda: {"model": STATE, "best": dict(STATE)},

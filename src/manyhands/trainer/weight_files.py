@@ -19,12 +19,13 @@ from manyhands.utils.system.files import read_tensors
 
 _HOW_TO_SAVE = "give the folder of a run, a .safetensors file, or a file from torch.save(model.state_dict(), …)"
 _DEPTH = 3
-"""of the dictionaries in a checkpoint that are searched for weights"""
+"""of the dictionaries and lists in a checkpoint that are searched for weights"""
 _BESIDE_THE_WEIGHTS = re.compile(
     r"(argparse|datetime|numpy|omegaconf|pathlib)\..*|collections\.(defaultdict|deque)|types\.SimpleNamespace"
     r"|typing\.Any|builtins\.(bool|dict|float|frozenset|int|list|range|slice|str|tuple)|.*\.(AttributeDict|EasyDict)"
+    r"|torch\.torch_version\.TorchVersion|torch\.nn\.modules\.loss\.\w+"
 )
-"""the classes of the options, scores and paths that people save in a checkpoint. Their objects are skipped"""
+"""the classes of the options, scores, paths and losses that people save in a checkpoint. Their objects are skipped"""
 
 State = Mapping[str, Tensor]
 
@@ -108,6 +109,8 @@ class _PlainList:
 
 
 def _states_in(content: object, place: tuple[str, ...] = ()) -> Iterator[tuple[str, State]]:
+    if isinstance(content, list | tuple):
+        content = {str(number): entry for number, entry in enumerate(content) if isinstance(entry, Mapping)}
     if not isinstance(content, Mapping):
         return
     named = {name: entry for name, entry in content.items() if isinstance(name, str)}
