@@ -230,6 +230,7 @@ def results_table(
         raise UserError("there are no runs for a table: choose a folder with a run or a study")
     if wrong := [name for name, label in labels.items() if not isinstance(label, str)]:
         raise UserError(f"labels needs a text for '{wrong[0]}', not {labels[wrong[0]]!r:.40}")
+    names_bits = any(as_in_reports(name) != name for name in (*labels, *chosen))
     labels = {as_in_reports(name): label for name, label in labels.items()}
     chosen = list(map(as_in_reports, chosen))
     by = [by] if isinstance(by, str) else by
@@ -251,6 +252,8 @@ def results_table(
         in_order = (place for name in chosen for place in places if name in (place[0].bare, place[2].series.strategy))
         places = list(dict.fromkeys(in_order))
 
+    if names_bits:  # you will look the rows up as you have written them
+        labels = {"eden": "eden:2", **labels}
     has_targets = len({row.target for row in rows}) > 1 and any(quantity.needs_target for quantity in quantities)
     author, entries = _Names(labels, math), []
     for label, setting, row in places:
