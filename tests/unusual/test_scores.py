@@ -11,6 +11,7 @@ from torch.nn.functional import binary_cross_entropy_with_logits as bce
 from unusual_programs import SPLIT, X, Y, as_of_an_earlier_release, network, specify, task, weights_of
 
 import manyhands as mh
+from manyhands import lab
 from manyhands.report.contents import Contents
 from manyhands.utils.measures import ACCURACY, LOSS
 
@@ -96,6 +97,37 @@ def test_clients_are_scored_in_the_same_way(name, train):
     assert run.at_clients["accuracy"] == pytest.approx([accuracy_by_hand(run, name)], abs=1e-3)
 
 
+def with_margin(outputs, targets, **options):
+    return F.cross_entropy(4 * (outputs - 0.5 * F.one_hot(targets, 3)), targets, **options)
+
+
+def of_the_hardest(outputs, targets):
+    places = outputs.softmax(1).gather(1, targets[:, None])[:, 0].argsort()[: 1 + len(targets) // 2]
+    return F.cross_entropy(outputs[places], targets[places])
+
+
+def with_own_labels(outputs, targets):
+    return F.cross_entropy(outputs, torch.where(outputs.softmax(1).amax(1) > 0.4, highest(outputs), targets))
+
+
+TRICKS = {  # a loss, and the lowest class that counts
+    "a margin": (with_margin, 0),
+    "a margin and an ignored class": (partial(with_margin, ignore_index=0), 1),
+    "a prior": (lambda out, y: F.cross_entropy(out + torch.tensor([0.8, 0.15, 0.05]).log(), y), 0),
+    "the hardest samples": (of_the_hardest, 0),
+    "its own labels": (with_own_labels, 0),
+}
+
+
+@pytest.mark.parametrize("name", TRICKS)
+def test_a_trick_for_training_leaves_the_accuracy_that_of_the_model(name, train):
+    loss, lowest = TRICKS[name]
+    run = train(task(loss=loss), lr=0.2)
+    (model := network()).load_state_dict(weights_of(run))
+    is_right = (highest(model(X[SPLIT:])) == Y[SPLIT:])[Y[SPLIT:] >= lowest]
+    assert run.history[-1]["test_accuracy"] == pytest.approx(float(is_right.float().mean()))
+
+
 def negative_binomial(outputs, counts):
     law = torch.distributions.NegativeBinomial(F.softplus(outputs[:, 0]) + 0.1, logits=outputs[:, 1])
     return -law.log_prob(counts).mean()
@@ -157,3 +189,10 @@ def test_a_stored_study_keeps_the_classes_that_its_partition_needs(tmp_path):
     with pytest.raises(mh.UserError, match="give the task classes="):
         compare(task=own, out=tmp_path / "new")
     assert compare(task=replace(own, classes=2), out=tmp_path / "new").runs[0].headline == ACCURACY
+
+
+def test_the_advice_for_a_contrastive_loss_makes_its_evaluations_agree(train):
+    assert "test_batch_size=" in str(train(task(loss=in_batch), strategy="fedavg").warnings)
+    run = train(own := task(loss=in_batch, test_batch_size=16), strategy="fedavg")
+    assert not run.warnings
+    assert lab.evaluate(run.folder, task=own).loss == pytest.approx(run.history[-1]["test_loss"])

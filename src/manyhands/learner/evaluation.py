@@ -422,7 +422,10 @@ class _Sums:
         """Return the true and the predicted classes of a batch, [2, count]."""
         call = self._task.traits.scored_call if self._task.traits else None
         if call and call.number < len(outcome.pairs):  # a loss may skip a batch without labels
-            classes = torch.stack(outcome.pairs[call.number].classes(call.coding))
+            pair = outcome.pairs[call.number]
+            if call.adjusts_outputs and pair.outputs.shape == outcome.outputs.shape:
+                pair = pair._replace(outputs=outcome.outputs)
+            classes = torch.stack(pair.classes(call.coding))
             if (missing := count - classes.shape[1]) >= 0:
                 self._knows_places &= not missing
                 return F.pad(classes, (0, missing), value=-1)

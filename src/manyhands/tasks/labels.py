@@ -121,6 +121,8 @@ class ScoredCall(NamedTuple):
     """its place in `StepOutput.pairs`"""
     coding: LabelCoding
     """of what that loss gets"""
+    adjusts_outputs: bool = False
+    """whether the loss gets the outputs with a margin or a prior for training. The model's own are then scored"""
 
 
 class LabelScore:

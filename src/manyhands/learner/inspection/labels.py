@@ -18,7 +18,7 @@ from manyhands.learner.evaluation_step import EvaluationStep
 from manyhands.learner.inspection.loss_fit import is_from_sigmoid
 from manyhands.learner.inspection.models import device_of
 from manyhands.learner.inspection.testing import StepFindings, loss_with_outputs, repeated
-from manyhands.learner.loss_calls import LossPair
+from manyhands.learner.loss_calls import LossCalls, LossPair
 from manyhands.learner.step import StepOutput, logits_of, outputs_of
 from manyhands.learner.torch_losses import CLASS, Values
 from manyhands.tasks.batches import are_classes, on_device, targets_of, tensors_in
@@ -32,6 +32,8 @@ from manyhands.utils.system.tensors import evaluation_mode
 
 DISTINCT_TARGETS, ITEMS = 16, 64
 """the test samples that show whether a loss gets hard labels: one for each target in memory, or items of a Dataset"""
+GUESSES, SURE = 6, 20.0
+"""how many random outputs show whether a loss follows the predictions, and a spread that leaves it no doubt"""
 
 
 # ---- plain class numbers
@@ -59,10 +61,17 @@ def with_pair_of_loss(
     is_unchanged = pair.outputs is logits and pair.targets is outcome.targets
     if outcome.own:
         is_unchanged = _are_same(pair.targets, outcome.targets)
-    if is_unchanged and not 0 <= pair.ignored < pair.width:
+    ignores_a_class = 0 <= pair.ignored < pair.width
+    if is_unchanged and not ignores_a_class:
         return tested, None
     if may_change_outputs and _has_a_class_for_each_sample(step, module, tested.samples, pair):
         return tested._replace(compares_samples=True), None
+    if may_change_outputs and _takes_labels_from_outputs(step.task, outcome):
+        return tested, None
+    if may_change_outputs and _only_adjusts_outputs(step.task, outcome):
+        if pair.targets is outcome.targets and not ignores_a_class:
+            return tested, None
+        return tested, ScoredCall(number, LabelCoding(outputs=pair.width), adjusts_outputs=True)
     if pair.width != logits.shape[1]:
         tested = tested._replace(outcome=outcome._replace(outputs=logits.new_zeros(len(logits), pair.width)))
     return tested, ScoredCall(number, LabelCoding(outputs=pair.width))
@@ -74,6 +83,37 @@ def _has_a_class_for_each_sample(step: EvaluationStep, module: nn.Module, sample
         with suppress(Exception), evaluation_mode(module), torch.no_grad():  # the loss need not take a larger batch
             return repeated(step, module, samples, 2).pairs[0].width != pair.width
     return False
+
+
+def _takes_labels_from_outputs(task: Task, outcome: StepOutput) -> bool:
+    """Whether the loss chooses its labels or samples by what the model predicts, as with pseudo-labels."""
+    with suppress(Exception):  # the loss need not take such outputs
+        places = np.resize(_varied_places(task.test), len(outcome.targets))
+        labels = targets_of(task.unpack(task.test.read(places, 0))).to(outcome.targets).view_as(outcome.targets)
+        with seeds.seeded(0):
+            guesses = [SURE * torch.randn_like(outcome.outputs) for _ in range(GUESSES)]
+        first, *others = (_pair_for(task, outputs, labels).targets for outputs in guesses)
+        return not all(map(first.equal, others))
+    return False
+
+
+def _only_adjusts_outputs(task: Task, outcome: StepOutput) -> bool:
+    """Whether the loss only scales or shifts each output, as with a margin or the priors of the classes."""
+    with suppress(Exception), torch.enable_grad():  # type: ignore[no-untyped-call]
+        outputs = outcome.outputs.detach().requires_grad_()
+        adjusted = _pair_for(task, outputs.clone(), outcome.targets).outputs
+        (slopes,) = torch.autograd.grad(adjusted[:, 0].sum(), outputs)
+        return adjusted.shape == outputs.shape and bool((slopes[:, 0] > 0).all() and not slopes[:, 1:].any())
+    return False
+
+
+def _pair_for(task: Task, outputs: Tensor, targets: Tensor) -> LossPair:
+    """Return what the task's loss passes on to the only one of torch that it calls."""
+    assert task.loss is not None
+    with seeds.seeded(0), LossCalls() as calls:
+        task.loss(outputs, targets)
+    (pair,) = calls.pairs
+    return pair
 
 
 # ---- other labels
