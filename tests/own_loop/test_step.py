@@ -11,6 +11,7 @@ from torch import nn
 
 from manyhands import RunError, Strategy, UserError
 from manyhands.own_loop import checks, startup
+from manyhands.own_loop.equal_weights import ReplicaGuard
 from manyhands.own_loop.grid import RankGrid
 from manyhands.own_loop.steps import step as step_module
 from manyhands.own_loop.steps.ddp import GradientMean
@@ -148,6 +149,7 @@ class Rank:
         )
         parts = {"step": self.step, "node": node, "weights": weights, "optimizer": optimizer, "job": self.others}
         flags = {"scaler": overflows.scaler, "chooser": None, "is_paused": False, "is_averaged": False}
+        parts["guard"] = ReplicaGuard(self.others, node, warn)
         self.wrapped = DistributedModel(self.model, LoopHooks(SimpleNamespace(hooks=self.hooks, **parts, **flags)))
 
     def __enter__(self):
