@@ -12,6 +12,8 @@ import torch
 from pages import ROOT
 
 from manyhands.cli.main import main
+from manyhands.clusters.launch.stalls.notice import describe_stall
+from manyhands.clusters.launch.stalls.state import RankState
 
 PAGE = (ROOT / "docs/how-to/troubleshooting.md").read_text(encoding="utf-8")
 MESSAGES = dict(re.findall(r"^## ([^\n]*)\n\n```text\n(.*?)```", PAGE, re.MULTILINE | re.DOTALL))
@@ -75,6 +77,14 @@ def test_a_folder_with_another_run(capsys: pytest.CaptureFixture[str]) -> None:
 def test_a_poor_result(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(TRAIN.split()) == 0
     assert_shown("The training has not helped", capsys.readouterr().err, "warning")
+
+
+def test_a_job_that_hangs() -> None:
+    ranks = [RankState(rank, 4, 100 + rank, {}, step=1500, host=f"lab{1 + rank // 2}") for rank in range(4)]
+    waiting = [rank._replace(lines="train.py:44", activity="in backward()", waits="maybe") for rank in ranks[:3]]
+    loading = ranks[3]._replace(lines="train.py:41", activity="waiting for its DataLoader")
+    notice = "\n".join(describe_stall([*waiting, loading], 60))
+    assert MESSAGES["The job hangs"] == f"manyhands: warning: {notice}\n"
 
 
 def test_every_message_of_the_page_is_tested() -> None:
