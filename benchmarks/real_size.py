@@ -12,8 +12,8 @@ import argparse
 import os
 import threading
 import time
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from statistics import fmean, median
 from tempfile import TemporaryDirectory
@@ -30,11 +30,10 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 import manyhands
 from manyhands.clusters.emulated_hosts.counters import own_interface, read_counters
 from manyhands.clusters.emulated_hosts.hosts import here
+from manyhands.clusters.processes import mean_check
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.own_loop.choosing import TRIAL_STEPS
-from manyhands.own_loop.drop_in.choosing import TWO_BITS
-from manyhands.own_loop.drop_in.training import DropInTraining
 from manyhands.own_loop.watchers import slowed_passes
 from real_size_device import ModelOutline, SleepingModel, SleepingOptimizer, outline_of
 from worth_results import Results
@@ -43,8 +42,6 @@ from worth_ways import POWERSGD_START, end_launched, launcher_variables
 HOOKS = ("DDP", "bf16", "PowerSGD")
 TRIAL = "trial"
 """the way that ends when auto has said its choice. With streaming-sgd, eight copies of BERT would need over 20 GB"""
-CHECKED_STEPS = 2
-"""after a change of the strategy, which wait for a check"""
 TIMELINE_BINS = 24
 
 
@@ -93,7 +90,7 @@ class Row(NamedTuple):
 ROWS = {
     "gpt2": Row(gpt2, alone=27.9, step=3.5, update=0.012, passes=16, stretch=10, exact_stretch=3, steps=2),
     "resnet50": Row(resnet50, alone=0.673, step=0.085, update=0.002, passes=1, stretch=50, exact_stretch=5, steps=3),
-    "bert": Row(bert, alone=0.135, step=0.030, update=0.011, passes=1, stretch=25, exact_stretch=3, steps=2),
+    "bert": Row(bert, alone=0.135, step=0.030, update=0.011, passes=1, stretch=200, exact_stretch=3, steps=2),
 }
 ROWS["bert"] = ROWS["bert"]._replace(ways=(TRIAL, "all-reduce:compression=eden:1", *HOOKS))
 
@@ -133,9 +130,11 @@ def wrap(model: nn.Module, way: str, out: Path) -> tuple[nn.parallel.Distributed
     return wrapper, POWERSGD_START + (way == "PowerSGD")  # its first step allocates the residuals
 
 
-def has_left_trial_strategy() -> bool:
-    (training,) = DropInTraining.running
-    return str(training.worker.node.strategy) != TWO_BITS
+@contextmanager
+def without_early_checks() -> Iterator[None]:
+    """Make the first steps like those of a long training. The first check would also keep a copy of the gradient."""
+    with patch.object(slowed_passes, "FIRST_PLAIN_STEPS", ()), patch.object(mean_check, "_is_due", lambda _: False):
+        yield
 
 
 def train(place: ProcessRank, script: Script, cluster: manyhands.Processes) -> dict:
@@ -151,17 +150,15 @@ def train(place: ProcessRank, script: Script, cluster: manyhands.Processes) -> d
     torch.manual_seed(place.rank)
     model = SleepingModel(script.outline, script.pass_seconds)
     optimizer, ends = SleepingOptimizer(model, script.update_seconds), []
-    with launcher_variables(), patch.object(slowed_passes, "FIRST_PLAIN_STEPS", ()):  # later, one step in 251 is plain
+    with launcher_variables(), without_early_checks():
         wrapper, warm_up = wrap(model, script.way, script.out)
-        while len(ends) < warm_up + script.steps:
+        for _ in range(warm_up + script.steps):
             optimizer.zero_grad()
             for left in reversed(range(script.passes)):
                 with wrapper.no_sync() if left else nullcontext():
                     wrapper(torch.ones((), requires_grad=True), is_last=not left).backward()
             optimizer.step()
             ends.append(time.perf_counter())
-            if script.way == "auto" and script.steps and len(ends) == TRIAL_STEPS and has_left_trial_strategy():
-                warm_up += CHECKED_STEPS
         chose = script.way if script.way in HOOKS else end_launched()
     has_ended.set()
     trial = ends[:TRIAL_STEPS][-1] - began

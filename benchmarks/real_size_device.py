@@ -13,6 +13,8 @@ from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
 
 BACKWARD_SHARE = 2 / 3
+NOISE = 2**18 + 3
+"""random numbers, which a longer gradient repeats"""
 
 
 class ModelOutline(NamedTuple):
@@ -66,7 +68,7 @@ class SleepingModel(nn.Module):
         self.tensors = nn.ParameterList(map(_untouched_zeros, outline.shapes))
         self.norms = nn.ModuleList(nn.BatchNorm1d(channels, affine=False) for channels in outline.norms)
         self._layers = [(share, [one for one, _ in group]) for share, group in groupby(outline.ready, lambda x: x[1])]
-        self._noise = torch.randn(max(map(prod, outline.shapes)))
+        self._noise = torch.randn(NOISE)
         self._seconds = pass_seconds
         self.pass_end = 0.0
         """when the latest backward pass is due to end"""
@@ -78,21 +80,22 @@ class SleepingModel(nn.Module):
             norm(torch.randn(2, norm.num_features))
         for share, numbers in reversed(self._layers):
             parameters = [self.tensors[number] for number in numbers] if is_last else []
-            gradients = [self._noise[: one.numel()].view(one.shape) for one in parameters]
-            inputs = _Layer.apply(self.pass_end - (1 - share) * backward, gradients, inputs, *parameters)
+            inputs = _Layer.apply(self.pass_end - (1 - share) * backward, self._noise, inputs, *parameters)
         sleep_until(self.pass_end - backward)
         return inputs
 
 
 class _Layer(torch.autograd.Function):
     @staticmethod
-    def forward(context: Any, due: float, gradients: list[Tensor], inputs: Tensor, *_: Tensor) -> Tensor:
-        context.due, context.gradients = due, gradients
+    def forward(context: Any, due: float, noise: Tensor, inputs: Tensor, *parameters: Tensor) -> Tensor:
+        context.due, context.noise, context.parameters = due, noise, parameters
         return inputs.clone()
 
     @staticmethod
     def backward(context: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
-        fresh = [noise.clone() for noise in context.gradients]  # or else autograd would copy them after the sleep
+        fresh = list(map(torch.empty_like, context.parameters))
+        for piece in (piece for tensor in fresh for piece in tensor.view(-1).split(NOISE)):
+            piece.copy_(context.noise[: len(piece)])
         sleep_until(context.due)
         return None, None, gradient, *fresh
 
