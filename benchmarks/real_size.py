@@ -1,6 +1,6 @@
 """The throughput of an unchanged DDP script with a real model's tensors, on emulated machines with gigabit Ethernet.
 
-usage: python benchmarks/real_size.py FOLDER [--rows resnet50 gpt2 bert] [--ways auto DDP bf16 PowerSGD] [--hosts 8]
+usage: python benchmarks/real_size.py FOLDER [--rows resnet50 gpt2 bert] [--ways auto DDP ...] [--hosts 8]
 
 It needs root, transformers, an idle machine and, for GPT-2 or BERT on eight hosts, 16 GB of memory. Each layer sleeps
 for as long as an RTX 3060 would compute. The device and the link are slowed by the same factor, so that coding on a few
@@ -82,17 +82,31 @@ class Row(NamedTuple):
     """the factor by which the device and the link are slowed"""
     exact_stretch: float
     """the same for plain DDP and bf16, which code nothing and take long"""
-    steps: int
+    trial_stretch: float
+    """the same for auto, which must see all passes, and steps that the cores do not lengthen"""
+    ways: tuple[str, ...]
+    """besides the `HOOKS`"""
+    steps: int = 2
     """that are timed"""
-    ways: tuple[str, ...] = ("auto", *HOOKS)
+
+    def stretch_for(self, way: str) -> float:
+        if way in ("auto", TRIAL):
+            return self.trial_stretch
+        return self.exact_stretch if way in ("DDP", "bf16") else self.stretch
 
 
+ONE_BIT, TWO_BITS = (f"all-reduce:compression=eden:{bits}" for bits in (1, 2))
 ROWS = {
-    "gpt2": Row(gpt2, alone=27.9, step=3.5, update=0.012, passes=16, stretch=10, exact_stretch=3, steps=2),
-    "resnet50": Row(resnet50, alone=0.673, step=0.085, update=0.002, passes=1, stretch=50, exact_stretch=5, steps=3),
-    "bert": Row(bert, alone=0.135, step=0.030, update=0.011, passes=1, stretch=200, exact_stretch=3, steps=2),
+    "gpt2": Row(
+        gpt2, 27.9, 3.5, 0.012, passes=16, stretch=50, exact_stretch=3, trial_stretch=10, ways=(TRIAL, TWO_BITS)
+    ),
+    "resnet50": Row(
+        resnet50, 0.673, 0.085, 0.002, passes=1, stretch=50, exact_stretch=5, trial_stretch=50, ways=("auto",)
+    ),
+    "bert": Row(
+        bert, 0.135, 0.030, 0.011, passes=1, stretch=100, exact_stretch=3, trial_stretch=200, ways=(TRIAL, ONE_BIT)
+    ),
 }
-ROWS["bert"] = ROWS["bert"]._replace(ways=(TRIAL, "all-reduce:compression=eden:1", *HOOKS))
 
 
 class Script(NamedTuple):
@@ -178,11 +192,17 @@ def train(place: ProcessRank, script: Script, cluster: manyhands.Processes) -> d
 
 
 def measure(row: Row, way: str, hosts: int, stretch: float) -> dict:
-    """Each host keeps an eighth of the row's batch, however many they are."""
+    """Each host keeps an eighth of the row's batch, however many they are.
+
+    Where a step's last pass sends everything, only that runs, and the seconds of the other passes are added.
+    """
+    sends_in_last_pass = way in HOOKS or way.startswith("all-reduce")
+    passes = 1 if sends_in_last_pass else row.passes
     cluster = manyhands.Processes(threads=1, hosts=hosts, network=f"{1000 / stretch:.3f}Mbit/s")
     pass_seconds, outline = stretch * (row.step - row.update) / row.passes, outline_of(row.make)
+    skipped = (row.passes - passes) * pass_seconds
     with TemporaryDirectory() as folder:
-        script = Script(outline, way, row.passes, pass_seconds, stretch * row.update, row.steps, Path(folder, "run"))
+        script = Script(outline, way, passes, pass_seconds, stretch * row.update, row.steps, Path(folder, "run"))
         with ProcessPool(hosts, cluster) as pool:
             ranks = pool.call(
                 train, script._replace(way="auto", steps=0) if way == TRIAL else script, cluster, options=cluster
@@ -192,10 +212,11 @@ def measure(row: Row, way: str, hosts: int, stretch: float) -> dict:
             return run
         if way not in HOOKS:
             run["advised"] = {
-                kind: step / stretch for kind, step in advised_steps(script.out, run["chose"], cluster).items()
+                kind: (step + skipped) / stretch
+                for kind, step in advised_steps(script.out, run["chose"], cluster).items()
             }
     print_timeline(ranks, 1e9 / 8 / stretch)
-    steps = [fmean(step) / stretch for step in zip(*(rank["steps"] for rank in ranks), strict=True)]
+    steps = [(fmean(step) + skipped) / stretch for step in zip(*(rank["steps"] for rank in ranks), strict=True)]
     return run | {"steps": steps, "sent": fmean(rank["sent"] for rank in ranks)}
 
 
@@ -244,10 +265,10 @@ def main() -> None:
     parser.add_argument("--stretch", type=float, help="replaces the rows' own factors")
     options = parser.parse_args()
     results = Results(options.folder / "real-size.jsonl")
-    wanted = [(name, way) for name in options.rows for way in options.ways or ROWS[name].ways]
+    wanted = [(name, way) for name in options.rows for way in options.ways or (*ROWS[name].ways, *HOOKS)]
     for name, way in wanted:
         row = ROWS[name]
-        stretch = options.stretch or (row.exact_stretch if way in ("DDP", "bf16") else row.stretch)
+        stretch = options.stretch or row.stretch_for(way)
         key = {"row": name, "way": way, "hosts": options.hosts, "stretch": stretch}
         if not results.where(**key):
             results.add(**key, **measure(row, way, options.hosts, stretch))
