@@ -99,7 +99,7 @@ def _takes_labels_from_outputs(task: Task, outcome: StepOutput) -> bool:
 
 def _only_adjusts_outputs(task: Task, outcome: StepOutput) -> bool:
     """Whether the loss only scales or shifts each output, as with a margin or the priors of the classes."""
-    with suppress(Exception), torch.enable_grad():  # type: ignore[no-untyped-call]
+    with suppress(Exception), torch.enable_grad():
         outputs = outcome.outputs.detach().requires_grad_()
         adjusted = _pair_for(task, outputs.clone(), outcome.targets).outputs
         (slopes,) = torch.autograd.grad(adjusted[:, 0].sum(), outputs)
@@ -112,6 +112,7 @@ def _pair_for(task: Task, outputs: Tensor, targets: Tensor) -> LossPair:
     assert task.loss is not None
     with seeds.seeded(0), LossCalls() as calls:
         task.loss(outputs, targets)
+    pair: LossPair
     (pair,) = calls.pairs
     return pair
 

@@ -108,7 +108,7 @@ def _sketch(content: Any) -> Observation:
             real.append(leaf.detach().to_dense())
         else:
             rest.append(leaf)
-    sketch = Sketch.of(piece.asinh() for tensor in real for piece in tensor.flatten().split(2**20))
+    sketch = Sketch.of(piece.asinh() for tensor in real for piece in torch.split(tensor.flatten(), 2**20))
     return sketch.observation(least=ROUNDING, basis=digest_of([rest, [len(tensor.flatten()) for tensor in real]]))
 
 

@@ -162,9 +162,12 @@ class Fingerprint:
 
     def rehearsal_of(self, size: MiniatureRecord) -> Rehearsal | None:
         """Return the rehearsal in a size that a stored run has; None if there are no samples for it."""
-        if not (self._has_data or self._made_up):
+        if self._has_data:
+            prepare = self.experiment
+        elif made_up := self._made_up:
+            prepare = lambda: made_up  # noqa: E731
+        else:
             return None
-        prepare = self.experiment if self._has_data else lambda: self._made_up
         return self._once("rehearsal", partial(Rehearsal, prepare, size), self.series, json.dumps(size, sort_keys=True))
 
     @cached_property

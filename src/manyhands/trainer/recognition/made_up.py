@@ -59,8 +59,8 @@ def _with_made_up_weights(model: nn.Module) -> nn.Module:
         spread = (parameter[0].numel() if parameter.dim() > 1 else 2) ** -0.5
         parameter.data = seeds.normal(parameter, "made up", number, std=spread).to(parameter.dtype)
     for layer in model.modules():
-        if hasattr(layer, "reset_running_stats"):
-            layer.reset_running_stats()
+        if reset := getattr(layer, "reset_running_stats", None):
+            reset()
     return model
 
 

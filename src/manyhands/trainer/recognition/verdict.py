@@ -222,9 +222,9 @@ class _Comparison:
         if "division" in self.stored:
             return bool(self.stored["division"] != self.today.plain["division"])
         partition = self.today.specification.partition.assigning
-        may_differ = "partition" in self.today.plain["names"] or getattr(partition, "file", "")
+        may_differ = "partition" in self.today.plain["names"] or bool(getattr(partition, "file", ""))
         may_differ = may_differ or (self.today.has_own_code and not self.stored)  # the first release has no digest
-        return bool(may_differ) and self.run.legacy.has_other_division(self.run.folder, self.today.experiment)
+        return may_differ and self.run.legacy.has_other_division(self.run.folder, self.today.experiment)
 
     def _divides_at_random(self) -> bool:
         """Whether the partition draws from another generator than the one that it is given."""
