@@ -51,7 +51,9 @@ def test_a_run_without_a_schema_goes_on_with_the_samples_of_its_release(loads, c
         lab.train(SPECIFICATION, task=task, out=stopped.path, observer=stop)
     record = stopped.read_run()
     del record["understood"]["schema"]
-    stopped.update_run(understood=record["understood"], source=record["source"] | {"revisions": []})
+    stopped.update_run(
+        understood=record["understood"], source=record["source"] | {"revisions": [], "other_revisions": []}
+    )
     resumed = lab.resume(stopped.path, task=load_task(NAME) if loads else None)
     assert (resumed / "model.safetensors").read_bytes() == (whole / "model.safetensors").read_bytes()
     assert "tells identifiers" in capsys.readouterr().err

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from manyhands.clusters.simulated.node import SimulatedNode
 from manyhands.nodes.message import Message
+from manyhands.trainer.trainer import Trainer
 
 
 class Event(NamedTuple):
@@ -22,7 +23,7 @@ class Event(NamedTuple):
 
 @contextmanager
 def recorded() -> Iterator[list[Event]]:
-    """Collect the events of the simulated runs in this block, in the order of the virtual clock.
+    """Collect the events of the simulated run in this block, in the order of the virtual clock.
 
     Messages without tensors are left out: they only say that a node drops out or has finished.
     """
@@ -69,5 +70,12 @@ def recorded() -> Iterator[list[Event]]:
         "_take": noted_take,
         "_act": noted_act,
     }
-    with patch.multiple(SimulatedNode, **noted):
+    start = Trainer._start
+
+    def start_without_rehearsal(*arguments: Any) -> Any:
+        runtime = start(*arguments)
+        events.clear()
+        return runtime
+
+    with patch.multiple(SimulatedNode, **noted), patch.object(Trainer, "_start", start_without_rehearsal):
         yield events

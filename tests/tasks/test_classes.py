@@ -160,6 +160,8 @@ def test_a_stored_run_keeps_its_class_numbers(train: Any, tmp_path: Path, monkey
         whole = lab.train(SHORT, task=Task(model=model, **data), out=tmp_path / "whole")
         with pytest.raises(KeyboardInterrupt):
             lab.train(SHORT, task=Task(model=model, **data), out=tmp_path / "stored", observer=stop)
+    folder = RunFolder(tmp_path / "stored")
+    folder.update_run(source=folder.read_run()["source"] | {"other_revisions": []})  # the release did not know it
     stored = lab.resume(tmp_path / "stored", task=Task(model=model, **data))
     assert stored.history[-1]["test_loss"] == whole.history[-1]["test_loss"]
     assert "matches the classes of datasets by their names" in RunFolder(stored).read_run()["warnings"][-1]

@@ -227,7 +227,7 @@ def test_a_run_of_an_earlier_release_goes_on_as_it_began(tmp_path: Path, monkeyp
         with pytest.raises(KeyboardInterrupt):
             train(tmp_path / "run", pretrained=first, observer=stop)
     record = RunFolder(tmp_path / "run").read_run()
-    del record["generation"], record["earlier_runs"]
+    del record["generation"], record["earlier_runs"], record["source"]["other_revisions"]
     (tmp_path / "run/run.json").write_text(json.dumps(record))
 
     run = mh.resume(tmp_path / "run", task=TASK, quiet=True)
