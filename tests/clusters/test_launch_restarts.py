@@ -112,9 +112,28 @@ START = [("imported", "", 0), ("saved", "features.pt", 0), ("written", "config.b
 
 def test_caches_settings_and_reports_are_no_checkpoints():
     progress = progress_after(*START)
-    assert not progress.may_have_saved
+    assert not progress.has_saved
     progress = progress_after(*START, ("written", "metrics.json", 5), ("written", "trainer_state.json", 5))
     assert [use.path for use in progress.checkpoints] == ["trainer_state.json"]
+
+
+@pytest.mark.parametrize("trains_before_failing", [False, True])
+def test_a_script_whose_saves_are_unseen_resumes_unless_that_fails_at_its_start(trains_before_failing):
+    assert not progress_after(("imported", "", 0)).may_have_saved
+    progress = progress_after(*START)
+    assert progress.may_have_saved
+    progress.begin_attempt()
+    if trains_before_failing:
+        progress.note(FileUse("stepped", 0, step=1))
+    progress.note_failed_resumption()
+    assert progress.may_have_saved == trains_before_failing
+    progress.note(FileUse("stepped", 0, step=1))
+    assert progress.may_have_saved
+
+
+def test_a_script_that_had_nothing_to_resume_from_begins_anew_once():
+    ending = Ending(Cause.FAILED, seconds=9, found_no_checkpoint=True)
+    assert tries(ending, retries_errors=False) == (2, Decision.END)
 
 
 def test_a_checkpoint_is_finished_when_the_training_goes_on():

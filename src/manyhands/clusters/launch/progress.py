@@ -31,6 +31,8 @@ class SavedProgress:
         self._earlier: list[FileUse] = []
         """the `checkpoints` at its latest start"""
         self._uses_torch = self._has_stepped = self._has_failed_to_resume = False
+        self._is_training = False
+        """whether the script has stepped since its latest start"""
         self.has_own_checkpoints = False
         """whether `distribute` or an integration saves and loads for the script"""
         self.finished_saves = 0
@@ -42,6 +44,7 @@ class SavedProgress:
         self._earlier, self._reads = self.checkpoints, []
         self._write_counts.clear()
         self._saves_at_start, self._is_saving = self.finished_saves, False
+        self._is_training = False
 
     def note(self, use: FileUse) -> None:
         with self._lock:
@@ -51,7 +54,8 @@ class SavedProgress:
                 self._reads.append(use)
             elif use.action == "stepped":
                 self.finished_saves += self._is_saving
-                self._has_stepped, self._is_saving = True, False
+                self._has_stepped = self._is_training = True
+                self._is_saving = self._has_failed_to_resume = False
             self._uses_torch |= use.action == "imported"
             self.has_own_checkpoints |= use.action == "managed"
 
@@ -67,7 +71,7 @@ class SavedProgress:
 
     def note_failed_resumption(self) -> None:
         """The user's arguments for resuming have failed. Perhaps there was nothing to resume from."""
-        self._has_failed_to_resume = not (self.has_advanced or self.resumes)
+        self._has_failed_to_resume = not (self._is_training or self.has_advanced or self.resumes)
 
     def _is_of_training(self, use: FileUse) -> bool:
         """A file that is written before the first step holds settings or data. Some scripts show no steps."""
@@ -96,11 +100,14 @@ class SavedProgress:
 
     @property
     def may_have_saved(self) -> bool:
-        """Whether arguments that make the script resume may find something. Without any checkpoint, many fail."""
+        """Whether arguments that make the script resume may find something. Without any checkpoint, many fail.
+
+        A script that has trained may have saved in a way that we cannot see, as with HDF5.
+        """
         if self.has_own_checkpoints or self.last_save:
             return True
-        is_seen_through = self._uses_torch and (self._has_stepped or not self._writes)
-        return not self._has_failed_to_resume and (bool(self._files_of_training()) or not is_seen_through)
+        has_only_started = self._uses_torch and not (self._has_stepped or self._writes)
+        return not (self._has_failed_to_resume or has_only_started)
 
     @property
     def has_advanced(self) -> bool:

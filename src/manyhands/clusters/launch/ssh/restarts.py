@@ -24,6 +24,8 @@ class Ending(NamedTuple):
     seconds: float = 0.0
     """for which the script has run"""
     has_saved: bool = False
+    found_no_checkpoint: bool = False
+    """whether the script has failed to resume before any checkpoint was seen. The next attempt begins anew"""
 
 
 class Decision(Enum):
@@ -38,12 +40,18 @@ class RestartRule:
     def __init__(self, *, retries_errors: bool) -> None:
         self._retries_errors = retries_errors
         self._has_run = False
+        self._may_begin_anew = True
+        """whether a start without the arguments for resuming is free. Each lost machine allows one"""
         self._failures = self._fruitless_losses = 0
         self._strikes: list[SshHost | None] = []
         """the hosts of the latest failures in a row"""
 
     def decide(self, ending: Ending, *, can_spare_host: bool) -> Decision:
         self._has_run |= ending.seconds > 0
+        if ending.found_no_checkpoint and self._may_begin_anew:
+            self._may_begin_anew = False
+            return Decision.RESTART
+        self._may_begin_anew |= ending.cause == Cause.LOST
         is_stable = ending.seconds > STABLE
         # A script that saves and then raises an error may do both again after each start.
         if is_stable or (ending.has_saved and ending.cause != Cause.FAILED):

@@ -110,6 +110,7 @@ class Supervisor:
                 self._journal.warn(f"{connection.host.name} was lost at the end, but rank 0 has finished")
         if added_arguments and ending.cause == Cause.FAILED:
             self._progress.note_failed_resumption()
+            return ending._replace(found_no_checkpoint=not self._progress.may_have_saved)
         return ending
 
     def _arguments_for_restart(self) -> Sequence[str]:
