@@ -21,6 +21,8 @@ MOST_PATHS = 1000
 """that a process logs for each action"""
 OF_TOOLS = ("__pycache__", "site-packages", "wandb", "torchinductor_", "manyhands-")
 """how the names of folders begin that hold no checkpoints. Hidden ones hold none either."""
+OF_SYSTEM = re.compile("/proc/|/sys/|/dev/(?!shm/)")
+"""the paths that are no files. A script may keep its checkpoints in /dev/shm"""
 TEMPORARY = re.compile(r"tmp\w{8}")
 """a name from `tempfile`, as compilers use them"""
 
@@ -34,7 +36,7 @@ class OpenRecorder:
         self._protected = {save.path for save in saves}
         self._newest = saves[-1].path if saves else ""
         self._logged: dict[Action, set[str]] = {"written": set(), "loaded": set(), "sought": set()}
-        self._foreign_folders = (place.folder + os.sep, sys.prefix + "/lib", "/proc/", "/sys/", "/dev/")
+        self._foreign_folders = (place.folder + os.sep, sys.prefix + "/lib")
         self.count_steps: Callable[[], int] = lambda: 0
         self.on_write: Callable[[], None] = lambda: None
 
@@ -137,7 +139,7 @@ class OpenRecorder:
         """Return the `FileUse.path`; empty for a descriptor, a loader's data, or a file of a library or the system."""
         if not isinstance(file, str | os.PathLike) or not isinstance(name := os.fspath(file), str):
             return ""
-        if name.endswith((".py", ".pyc", ".so")) or name.startswith(self._foreign_folders):
+        if name.endswith((".py", ".pyc", ".so")) or name.startswith(self._foreign_folders) or OF_SYSTEM.match(name):
             return ""
         if getattr(sys.modules.get("torch.utils.data"), "get_worker_info", lambda: None)():
             return ""
