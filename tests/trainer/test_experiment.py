@@ -48,8 +48,5 @@ def test_a_warm_up_also_counts_if_scaling_changes_nothing() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["zero", "pipeline", "tensor-parallel"])
 def test_what_is_not_compressed_cannot_be_asked_to_be(strategy: str) -> None:
-    specification = Specification(
-        task="mnist-mini/lenet5", strategy=parse_strategy(f"{strategy}:compression=int8"), workers=4
-    )
-    with pytest.raises(UserError, match="remove --strategy"):
-        lab.prepare(specification)
+    with pytest.raises(UserError, match=r"--strategy\.compression"):
+        lab.prepare(Specification(task="mnist-mini/lenet5", strategy=f"{strategy}:compression=int8", workers=4))
