@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from types import FrameType
 
+from manyhands.utils.system import terminal
+
 _BETWEEN = ("manyhands", "importlib", "_frozen_importlib", "_frozen_importlib_external", "dataclasses", "abc")
 """packages whose frames can lie between the user's line and the warning"""
 
@@ -57,6 +59,6 @@ def _is_between(frame: FrameType) -> bool:
 
 
 def _print(line: str) -> None:
-    if _printed and line not in _printed[-1]:
+    if _printed and line not in _printed[-1] and not terminal.is_muted():
         _printed[-1].add(line)
         print(f"manyhands: warning: {line}", file=sys.stderr)

@@ -9,6 +9,7 @@ import io
 import logging
 import os
 import sys
+import threading
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout, suppress
@@ -162,10 +163,14 @@ class Rehearsal:
         return outcome
 
 
+_PROCESS_SETTINGS = threading.RLock()
+"""Two threads that hide the output at the same time could each restore the other's stream, and so hide it for good."""
+
+
 @contextmanager
 def unnoticed() -> Iterator[None]:
     """Fix the arithmetic, and hide all that is printed, logged or warned of."""
-    with ExitStack() as contexts:
+    with _PROCESS_SETTINGS, ExitStack() as contexts:
         contexts.callback(logging.disable, logging.root.manager.disable)
         logging.disable()
         hidden = terminal.muted(), redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO())

@@ -122,6 +122,11 @@ def muted() -> Iterator[None]:
         _screen.muted_threads.remove(threading.get_ident())
 
 
+def is_muted() -> bool:
+    """Whether this thread is in `muted`, so that nobody would see its lines."""
+    return threading.get_ident() in _screen.muted_threads
+
+
 class Bar:
     """One line: a label, a bar, the amount, the rate, the time left and a short text."""
 
@@ -244,7 +249,7 @@ def tell(line: str, *, always: bool = False) -> None:
     """Print a line on standard error, above the bars; nothing while `silenced`, unless ``always``."""
     from rich.text import Text
 
-    if (_screen.silent and not always) or threading.get_ident() in _screen.muted_threads:
+    if (_screen.silent and not always) or is_muted():
         return
 
     shown = _screen.console
