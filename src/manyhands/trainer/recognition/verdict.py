@@ -180,6 +180,8 @@ class _Comparison:
         if has_other_division and not self._divides_at_random():
             return Verdict("the division of its data among the workers changed", "data")
         verdict = self._by_rehearsal() if self._is_rehearsed else self._without_rehearsal()
+        if verdict.change and self._is_rehearsed and self.run.correction(self.today):
+            verdict = self._by_probe("its rehearsal differs, which a fix of manyhands may explain")
         if has_other_division and not (verdict.change or verdict.doubt):
             return Verdict(doubt="the partition divides the data differently each time", is_settled=False)
         return verdict
