@@ -122,7 +122,7 @@ def test_what_is_no_terminal_gets_no_control_characters(tmp_path: Path) -> None:
 def test_a_reader_that_leaves_early_is_no_error() -> None:
     command = f"{sys.executable} -m manyhands strategies | head -n 1"
     done = subprocess.run(["sh", "-c", command], capture_output=True, text=True)
-    assert done.stdout == "ad-psgd\n"
+    assert [line.split()[0] for line in done.stdout.splitlines()] == ["ad-psgd"]
     assert done.stderr == ""
 
 

@@ -49,10 +49,10 @@ def test_other_instructions_train_nothing_again(tmp_path):
         return json.loads(done.stdout), done.stderr
 
     assert study([0.1], {})[0] == [2]
+    (first,) = tmp_path.glob("study/ours-*/run.json")
     trained, said = study([0.11, 0.1, 0.1001], OLD_PROCESSOR)
     assert trained == [3, 3, 4]  # the last is noticed because this processor's bits were stored
     assert "runs of ours" not in said
 
-    first = min(tmp_path.glob("study/ours-*/run.json"), key=lambda file: len(file.parent.name))
     (later,) = json.loads(first.with_name("recognised.json").read_text())["fingerprints"]
     assert later["rehearsal"]["exact"] != json.loads(first.read_text())["source"]["rehearsal"]["exact"]
