@@ -448,7 +448,7 @@ def test_a_run_with_other_options(stopped: RunFolder, refused: Refused) -> None:
 @pytest.mark.slow
 def test_a_checkpoint_of_another_number_of_nodes(stopped: RunFolder, refused: Refused) -> None:
     edit(stopped, specification=stopped.read_run()["specification"] | {"workers": 3})
-    refused(["train", "--resume", "out"], "another run, with 2 nodes instead of 3")
+    refused(["train", "--resume", "out"], "the division of its data among the workers changed")
 
 
 @pytest.mark.slow

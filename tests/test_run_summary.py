@@ -101,6 +101,7 @@ def test_a_run_records_it_and_says_it(capsys):
         "reduction": "mean",
         "optimizer": {"name": "sgd", "own": False, "rates": [0.05], "server": None},
         "scheduler": {"after": None, "schedule": "constant", "warm_up": 0},
+        "layers": None,
     }
     assert capsys.readouterr() == (
         "",
