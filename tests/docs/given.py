@@ -28,6 +28,7 @@ SOUTH = "manyhands join south.invite --task patients.csv/logistic"
 BEFORE = {
     "privacy": {"--cluster sites": ["manyhands invite north --host localhost"]},
     "reports": {
+        "runs/compare runs/reports": ["manyhands compare --out runs/compare"],
         "runs/bench": [
             "manyhands compare --task mnist-mini/logistic --strategy fedavg drift.py:Drift --out runs/study",
             "manyhands bench batch-size --task mnist-mini/logistic --out runs/bench",
