@@ -63,7 +63,7 @@ def test_only_an_error_without_an_option_gets_a_subject():
     [
         ("zero:stage=1,overlap=true", "--strategy.overlap needs", "--strategy.overlap"),
         ("fedavg:deadline=soon", "--strategy.deadline of fedavg", "--strategy.deadline"),
-        ("auto:compression=sign", "--strategy: auto chooses", "--strategy"),
+        ("auto:compression=sign", "auto cannot use --strategy.compression", "--strategy.compression"),
     ],
 )
 def test_a_wrong_strategy_names_its_option_once(text, beginning, option):
