@@ -8,7 +8,7 @@ from manyhands._compat import names as _old_names
 from manyhands.utils.config import loaded_source as _loaded_source
 from manyhands.utils.system.launcher import PROTECT_LOADERS
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 _old_names.install()
 _loaded_source.install()
 if os.environ.get(PROTECT_LOADERS) == "1":  # a script may start its loaders before it asks for `grace`
