@@ -1,5 +1,6 @@
 """What a rehearsal notices, what it keeps in doubt, and that it leaves no trace."""
 
+import itertools
 import logging
 import random
 import time
@@ -417,7 +418,21 @@ def test_a_rehearsal_leaves_no_trace(tmp_path, monkeypatch, capsys, caplog):
     assert outcome("plain") == rehearsed
 
 
-def test_nor_does_it_advance_an_optimizer_or_a_scheduler_of_the_server():
+@pytest.mark.parametrize("make", [itertools.count, lambda: (n for n in range(99)), lambda: itertools.cycle(range(99))])
+def test_code_with_an_iterator_gets_its_first_items_and_keeps_its_runs(tmp_path, make):
+    numbers, taken = make(), []
+
+    class Counting(FedAvg):
+        def update(self, node, mean, clients):
+            taken.append(next(numbers))
+            self.apply(node, mean[0], 1.0)
+
+    run = replace(RUN, strategy=Counting())
+    assert folders(tmp_path, run) == folders(tmp_path, run)
+    assert taken == [0, 1]
+
+
+def test_a_rehearsal_does_not_advance_an_optimizer_or_a_scheduler_of_the_server():
     def server_step():
         rate = nn.Parameter(torch.ones(()))
         scheduler = torch.optim.lr_scheduler.ExponentialLR(torch.optim.Adam([rate], 0.1), 0.9)

@@ -40,7 +40,7 @@ from manyhands.trainer.runtime import Runtime
 from manyhands.utils import seeds
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.own_code import in_one_line, is_of_package
-from manyhands.utils.config.own_state import keeping_state
+from manyhands.utils.config.own_state import keeping_state, leads_to_iterator
 from manyhands.utils.errors import DivergedError, RunError, UserError
 from manyhands.utils.observations import Observation, Observations, short_digest
 from manyhands.utils.system import terminal
@@ -156,7 +156,10 @@ class Rehearsal:
 
     def _train(self, *, rate: float = 1.0, disturbance: float = 0.0, times: int = 1) -> Outcome:
         experiment = self._prepare()
-        with unnoticed(), keeping_state(*roots_of(experiment)) as generators:
+        roots = roots_of(experiment)
+        if leads_to_iterator(*roots):
+            return Outcome(problem="it would use up items of an iterator that your code keeps")
+        with unnoticed(), keeping_state(*roots) as generators:
             for _ in range(times):
                 with seeds.seeded(0), seeds.borrowed(generators):
                     outcome = _observe(experiment, self.size, rate, disturbance)

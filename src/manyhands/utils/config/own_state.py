@@ -5,6 +5,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
+from io import IOBase
 from operator import attrgetter, is_
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any
@@ -45,6 +46,15 @@ def keeping_state(*roots: object) -> Iterator[list[Any]]:
             keeper.keep_object(value)
         keeper.keep_values(values)
         yield seeds.generators_among(values)
+
+
+def leads_to_iterator(*roots: object) -> bool:
+    """Whether they lead to one that `keeping_state` cannot put back, such as a generator or ``cycle(loader)``.
+
+    An open file does not count, because it is usually a log, or is read at a given position.
+    """
+    iterators = [type(value) for value in reachable(*roots) if hasattr(type(value), "__next__")]
+    return any(not (issubclass(kind, IOBase) or is_yours(str(kind.__module__))) for kind in iterators)
 
 
 class _Keeper:
