@@ -22,6 +22,7 @@ copyright = "the manyhands authors"
 extensions = ["myst_parser", "sphinx_copybutton"]
 
 myst_heading_anchors = 4
+myst_enable_extensions = ["attrs_block"]  # for the class of blocks that wrap
 smartquotes = False  # two hyphens are an option
 
 html_theme = "furo"

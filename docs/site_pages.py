@@ -35,6 +35,8 @@ LANGUAGES = {".cff": "yaml", ".cpp": "cpp", ".json": "json", ".py": "python", ".
 """by the suffix of a source file that the site shows. Other files, such as notebooks, are downloads"""
 LINKED_FILE = re.compile(r"(?<=\]\()[^():#\s]+(?=[#)])")
 MENU_ENTRY = re.compile(r"^( *)- \[.*?\]\((.*?\.md)\)", flags=re.MULTILINE)
+PRINTED_BLOCK = re.compile(r"^```(?:text|output)\n(.*?)^```", flags=re.MULTILINE | re.DOTALL)
+COLUMNS = re.compile(r"\S  +\S")
 
 
 def address(file: Path) -> str:
@@ -77,6 +79,13 @@ def source_page(file: Path) -> str:
     code = file.read_text(encoding="utf-8")
     title = file.relative_to(ROOT).as_posix()
     return f"---\norphan: true\nnosearch: true\n---\n# `{title}`\n\n``````{LANGUAGES[file.suffix]}\n{code}``````\n"
+
+
+def with_wrapping(block: re.Match[str]) -> str:
+    """Return a block of messages with a class that wraps its lines. Tables and pseudocode keep theirs, and scroll."""
+    if COLUMNS.search(block[1]):
+        return block[0]
+    return f"{{.messages}}\n{block[0]}"
 
 
 class Site:
@@ -122,6 +131,7 @@ class Site:
             return Path(os.path.relpath(self._add(target), Path(address(file)).parent)).as_posix()
 
         text = file.read_text(encoding="utf-8")
+        text = PRINTED_BLOCK.sub(with_wrapping, text)
         text = LINKED_FILE.sub(relinked, text) + self._menus.get(file, "")
         if address(file).startswith(("notes/", "source/")):  # not in the menu
             return f"---\norphan: true\n---\n{text}"

@@ -34,6 +34,8 @@ def test_the_site(tmp_path: Path) -> None:
     assert "DistributedDataParallel" in (tmp_path / "source/examples/ddp_digits.py.html").read_text()
     assert [name for name in PUBLISHED if not (tmp_path / f"{name}.html").exists()] == []
     assert 'href="../notes/speed.html#time-of-coding"' in (tmp_path / "evidence/speed.html").read_text()
+    assert re.search(r'class="[^"]*messages', (tmp_path / "how-to/room.html").read_text())
+    assert not re.search(r'class="[^"]*messages', (tmp_path / "reference/strategies/diloco.html").read_text())
     menu = re.findall(r'<li class="toctree-l(\d).*?href="(.*?)"', (tmp_path / "index.html").read_text())
     assert 20 < [level for level, _ in menu].count("1") <= 31
     assert ("2", "how-to/elastic.html") in menu
