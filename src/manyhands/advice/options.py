@@ -47,11 +47,12 @@ class AdviceOptions:
     slow: tuple[str, ...] = ()
     """slow nodes as RANK:FACTOR; with 3:4, node 3 takes four times as long"""
     profile: str = ""
-    """in place of --gpu, any device, such as a JSON file from manyhands calibrate"""
+    """a device profile to use instead of --gpu, such as a JSON file from manyhands calibrate"""
     strict: bool = False
     """fail, instead of warning, if the profile is from another task or machine"""
     steps: Count | None = None
-    """steps of the whole training: of a model with its --batch, of your script as it ran, or of a task's one worker"""
+    """steps of the whole training. For --model, each step has a whole --batch. For --run, count them as your script
+    does. For --task, count those that one worker takes alone"""
     tokens: Annotated[float, Bounds(least=1, most=1e18)] | None = None
     """tokens of the whole training, e.g. 20e9, or samples if the model has no tokens"""
     intervals: tuple[Count, ...] = ()
@@ -65,22 +66,24 @@ class AdviceOptions:
     weights: Weights | None = None
     """how a model's weights are stored, as in manyhands plan; nf4 with --lora is QLoRA"""
     pretraining: bool = False
-    """the script of --run pretrains a language model, so published runs tell DiLoCo's extra steps"""
+    """say that the script of --run pretrains a language model. The advice then estimates from published runs how many
+    more steps DiLoCo needs"""
     target: Finite | None = None
     """accuracy to reach, or value of the task's first metric; default: a little less than one worker reaches, or 0.9
     in the quick estimate"""
     batch_size: tuple[Count, ...] = ()
-    """batch sizes of each worker; default: that of the task or 32, 16 64 in the quick estimate, and for a run an equal
-    share of its total batch"""
+    """batch sizes of each worker. With --budget, the default is that of the task, or else 32. The quick estimate tries
+    16 and 64. With --run, each worker gets an equal share of the run's total batch"""
     partition: Partition = field(default_factory=Iid)
     """with --budget, how the samples are divided among the workers"""
     precision: Literal["fp32", "tf32", "bf16", "fp16"] = "fp32"
     """with --budget, the precision of the computation, as in manyhands train"""
     kernels: Literal["auto", "torch", "eager", "fused"] = "auto"
-    """torch or eager: only eager PyTorch; auto or fused: for a task also the kernels of manyhands train, and for a
-    model fused ones"""
+    """which kernels the advice assumes. torch and eager both mean plain PyTorch. auto and fused both mean the kernels
+    of manyhands train for a task, and fused kernels for a model"""
     epochs: Count | None = None
-    """most epochs of one worker; default: 10, or fewer if there is no --target and the budget is small"""
+    """the largest number of epochs for which one worker trains; default: 10, or fewer if there is no --target and the
+    budget is small"""
     lr: Positive | None = None
     """learning rate, from which the tuning starts; default: that of the optimizer"""
     optimizer: Optimizer | None = None

@@ -33,9 +33,10 @@ _WARM_UP = 1.0
 
 COMMUNICATION = """Measure latency and bandwidth of all-reduce, all-gather, reduce-scatter, broadcast and send/receive.
 
-t is the time of an operation on S bytes among n processes. algbw = S / t. busbw = algbw x 2(n-1)/n for all-reduce,
-algbw x (n-1)/n for all-gather and reduce-scatter, and algbw for the others (as in nccl-tests). The table also shows the
-limit of the link: the rate of one TCP connection.
+The table has two bandwidths, as in nccl-tests. If an operation on S bytes among n processes takes the time t, its
+algorithm bandwidth is algbw = S / t. Its bus bandwidth, busbw, is algbw x 2(n-1)/n for all-reduce, algbw x (n-1)/n for
+all-gather and reduce-scatter, and algbw for the others. The table also shows the limit of the link: the rate of one TCP
+connection.
 
 To measure between emulated hosts: --hosts 2 --network 1Gbit/s."""
 
@@ -47,20 +48,25 @@ same precision on the same threads. A training step counts as three forward pass
 
 SCALING = """Measure strong and weak scaling, the overlap of communication, the load of each node, and the accuracy.
 
-strong: n workers share the same work; efficiency = T1 / (n Tn). One table has the time, speedup, computing,
-communication and bandwidth of each strategy, batch size and number of workers.
+Choose the parts with --parts. In the part strong, n workers share the same work. If one worker takes the time T1, and n
+workers take Tn, the efficiency is T1 / (n Tn). One table has the time, speedup, computing, communication and bandwidth
+of each strategy, batch size and number of workers.
 
-weak: each worker has the same work, so n workers train on n times as many samples; efficiency = T1 / Tn.
+In the part weak, each worker has the same work, so n workers train on n times as many samples. Here, the efficiency is
+T1 / Tn.
 
-overlap: the share of all-reduce that backward hides, 1 - exposed / communication alone, where exposed = a step - a step
-without communication.
+The part overlap measures how much of the all-reduce the backward pass hides. The exposed time is how much longer a step
+takes than one without communication. The overlap is 1 - exposed time / time of the communication alone.
 
-load: bytes through a parameter server, O(M N), and through a node of a ring, O(M).
+The part load counts the bytes through a parameter server, and through a node of a ring. With a model of size M and N
+workers, they are O(M N) and O(M).
 
-accuracy: whether distributed training equals one worker within --margin, by two one-sided t-tests over the seeds.
+The part accuracy checks whether distributed training is as accurate as one worker, within --margin. It uses two
+one-sided t-tests over the seeds.
 
-large-batch: the accuracy with each --batch-size as the total batch, and with each rule of --lr-scaling. Simulated
-workers take the smallest batch each, as in manyhands bench large-batch. This part runs only if --parts names it."""
+The part large-batch measures the accuracy with each --batch-size as the total batch, and with each rule of
+--lr-scaling. Simulated workers take the smallest batch each, as in manyhands bench large-batch. This part runs only if
+--parts names it."""
 
 LARGE_BATCH = """Measure the accuracy by total batch size, with rules that scale the learning rate.
 

@@ -24,10 +24,10 @@ separately), messages in both directions, the all-reduce of the backend, how muc
 are sent, and how long each compression takes. This takes one or two minutes; run nothing else meanwhile. With --hosts
 2, the processes run on emulated hosts (Linux, root).
 
-Then: manyhands predict --profile FILE, or manyhands train --profile FILE.
+To use the result, run manyhands predict --profile FILE, or manyhands train --profile FILE.
 
 If torchrun starts this command on several hosts, it measures only the bandwidth and the latency between them, in a few
-seconds per host. The first host writes network.json. Then: manyhands advise --network network.json."""
+seconds per host. The first host writes network.json. To use it, run manyhands advise --network network.json."""
 
 OF_THE_MACHINE = ("task", "batch_size", "hosts", "network", "cpus", "threads")
 """options that do not matter for a real network"""

@@ -54,10 +54,10 @@ C = TypeVar("C", bound=Component)
 DESCRIPTION = """Train with several strategies and compare them in a table and a report.
 Options take several values, which give all combinations.
 
-Without options: three very different strategies train LeNet-5 on mnist-mini until they reach 95 % validation accuracy,
-each with eight simulated workers and three seeds. The baseline is single, one worker. They use AdamW with searched
-learning rates. If you give --epochs, --rounds, --until, --lr, --tune, a crash, or a strategy that was not in the
-search, the default optimizer is SGD.
+Without options, three very different strategies train LeNet-5 on mnist-mini until they reach 95 % validation accuracy,
+each with eight simulated workers and three seeds. The baseline is one worker alone, the strategy single. They use
+AdamW, with learning rates that were tuned for this comparison. The default optimizer is SGD instead if you give
+--epochs, --rounds, --until, --lr, --tune, a crash, or a strategy that has no such tuned rate.
 
 Every option of a run takes several values, which give all combinations: --workers 4 8 --lr 0.01 0.1 --seed 0 1 2. An
 option such as --strategy.period 2 8 is for the strategies that have it. To see what skewed data and a slow worker do to
@@ -102,7 +102,8 @@ class Compared:
     partition: tuple[Partition, ...] = ()
     """ways to divide the data; default: iid; any of"""
     slow: tuple[str, ...] = ()
-    """slow workers as RANK:FACTOR, or none; 0:4 takes four times as long, 0:4+3:2 slows down two workers of a run"""
+    """slow workers as RANK:FACTOR, or none. With 0:4, worker 0 takes four times as long. To slow down two workers in
+    one run, join them as in 0:4+3:2"""
     profile: str = "nominal"
     """device profile of the simulated workers: nominal, a100, or a file from manyhands calibrate"""
     racks: Count = 1
@@ -140,17 +141,18 @@ class Compare(Training, Compared):
     --strategy.OPTION, --optimizer and the like, it chooses among those, with equally many trials for each strategy.
     --tune lr chooses only the learning rate, and compares the values of other options"""
     target: Finite | None = None
-    """accuracy to which time and bytes are measured, e.g. 0.95; default: --until, or the highest that half of the
-    strategies reached"""
+    """accuracy to which time and bytes are measured, e.g. 0.95; default: --until, or the highest accuracy that half of
+    the strategies have reached"""
     network: tuple[str, ...] = ()
     """your network, such as 100Mbit/s, 10G, wan or a file from calibrate; default: 1G. With several, the runs train on
     the first (on 1G if you name it), and are timed on the others without training again"""
     from_: Path | None = None
-    """Python file of a study (see studies/); also allows --seed, --rounds, --samples, --evaluate-every and --device"""
+    """run the study that this Python file describes (see studies/). You can add --seed, --rounds, --samples,
+    --evaluate-every and --device"""
     jobs: Count | None = None
     """simulated runs to compute side by side; default: one per core. It changes no result"""
     unchanged: bool = False
-    """keep the stored runs, although a rehearsal shows that your code behaves differently"""
+    """keep the stored runs, even if a short trial of your code (a rehearsal) gives other results than before"""
     print: Scheduler | None = None
     """print a job file for this scheduler, which shares the runs among machines, and train nothing here"""
     ray: bool = False

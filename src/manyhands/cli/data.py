@@ -30,7 +30,7 @@ class Data:
     data_dir: DataDir = None
     json: AsJson = False
     quiet: bool = False
-    """print only errors; list: also the names of the datasets that are here; fetch: also the folder"""
+    """print only errors. With list, also print the names of the datasets that are here, and with fetch, the folder"""
 
 
 def run(argv: Sequence[str]) -> int:

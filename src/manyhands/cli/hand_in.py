@@ -22,7 +22,7 @@ class HandIn:
     title: str = ""
     """title of the report; default: the task and what is compared"""
     author: str = ""
-    """written below the title"""
+    """your name, which the report shows below its title"""
     text: Path | None = None
     """a Markdown file with your own sections, lists and tables for the PDF; implies --pdf"""
 

@@ -30,8 +30,9 @@ if TYPE_CHECKING:
 DESCRIPTION = """Run your script on several machines. With --hosts 1, it runs only here.
 
 --ssh starts it here and on the machines that you name, and starts it again if a machine is lost. Without --ssh, the
-machine with --hosts prints a command for the others, and hosts the store in which all meet. The machines test their
-connections and compare their scripts. torchrun's agent then starts one process for each GPU.
+machine with --hosts prints a command for the others, and runs the store, a small server through which the machines find
+each other. The machines test their connections and compare their scripts. torchrun's agent then starts one process for
+each GPU.
 
 Put the options before the script, and the script's own arguments after it.
 

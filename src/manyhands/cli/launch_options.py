@@ -34,15 +34,16 @@ class Launch:
     script: str = field(default="", metadata=POSITIONAL)
     """your Python file, followed by its own arguments"""
     module: str = ""
-    """or -m: run this module instead of a script, as python -m does; its own arguments follow"""
+    """run this module instead of a script, as python -m does; its own arguments follow. You can also write -m"""
     strategy: str = ""
     """run a DDP script with auto, all-reduce, all-reduce:compression=eden:2 or streaming-sgd; options follow a colon"""
     balance: bool = False
     """divide each batch of a DDP script by the speeds of the hosts; it needs a DistributedSampler and a mean loss"""
     shares: str = ""
-    """balance in this ratio instead, such as 3,1: one number for each host or each rank, in the order of the ranks"""
+    """divide each batch in this ratio, such as 3,1, instead of measuring the speeds as --balance does. Give one number
+    for each host or each rank, in the order of the ranks"""
     out: str = ""
-    """write a run folder with this name; needs --strategy, and is on the machine of rank 0"""
+    """write a run folder with this name; it needs --strategy. The folder is on the machine of rank 0"""
     ssh: str = ""
     """also run on these machines, through ssh: names such as lab1,me@lab2, or a file with one on each line"""
     copy: bool = False
@@ -50,7 +51,8 @@ class Launch:
     exclude: str = ""
     """with --ssh: neither copy nor compare files and folders with these names or paths, such as 'old,data/*.zip'"""
     restart_with: str | None = None
-    """with --ssh: the script's arguments that make it resume, for a restart, as in --restart-with=--init_from=resume"""
+    """with --ssh: the arguments that make your script resume. They are added when it is restarted. Write them as in
+    --restart-with=--init_from=resume"""
     not_here: bool = False
     """with --ssh: do not train on this machine; the first machine of --ssh has rank 0"""
     open_store: bool = False
@@ -61,14 +63,14 @@ class Launch:
     """with --ssh: pass on these variables of your shell, such as HF_TOKEN,OMP_NUM_THREADS. PYTHONPATH always travels,
     and so do NCCL_*, TORCH_* and HF_*, except for secrets"""
     hosts: str = ""
-    """start a job for so many machines, or for a range such as 1:4 if they may come and go; further machines of --ssh
-    are spares"""
+    """start a job for this many machines, or for a range such as 1:4 if they may come and go; if --ssh names more
+    machines, the others are spares"""
     join: str = ""
     """join the job of the machine with this address"""
     address: str = ""
     """the address at which the others reach this machine; default: a private one, or the one that leads to --join"""
     port: Port = 29400
-    """of the store; 0: any free port, which is the default for --hosts 1"""
+    """port of the store. With 0, any free port is taken, which is the default for --hosts 1"""
     per_host: Few | None = None
     """processes on this machine; default: one for each GPU, or one; give 1 if the script starts its own"""
     with_local_rank: bool = False
@@ -76,10 +78,10 @@ class Launch:
     skip_checks: bool = False
     """join without testing the connections, and train even if the ranks seem to resume from different checkpoints"""
     store_only: bool = False
-    """host only the store, on a machine that stays"""
+    """run only the store here, and no script. Use this on a machine that stays on while the others come and go"""
     emulate: str = ""
     """run all hosts on this machine, with a link such as 100Mbit/s, 100Mbit/s,30ms or 100Mbit/s,shared (Linux, root);
-    they work in hosts/0, hosts/1 …"""
+    they work in the folders hosts/0, hosts/1 and so on"""
     shared_folder: bool = False
     """let all emulated hosts work in the current folder"""
     print: bool = False

@@ -29,7 +29,7 @@ class NVFlare:
     out: Path = Path("job")
     """new folder for the job, which gets its name"""
     quorum: Whole = 0
-    """sites without which the job neither starts nor goes on; 0: all"""
+    """number of sites that the job needs to start and to go on; 0 means all"""
     keep_quorum: bool = False
     """every round needs the replies of --quorum sites; with fewer, the server waits"""
     timeout: Positive = Sites.timeout

@@ -61,22 +61,25 @@ class PlanOptions:
     lora: Lora | None = None
     """train only adapters of the dense layers, e.g. rank=16"""
     weights: Weights | None = None
-    """how weights are stored: with --lora the frozen ones (nf4 is QLoRA), otherwise also gradients and the optimizer's
-    state; default: fp32, or bf16 with --lora, or as the task has them"""
+    """how weights are stored. With --lora, this applies to the frozen weights, and nf4 is QLoRA. Otherwise it also
+    applies to the gradients and the optimizer's state; default: fp32, or bf16 with --lora, or as the task has them"""
     kernels: Kernels | None = None
-    """fused: as with torch.compile or Liger; default: fused, or eager for a task"""
+    """whether your script uses plain PyTorch (eager), or fused kernels, as with torch.compile or Liger; default: fused,
+    or eager for a task"""
     loss: Loss | None = None
-    """the cross-entropy keeps 12, 6 or no bytes for each logit; default: fused, chunked with --lora or --weights bf16,
-    plain with --kernels eager, or as the task has it"""
+    """how your script computes the cross-entropy. For each logit, plain keeps 12 bytes, fused keeps 6, and chunked
+    keeps none. The default is fused. It is chunked with --lora or --weights bf16, and plain with --kernels eager. For a
+    task, it is what the task does"""
     memory_format: MemoryFormat | None = None
     """memory layout of the images in convolutions; default: channels-last, with a range that covers both"""
     layout: str = ""
-    """one plan instead of a search, e.g. data=64,zero=3,micro-batch=8,recompute=full; also tensor, pipeline, chunks,
-    precision (mixed, tf32, fp32) and outer"""
+    """one plan instead of a search, e.g. data=64,zero=3,micro-batch=8,recompute=full; it also takes tensor, pipeline,
+    chunks, precision (mixed, tf32, fp32) and outer"""
     tokens: Annotated[float, Bounds(least=1, most=1e18)] | None = None
-    """tokens of the whole training, e.g. 20e9, or samples if the model has no tokens; gives the days"""
+    """tokens of the whole training, e.g. 20e9, or samples if the model has no tokens; with this, the plan also says how
+    many days the training takes"""
     price: NotNegative | None = None
-    """price of one GPU for an hour; gives the cost"""
+    """price of one GPU for an hour; with this, the plan also has the cost"""
     sites: Count = 1
     """number of sites, each with the same number of hosts"""
     uplink: str = ""

@@ -60,7 +60,7 @@ class Predict:
     accumulate: Count = 1
     """number of batches whose gradients a worker accumulates for one step"""
     micro_batch: Count | None = None
-    """with --mesh, the samples of each pass through the model, as in manyhands train"""
+    """with --mesh, the number of samples in each micro-batch, as in manyhands train"""
     recompute: Literal["none", "full"] = "none"
     """full: compute each block again in the backward pass, as in manyhands train"""
     sequence_parallel: bool = False
@@ -83,7 +83,7 @@ class Predict:
     uplink: str = ""
     """bandwidth between each rack and the others, in each direction; default: as within a rack"""
     jitter: NotNegative = 0.0
-    """standard deviation of the logarithm of the duration of a computation"""
+    """random variation of computation times: the standard deviation of their logarithm"""
     cpus: NotNegative = 0.0
     """share of a core that each node may use, as on emulated hosts; 0 means a whole core"""
     epochs: Annotated[int, Bounds(least=1, most=1000)] | None = None

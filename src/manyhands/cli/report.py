@@ -51,7 +51,7 @@ class Report:
     title: str = ""
     """title of the page and the PDF; default: the name of the study"""
     author: str = ""
-    """written below the title"""
+    """your name, which the report shows below its title"""
     figures: tuple[str, ...] = field(default=(), metadata={"bare": ("coursework",)})
     """also write these figures, such as accuracy_by_time, into the folder figures next to the page"""
     format: tuple[Literal["pdf", "svg", "png"], ...] = ("pdf", "png")
@@ -67,7 +67,7 @@ class Report:
     tables: bool = False
     """also write a few tables as CSV, Markdown, LaTeX and JSON, into the folder tables next to the page"""
     all_tables: bool = False
-    """like --tables, and each table and figure of the page as files of its own, such as accuracy_by_epoch.csv"""
+    """like --tables, but also write a file for each table and figure of the page, such as accuracy_by_epoch.csv"""
     target: Finite | None = None
     """accuracy to which time and bytes are measured; default: --until if it is the same for all runs, or the highest
     that half of the strategies reached"""

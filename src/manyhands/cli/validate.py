@@ -61,7 +61,7 @@ class Validate:
     repeats: Annotated[int, Bounds(least=2)] = 5
     """real runs of each configuration"""
     document: Path | None = None
-    """a Markdown page to write; text that people added to it stays"""
+    """also write the results into this Markdown page. Text that you have added to the page stays"""
     output: Output = field(default_factory=Output, metadata=FLAT)
 
 

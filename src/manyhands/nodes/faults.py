@@ -56,9 +56,9 @@ class Attack(Fault):
     """A fault that some workers have all the time."""
 
     share: Annotated[float, Bounds(least=0, most=1)] = 0.0
-    """share of the workers; the run's seed decides which"""
+    """share of the workers that attack; the run's seed decides which"""
     clients: str = ""
-    """their ranks instead, joined by +, e.g. 0+3"""
+    """the ranks of the attackers, instead of a share. Join them by +, e.g. 0+3"""
 
     shown: ClassVar[str] = "SHARE"
 
@@ -96,7 +96,7 @@ class SignFlip(Attack):
     """Attackers send their reply times -scale, which increases the loss."""
 
     scale: Positive = 1.0
-    """length of the reply, in lengths of the honest one"""
+    """how many times as long the reply is as the honest one"""
 
     paper = "Li et al. 2019, RSA: Byzantine-Robust Stochastic Aggregation Methods"
     url = "https://arxiv.org/abs/1811.03761"
@@ -128,7 +128,7 @@ class ScaledUpdate(Attack):
     """Attackers send their reply times a large factor, so that it dominates the mean."""
 
     factor: Positive = 10.0
-    """with the number of clients in a round, a single attacker replaces the mean"""
+    """the factor for the reply. If it equals the number of clients in a round, a single attacker replaces the mean"""
 
     paper = "Bagdasaryan et al. 2020, How To Backdoor Federated Learning"
     url = "https://arxiv.org/abs/1807.00459"
@@ -144,7 +144,7 @@ class DropOut(Fault):
     """Clients drop out of a round right after they were chosen, and are back in the next round."""
 
     probability: Share
-    """independent for each client and round"""
+    """the probability that a client drops out, drawn anew for each client and round"""
     clients: str = ""
     """ranks of the clients that can drop out, joined by +, e.g. 0+3; default: all"""
 
@@ -187,7 +187,7 @@ class When(NamedTuple):
 @FAULTS.register("crash")
 @dataclass(frozen=True)
 class Crash(Fault):
-    """Workers are killed and lose what they have in memory. Without a moment to return, they stay away."""
+    """Workers are killed and lose what they have in memory. They return only if you give ``rejoin``."""
 
     gone: str
     """ranks and moment, e.g. 1@epoch:3 (when 3 epochs are done), 0+2@step:40, 1@round:3 or 1@time:30s"""

@@ -56,12 +56,12 @@ class Corrected(NamedTuple):
 
 @dataclass(frozen=True)
 class Layout:
-    """A model's vector has T = ``parameters`` trainable numbers, then ``buffers`` others, such as batch statistics."""
+    """Where each tensor of a model lies in the vector of its weights: first T ``parameters``, then the ``buffers``."""
 
     parameters: int
     buffers: int
     shapes: tuple[tuple[int, ...], ...] = ()
-    """of the trainable tensors, in their order in the vector"""
+    """the shapes of the trainable tensors, in their order in the vector"""
     norms: Ranges = ()
     """positions of the norm layers: scales, shifts and batch statistics"""
     linears: tuple[Ranges, ...] = ()

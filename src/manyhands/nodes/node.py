@@ -677,19 +677,19 @@ class Node(ClusterCalls):
     # ======== The machinery. Clusters and the trainer use it; few strategies do
 
     setup: NodeSetup
-    """the facts about the run that computing needs"""
+    """the settings of the run that the node needs for computing"""
     timeline: Timeline
     """the node's position in the training, and the places where its loops pause"""
     batch_source: BatchSource
-    """the source of its batches"""
+    """the source of the node's batches"""
     storage: Storage
-    """its weights, and the other tensors for checkpoints"""
+    """the node's weights, and its other tensors that checkpoints save"""
     compressor: Compressor
-    """the coding of its messages"""
+    """the part that compresses and decompresses the node's messages"""
     weighting: Weighting
-    """the weights of this worker and of its batches in means"""
+    """how much this worker and each of its batches count in a mean"""
     meter: WorkMeter
-    """the recorder of its losses and arithmetic"""
+    """the part that records the node's losses and counts its operations"""
     account = Shortcut[NodeAccount]("meter.account")
     """the record of its time, bytes and samples"""
     _model_part: ModelPart | None = field(default=None, init=False)

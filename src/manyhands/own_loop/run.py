@@ -60,7 +60,7 @@ def distribute(
     The strategy handles only the exchange between workers, in which each rank sends its own part of the model. When the
     strategy averages over workers, each worker counts in proportion to its ``weight``.
 
-    With ``offload``, what DiLoCo or local SGD keeps lives in the host's memory, and passes through the GPU in chunks.
+    With ``offload``, the state of DiLoCo or local SGD stays in the host's memory, and passes through the GPU in chunks.
 
     Rank 0 writes a run folder to ``out``. If you give the ``batch_size`` of one rank, reports show samples per
     second. ``seed`` is for the strategy's own random choices. A rank counts as lost after ``timeout`` seconds without

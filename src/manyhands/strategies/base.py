@@ -110,8 +110,8 @@ class Strategy(Component):
     supported_faults: ClassVar[frozenset[str]] = frozenset({"data"})
     """the things that faults may change (`manyhands.nodes.faults.Touches`)"""
     workers_keep_weights: ClassVar[bool] = False
-    """whether a server's workers keep their weights between rounds. A worker also keeps them if its first round reads
-    them before it assigns any"""
+    """whether a server's workers keep their weights between rounds. A worker also keeps them if, in its first round, it
+    reads ``node.weights`` before it assigns to them"""
     local_passes: ClassVar[float] = 1.0
     """the number of forward and backward passes in `Federated.local_step`. If you set it, the simulated clock uses it
     instead of counting the step's operations. Dry runs cannot count, so they always use it"""
@@ -135,7 +135,8 @@ class Strategy(Component):
     """whether N workers with batch size b take the same steps as one worker with batch size N · b, without compression,
     batch norm, skewed data and losses of uneven weight"""
     sends_gradients: ClassVar[bool] = cast(bool, _ImpliedBy("averages_gradients"))
-    """whether workers send gradients, as all do that average them. If so, a task cannot define its own ``update``"""
+    """whether workers send gradients, as in every strategy that averages gradients. If so, a task cannot define its own
+    ``update``"""
 
     tagline: ClassVar[str] = ""
     """the strategy in up to 60 characters, for the list that `manyhands strategies` prints"""

@@ -194,7 +194,7 @@ class Networkx(Graph):
     arguments: OrText[tuple[str, ...]] = ()
     """the function's positional arguments"""
     seed: Whole = 0
-    """for generators of random graphs"""
+    """the seed for generators of random graphs"""
     directed: bool = False
     """keep the direction of the edges; otherwise all edges are undirected"""
 

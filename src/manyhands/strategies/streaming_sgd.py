@@ -23,7 +23,7 @@ class StreamingSGD(Strategy):
     """
 
     period: Count = 1
-    """number of slices, of which one leaves after each step. A slower link needs more"""
+    """number of slices into which the progress is cut. One is sent after each step, so a slower link needs more"""
     overlap: Count = 1
     """number of steps that a slice has to arrive. A longer latency or uneven steps need more"""
     outer_lr: Positive = 1.0
@@ -31,7 +31,8 @@ class StreamingSGD(Strategy):
     ramp: Whole = 0
     """number of steps over which that factor grows from 1, because training is less stable at the start"""
     reduce: Literal["gather", "slices"] = "gather"
-    """slices: each worker averages a part of the signs, and sends that back. It saves bytes, but doubles the delay"""
+    """with gather, each worker sends its signs to all others. With slices, each averages a part of the signs, and sends
+    that back. This saves bytes, but doubles the delay"""
 
     tagline = "One bit per weight, sent while the workers compute."
     paper = "Wang et al. 2023, CocktailSGD: Fine-tuning Foundation Models over 500Mbps Networks"

@@ -309,8 +309,8 @@ class _Directed(_Circulant):
 class OnePeerExponential(_Directed):
     """Each worker sends to one other per step: the one 1 place after it, then 2, then 4, …, then 1 again.
 
-    With a power of two workers, one period averages exactly, and the gap is 1.
-    Assran et al. 2019, https://arxiv.org/abs/1811.10792; Ying et al. 2021, https://arxiv.org/abs/2110.13363
+    If the number of workers is a power of two, one such cycle averages exactly, so the spectral gap is 1. See Assran et
+    al. 2019, https://arxiv.org/abs/1811.10792; Ying et al. 2021, https://arxiv.org/abs/2110.13363
     """
 
     def period(self, size: int) -> int:

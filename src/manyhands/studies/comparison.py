@@ -129,7 +129,7 @@ class Study:
         ``by`` gives each value of a setting its own columns, as in ``by="partition"``. With several settings, as in
         ``by=["task", "partition"]``, each combination gets them. ``rows`` chooses methods and their order, and ``bold``
         marks the winners. ``labels`` renames methods, columns and values, as in ``{"fedavg": "FedAvg"}``. With
-        ``math``, what your labels have between dollar signs stays LaTeX.
+        ``math``, the parts of your labels between dollar signs are treated as LaTeX.
 
         ``target`` replaces that of the study in columns such as ``rounds_to_target``. Nothing is trained for it.
 

@@ -44,7 +44,8 @@ class LogNormal(Heterogeneity):
     """exp(σ z), z standard normal: half of the clients are faster than nominal, and a few are much slower."""
 
     sigma: Annotated[float, Bounds(above=0, most=10)]
-    """with 0.5, one client in six takes more than 1.65 times as long, and one in six less than 0.61 times"""
+    """the spread of the factors. With 0.5, one client in six takes more than 1.65 times as long, and one in six less
+    than 0.61 times as long"""
 
     def _draw(self, clients: int, rng: np.random.Generator) -> np.ndarray:
         return np.exp(self.sigma * rng.standard_normal(clients))

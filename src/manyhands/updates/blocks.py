@@ -28,8 +28,8 @@ class BlockTopK(Sparse):
     With ``dct``, these are the strongest frequencies of each block (DeMo, https://arxiv.org/abs/2411.19870). All norms
     and biases together are one matrix with one row.
 
-    Of a number with 2 bits, one is the sign. The other says whether the magnitude is above the mean of those sent for
-    this block. The mean magnitudes of both groups are sent as well, in 8 bytes. This is our own choice.
+    With ``bits=2``, the first bit of a number is its sign. The second says whether the magnitude is above the mean of
+    those sent for this block. The mean magnitudes of both groups are sent as well, in 8 bytes. This is our own choice.
     """
 
     bits: Literal[2, 32] = 32

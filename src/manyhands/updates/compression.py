@@ -363,7 +363,7 @@ class Sparse(Compression):
     usual = "0.01"
 
     k: int | float
-    """a whole number, or a share of all numbers, above 0 and at most 1.0"""
+    """how many numbers to send: a whole number, or a share of them that is above 0 and at most 1.0"""
 
     def __post_init__(self) -> None:
         super().__post_init__()

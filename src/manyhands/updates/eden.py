@@ -38,14 +38,15 @@ class Eden(UnbiasedCompression):
         C(v) = ‖v‖² / ⟨Rv, Q(Rv)⟩ · R⁻¹ Q(Rv)
 
     The rotation R makes the numbers nearly normal, and the factor makes the result nearly unbiased. A block takes
-    16 · bits + 2 bytes, and each row and column 2 more for its scale. Rows and columns of zeros stay zeros. Vectors
-    and small matrices travel exactly, as far as that costs few bytes.
+    ``16 · bits + 2`` bytes. Each row and each column of a matrix takes 2 more bytes for its scale. Rows and columns of
+    zeros stay zeros. Vectors and small matrices travel exactly, as far as that costs few bytes.
     """
 
     bits: int = 2
-    """for each number: 1, 2 or 4"""
+    """the bits for each number: 1, 2 or 4"""
     reduce: Literal["auto", "gather", "slices"] = field(default="auto", kw_only=True)
-    """slices: each worker averages a slice and sends it back, which rounds twice. auto: if that sends less"""
+    """how workers compute a mean. With gather, each sends its message to all others. With slices, each averages one
+    slice and sends it back, which rounds twice. auto takes slices if that sends less"""
     back: int | None = field(default=None, kw_only=True)
     """the bits with which the mean of a slice goes back; by default, as many as on the way there"""
 

@@ -162,7 +162,8 @@ class Int8(Bucketed):
     bucket: Bucket = 512
     """how many numbers share a scale"""
     reduce: Reduce = "gather"
-    """slices: each worker averages one slice of a mean, which saves bytes with many workers, but rounds twice"""
+    """how workers compute a mean. With gather, each sends its message to all others. With slices, each averages one
+    slice and sends it back. That saves bytes with many workers, but rounds twice"""
 
     paper = "Gupta et al. 2015, Deep Learning with Limited Numerical Precision"
     url = "https://arxiv.org/abs/1502.02551"
@@ -200,7 +201,8 @@ class E3M0(Bucketed):
     bucket: Bucket = 512
     """how many numbers share a scale"""
     reduce: Reduce = "gather"
-    """slices: each worker averages one slice of a mean, which saves bytes with many workers, but rounds twice"""
+    """how workers compute a mean. With gather, each sends its message to all others. With slices, each averages one
+    slice and sends it back. That saves bytes with many workers, but rounds twice"""
 
     paper = "Douillard et al. 2025, Streaming DiLoCo with overlapping communication: Towards a Distributed Free Lunch"
     url = "https://arxiv.org/abs/2501.18512"
@@ -268,11 +270,12 @@ class QSGD(Bucketed):
     """
 
     levels: Annotated[int, Bounds(least=1, most=MAX_LEVELS)]
-    """above zero; 7 levels take 4 bits per number, 127 take 8"""
+    """the number of magnitudes above zero. 7 levels take 4 bits per number, and 127 take 8"""
     bucket: Bucket = 512
     """how many numbers share a norm"""
     reduce: Reduce = "gather"
-    """slices: each worker averages one slice of a mean, which saves bytes with many workers, but rounds twice"""
+    """how workers compute a mean. With gather, each sends its message to all others. With slices, each averages one
+    slice and sends it back. That saves bytes with many workers, but rounds twice"""
 
     paper = "Alistarh et al. 2017, QSGD: Communication-Efficient SGD via Gradient Quantization and Encoding"
     url = "https://arxiv.org/abs/1610.02132"

@@ -18,14 +18,15 @@ class SiteOptions:
     """what the server may learn about the results. summary: the losses and the task's metrics, each as one number;
     confusion: also the confusion matrix, which shows how many test samples each class has; none: nothing"""
     part: bool = False
-    """the task has the data of all sites: use only the part that a simulation of the run would give to this one"""
+    """use only the part of the task's data that a simulation of the run would give to this site. Choose this if the
+    task has the data of all sites"""
     state: Path | None = None
     """folder for the site's state, the record of what it has sent, and the final model; default: NAME.site beside the
     invitation"""
     show: bool = False
     """only show what the server asks for and all that this site would send, and leave"""
     job: str = ""
-    """accept only the options for which --show has printed this code; default: those of the first job"""
+    """accept only the job for which --show has printed this code; default: the first job that the server offers"""
     any_job: bool = False
     """if the server stops this job and starts another, take that too, provided that it meets this site's policy"""
     min_sites: Count = 1

@@ -67,9 +67,9 @@ def check_strategy(
     weights must equal those of that strategy, except for rounding. An ``exercise``, such as ``"ring"``, also demands
     single messages with the right peers and bytes.
 
-    By default, 4 workers with unequal shares of 192 digits train for 3 epochs or rounds; then 3 and 8 workers try. To
-    change that, give a ``task``, or ``options`` of a `Specification`, such as ``workers=8``. ``processes=False`` leaves
-    out the slowest check. The result has the ``verdicts`` by name. No files are left behind.
+    By default, 4 workers with unequal shares of 192 digits train for 3 epochs or rounds. The check then also tries 3
+    and 8 workers. To change that, give a ``task``, or ``options`` of a `Specification`, such as ``workers=8``.
+    ``processes=False`` leaves out the slowest check. The result has the ``verdicts`` by name. No files are left behind.
     """
     __tracebackhide__ = True  # pytest then shows the caller's line
     strategy, exercise = _as_strategy(strategy), accept("exercise", ExerciseName | None, exercise)

@@ -153,7 +153,7 @@ class DirichletShares(Partition):
     """Base of the partitions that draw shares from a symmetric Dirichlet distribution."""
 
     alpha: Annotated[float, Bounds(least=1e-9, most=1e9)]
-    """concentration: near 0, one worker gets nearly everything; towards infinity, all shares become equal"""
+    """the concentration. Near 0, one share gets nearly everything; the larger it is, the more equal the shares are"""
     least: Count = 1
     """the least number of samples per worker"""
 
