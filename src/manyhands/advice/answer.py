@@ -198,7 +198,7 @@ class Answer:
 
     def _details(self, search: Search, winner: Candidate) -> Iterator[str]:
         if missed := sum(not outcome.reached for outcome in winner.finals):
-            yield f"It missed the target with {missed} of {len(winner.finals)} seeds, which its time leaves out."
+            yield f"It missed the target with {missed} of {len(winner.finals)} seeds. Its time omits these."
         if len(winner.finals) < FEW_SEEDS:
             yield f"The budget allowed only {numbers.count(len(winner.finals), 'fresh seed')}, so this is uncertain."
         if search.steps < FEW_STEPS:
@@ -214,8 +214,9 @@ class Answer:
             yield note
         if clients := len(question.task.clients):
             yield (
-                f"The task has {clients} clients, so advise tries at most {clients} workers. Fewer share their data. "
-                f"If the data cannot move, ask with --workers {clients}, and take the fastest row with {clients}."
+                f"The task has {clients} clients, so advise tries at most {clients} workers. With fewer workers, "
+                f"clients pool their data. If the data cannot move, ask with --workers {clients}, and take the "
+                f"fastest row with {clients} workers."
             )
         elif question.base.partition != Iid():
             yield "One worker trains on the data of all workers. If the data cannot move, take the fastest other row."

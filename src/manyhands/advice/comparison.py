@@ -156,7 +156,7 @@ class Comparison:
                 ranks += ", offload=True"
             yield f'To find out, train with strategy="{fastest.setting.strategy}"{ranks}.'
         elif self.choice not in (fastest, first):
-            yield f"The lead of {fastest.phrase} is within the uncertainty, so the simpler way wins."
+            yield f"The lead of {fastest.phrase} is within the uncertainty, so a simpler setup is advised."
         if self._uses_network and (warning := window_warning(self.network, self.per_host)):
             yield f"{warning}."
 

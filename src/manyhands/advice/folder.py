@@ -140,7 +140,10 @@ class AdviceFolder:
             outcome.folder for candidate in search.candidates for outcome in candidate.finals if outcome.folder
         ]:
             about = {"name": f"The finalists for {self._question.task.name}", "created": timestamp()}
-            about["about"] = f"Validation data decide. The test results are rough: they use only {FEW_TESTS} samples."
+            about["about"] = (
+                "The finalists are ranked on validation data. "
+                f"The test results are rough: they use only {FEW_TESTS} samples."
+            )
             record = {"target": search.first.target, "trials": trials, "planned": len(runs), "runs": runs}
             RunFolder(self.study).write_json("study.json", stamped(about | record))
 

@@ -35,7 +35,7 @@ COLUMNS = {
     "Schedule": "",
     "Bubble": "the workers’ idle time / their computing time",
     "Total time": "",
-    "Micro-batches held": "for each stage, the most whose activations it holds at a time",
+    "Micro-batches held": "the most micro-batches whose activations a stage holds at once",
 }
 """of the table, with their meanings"""
 LEGEND = "F forward, B backward, W gradient of the weights, . idle. The numbers are micro-batches."

@@ -481,7 +481,10 @@ def _about_bandwidth(content: Json) -> list[Block]:
         "step": lambda row: ("≥ " if "recommended" in row["at_least"] else "") + numbers.duration(row["recommended"]),
         "options": lambda row: row["use"]["options"],
     }
-    words = "Among the plans below. Without a pipeline, micro-batches are chosen again."
+    words = (
+        "This compares only the plans below. For those without a pipeline, the micro-batches are chosen again for "
+        "each bandwidth."
+    )
     return [
         Figures([_bandwidth_figure(content)]),
         _table("bandwidth", "The best plan by bandwidth", words, columns, rates),
