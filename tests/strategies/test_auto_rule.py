@@ -292,9 +292,12 @@ def test_it_names_a_batch_that_pays_for_bert(may_stream):
     synchronous = {"all-reduce", "eden"}
     line = str(choice(1, synchronous | {"streaming-sgd"} if may_stream else synchronous))
     assert "ne machine alone would be faster" in line
-    factor, worth = re.search(r"a batch (\d+) times as large, that would give a speedup of (\d\.\d)", line).groups()
+    factor, worth = re.search(
+        r"a batch (\d+) times as large, that would give a speedup of up to (\d\.\d)", line
+    ).groups()
     assert choice(int(factor), synchronous).worth == pytest.approx(float(worth), abs=0.05)
     assert choice(int(factor) // 2, synchronous).worth < 8**0.5 <= float(worth)
+    assert not choice(int(factor), {"streaming-sgd"}).remark  # a script that has streamed resumes with that batch
 
 
 def test_an_expected_gain_comes_with_its_condition():

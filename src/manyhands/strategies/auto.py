@@ -26,6 +26,8 @@ COMPRESSED = Eden.name
 """stands for all-reduce with this compression"""
 CHOICES = frozenset({AllReduce.name, COMPRESSED, StreamingSGD.name, DiLoCo.name})
 """the strategies that the rule knows. Local SGD counts as DiLoCo without its state"""
+SYNCHRONOUS = frozenset({AllReduce.name, COMPRESSED})
+"""those that average every gradient"""
 TOLERATED_WAITING = 0.1
 """the share of its time that all-reduce may lose to the link, before the rule looks for something else"""
 PERIODS = (4, 5, 8, 10, 16, 20, 25, 32, 40, 50, 64, 80, 100, 125, 160, 200, 250, 400, 500)
@@ -76,6 +78,10 @@ MOST_BUCKETS, SHORTEST_MESSAGE = 16, 4e-3
 """of a small model; and the seconds for which a bucket should keep the link busy"""
 BATCH_FACTORS = tuple(2**doublings for doublings in range(1, 11))
 """the multiples of the batch that the rule tries, if one worker alone would be faster"""
+ONLY_STREAMING_PAYS = (
+    "But your steps are very short for this link: if all averaged every gradient, as in DDP, one machine alone would "
+    "be faster. Streaming learns less in each step, so compare its loss and time with those of one machine."
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -177,7 +183,7 @@ class StrategyChoice:
     """the expected speedup over one worker at equal final loss; below 1, one worker alone is faster. It is exactly 1
     if there is nothing to expect: for one worker, or if the choice was made for another number of workers"""
     remark: str = ""
-    """whole sentences on the batch that would pay, if one worker alone beats all workers with one set of weights"""
+    """whole sentences on the batch that would pay, if one worker alone beats all that average every gradient"""
 
     def __str__(self) -> str:
         return self.describe(with_condition=True)
@@ -187,7 +193,8 @@ class StrategyChoice:
         message = f'auto chose "{self.strategy}"{offloading}: {self.reason}.'
         condition = ", and only if the workers divide one worker's batch and keep its steps" if with_condition else ""
         if self.worth < 1:
-            message += f" One machine alone would be faster: at equal loss, all are {self.worth:.2g} times as fast."
+            share = min(self.worth, 0.99)  # so that it is not rounded to 1
+            message += f" One machine alone would be faster: at equal loss, all are {share:.2g} times as fast."
         elif self.worth > 1:
             message += f" At equal loss, expect a speedup of at most {self.worth:.1f}{condition}."
         return f"{message} {self.remark}".rstrip()
@@ -201,23 +208,19 @@ def choose(conditions: TrainingConditions) -> StrategyChoice:
     choice = _best_choice(conditions)
     if choice.worth < 1:
         return replace(choice, remark=_batch_that_pays(conditions))
-    if (
-        conditions.ddp
-        and choice.strategy.startswith(StreamingSGD.name)
-        and (worth := _synchronous_worth(conditions)) < 1
-    ):
-        alone = f"With one set of weights, one machine alone would be faster: all would be {worth:.2g} times as fast."
-        return replace(choice, remark=f"{alone} {_batch_that_pays(conditions)}".rstrip())
+    script_streams = conditions.ddp and choice.strategy.startswith(StreamingSGD.name)
+    if script_streams and _synchronous_worth(conditions) < 1:
+        return replace(choice, remark=f"{ONLY_STREAMING_PAYS} {_batch_that_pays(conditions)}".rstrip())
     return choice
 
 
 def _synchronous_worth(conditions: TrainingConditions) -> float:
-    """Return the worth of the best choice that keeps one set of weights."""
-    return _best_choice(replace(conditions, allowed=conditions.allowed & {AllReduce.name, COMPRESSED})).worth
+    """Return the worth of the best choice that averages every gradient. A resumed script may be allowed none."""
+    return _best_choice(replace(conditions, allowed=conditions.allowed & SYNCHRONOUS or SYNCHRONOUS)).worth
 
 
 def _batch_that_pays(conditions: TrainingConditions) -> str:
-    """Say from which batch n workers with one set of weights are worth √n; nothing if no batch helps.
+    """Say from which batch n workers that average every gradient are worth √n; nothing if no batch helps.
 
     The larger batch is taken as accumulated, so its backward pass hides no more of the exchange.
     """
@@ -228,7 +231,10 @@ def _batch_that_pays(conditions: TrainingConditions) -> str:
         )
         worth = _synchronous_worth(replace(conditions, step_seconds=step, alone_seconds=alone))
         if worth >= sqrt(conditions.workers):
-            return f"If your training suits a batch {factor} times as large, that would give a speedup of {worth:.1f}."
+            return (
+                f"If your training suits a batch {factor} times as large, that would give a speedup of up to "
+                f"{worth:.1f} over one machine with the same batch."
+            )
     return ""
 
 
