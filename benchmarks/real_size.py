@@ -5,7 +5,8 @@ usage: python benchmarks/real_size.py FOLDER [--rows resnet50 gpt2 bert] [--ways
 It needs root, transformers, an idle machine and, for GPT-2 or BERT on eight hosts, 16 GB of memory. Each layer sleeps
 for as long as an RTX 3060 would compute. The device and the link are slowed by the same factor, so that coding on a few
 cores stands for a GPU's; all times are divided by that factor again. This measures bytes, buckets and overlap, but
-neither learning nor NCCL. A way can also be a strategy. FOLDER keeps each finished run.
+neither learning nor NCCL. A way can also be a strategy. FOLDER keeps each finished run. For another model, add a
+`Row` to `ROWS`.
 """
 
 import argparse
@@ -34,6 +35,7 @@ from manyhands.clusters.processes import mean_check
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.own_loop.choosing import TRIAL_STEPS
+from manyhands.own_loop.drop_in.training import DropInTraining
 from manyhands.own_loop.watchers import slowed_passes
 from real_size_device import ModelOutline, SleepingModel, SleepingOptimizer, outline_of
 from worth_results import Results
@@ -101,7 +103,7 @@ ROWS = {
         gpt2, 27.9, 3.5, 0.012, passes=16, stretch=50, exact_stretch=3, trial_stretch=10, ways=(TRIAL, TWO_BITS)
     ),
     "resnet50": Row(
-        resnet50, 0.673, 0.085, 0.002, passes=1, stretch=50, exact_stretch=5, trial_stretch=50, ways=("auto",)
+        resnet50, 0.673, 0.085, 0.002, passes=1, stretch=50, exact_stretch=5, trial_stretch=50, ways=("auto",), steps=5
     ),
     "bert": Row(
         bert, 0.135, 0.030, 0.011, passes=1, stretch=100, exact_stretch=3, trial_stretch=200, ways=(TRIAL, ONE_BIT)
@@ -173,6 +175,9 @@ def train(place: ProcessRank, script: Script, cluster: manyhands.Processes) -> d
                     wrapper(torch.ones((), requires_grad=True), is_last=not left).backward()
             optimizer.step()
             ends.append(time.perf_counter())
+        if script.way == "auto":
+            (training,) = DropInTraining.running
+            assert not training.chooser.is_in_trial, "uneven steps have made the trial longer: is the machine idle?"
         chose = script.way if script.way in HOOKS else end_launched()
     has_ended.set()
     trial = ends[:TRIAL_STEPS][-1] - began
@@ -263,11 +268,12 @@ def main() -> None:
     parser.add_argument("--ways", nargs="+")
     parser.add_argument("--hosts", type=int, choices=range(2, 65), default=8, metavar="N")
     parser.add_argument("--stretch", type=float, help="replaces the rows' own factors")
+    parser.add_argument("--steps", type=int, help="replaces the rows' own numbers of timed steps")
     options = parser.parse_args()
     results = Results(options.folder / "real-size.jsonl")
     wanted = [(name, way) for name in options.rows for way in options.ways or (*ROWS[name].ways, *HOOKS)]
     for name, way in wanted:
-        row = ROWS[name]
+        row = ROWS[name]._replace(steps=options.steps or ROWS[name].steps)
         stretch = options.stretch or row.stretch_for(way)
         key = {"row": name, "way": way, "hosts": options.hosts, "stretch": stretch}
         if not results.where(**key):
