@@ -88,13 +88,6 @@ def end_with_children(process: subprocess.Popen[bytes]) -> None:
     process.terminate()
 
 
-def start_time() -> float:
-    """Return when this process began, in seconds since 1970."""
-    import psutil
-
-    return float(psutil.Process().create_time())
-
-
 def start_apart(command: Sequence[str], environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
     """Start a command with three pipes, and without this terminal or its Ctrl-C. `end_group` ends it."""
     pipe = subprocess.PIPE

@@ -87,7 +87,6 @@ class HostFacts(NamedTuple):
     """at which it is reached"""
     machine: str
     """a text that tells it from other machines"""
-    folder: str
     checksums: dict[str, int]
     has_last_save: bool
     has_other_job: bool
@@ -149,7 +148,6 @@ class HostKeeper:
             client_address=client,
             server_address=server,
             machine=" ".join([socket.gethostname(), *sorted(network.own_addresses())]),
-            folder=os.getcwd(),
             checksums=checksums_of(order.compared),
             has_last_save=bool(order.last_save and _has_file(*order.last_save)),
             has_other_job=self._has_other_job(),
