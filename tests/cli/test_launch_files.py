@@ -72,12 +72,12 @@ def test_a_crash_keeps_the_checkpoint_and_the_launcher_learns_of_each_use(run_ra
     assert run_rank(USES) == 7
     start, last = "start.pt", os.path.join("out", "last.pt")
     assert torch.load(tmp_path / last) == 2
-    facts = {name: (name, (tmp_path / name).stat().st_size, digest_of(tmp_path / name)) for name in (start, last)}
+    facts = {name: (name, digest_of(tmp_path / name)) for name in (start, last)}
     assert log.take_new() == [
-        FileUse("loaded", 1, *facts[start], step=0),
-        FileUse("stepped", 1, step=1),
-        FileUse("saved", 1, *facts[last], step=3),
-        FileUse("loaded", 1, *facts[last], step=3),
+        FileUse("loaded", *facts[start], step=0),
+        FileUse("stepped", step=1),
+        FileUse("saved", *facts[last], step=3),
+        FileUse("loaded", *facts[last], step=3),
     ]
     assert log.take_new() == []
 
@@ -85,7 +85,7 @@ def test_a_crash_keeps_the_checkpoint_and_the_launcher_learns_of_each_use(run_ra
 @pytest.mark.slow
 def test_only_a_script_that_has_resumed_may_overwrite_a_protected_file(run_rank, log, tmp_path):
     torch.save(150, tmp_path / "last.pt")
-    log.protect([FileUse("saved", 0, "last.pt")])
+    log.protect([FileUse("saved", "last.pt")])
     assert run_rank("import torch; torch.save(50, 'last.pt')") == 2
     with pytest.raises(RunError, match=NOT_RESUMED):
         place.check_for_stop(tmp_path / "agent", "train.py")
@@ -94,9 +94,9 @@ def test_only_a_script_that_has_resumed_may_overwrite_a_protected_file(run_rank,
 
 
 def test_a_renamed_checkpoint_counts_but_pretrained_weights_do_not():
-    saves = [FileUse("saved", 0, "last.tmp", digest="a")]
-    assert has_resumed([FileUse("loaded", 0, "last.pt", digest="a")], saves)
-    assert not has_resumed([FileUse("loaded", 0, "pretrained.pt", digest="b"), *saves], saves)
+    saves = [FileUse("saved", "last.tmp", digest="a")]
+    assert has_resumed([FileUse("loaded", "last.pt", digest="a")], saves)
+    assert not has_resumed([FileUse("loaded", "pretrained.pt", digest="b"), *saves], saves)
 
 
 def test_the_digest_notices_one_value_in_the_middle_of_a_large_checkpoint(tmp_path):
@@ -112,5 +112,5 @@ def test_a_line_is_taken_only_when_it_is_whole(log, tmp_path):
     with (tmp_path / "agent/checkpoints.jsonl").open("ab", buffering=0) as file:
         file.write(b'["stepped", ')
         assert log.take_new() == []
-        file.write(b"4]\n")
-    assert log.take_new() == [FileUse("stepped", 4)]
+        file.write(b'"", "", 4]\n')
+    assert log.take_new() == [FileUse("stepped", step=4)]

@@ -43,7 +43,7 @@ def run_rank(script, folder):
 def test_a_checkpoint_is_replaced_only_after_it_was_read(name, load, save, log, tmp_path):
     file, content = tmp_path / "out" / name, (2).to_bytes(8, "little") + b"{}"
     file.write_bytes(content)
-    log.protect([FileUse("written", 0, os.path.join("out", name))])
+    log.protect([FileUse("written", os.path.join("out", name))])
     assert run_rank(f"FILE = {str(file)!r}\n{save}", tmp_path) == 2
     assert file.read_bytes() == content
     assert run_rank(f"FILE = {str(file)!r}\n{load}\n{save}", tmp_path) == 0

@@ -103,7 +103,7 @@ def test_an_error_ends_a_job_without_hosts_and_costs_a_spare_otherwise():
 def progress_after(*uses):
     progress = SavedProgress()
     for action, path, step in uses:
-        progress.note(FileUse(action, 0, path, step=step))
+        progress.note(FileUse(action, path, step=step))
     return progress
 
 
@@ -124,10 +124,10 @@ def test_a_script_whose_saves_are_unseen_resumes_unless_that_fails_at_its_start(
     assert progress.may_have_saved
     progress.begin_attempt()
     if trains_before_failing:
-        progress.note(FileUse("stepped", 0, step=1))
+        progress.note(FileUse("stepped", step=1))
     progress.note_failed_resumption()
     assert progress.may_have_saved == trains_before_failing
-    progress.note(FileUse("stepped", 0, step=1))
+    progress.note(FileUse("stepped", step=1))
     assert progress.may_have_saved
 
 
@@ -139,7 +139,7 @@ def test_a_script_that_had_nothing_to_resume_from_begins_anew_once():
 def test_a_checkpoint_is_finished_when_the_training_goes_on():
     progress = progress_after(*START, ("saved", "model.pt", 5), ("saved", "optimizer.pt", 5))
     assert not progress.has_advanced
-    progress.note(FileUse("stepped", 0, step=6))
+    progress.note(FileUse("stepped", step=6))
     assert progress.finished_saves == 1
 
 

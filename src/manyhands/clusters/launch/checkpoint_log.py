@@ -25,10 +25,8 @@ class FileUse(NamedTuple):
     """One entry of the log."""
 
     action: Action
-    rank: int
     path: str = ""
     """without links; relative if the file is below the folder in which the script was started"""
-    size: int = 0
     digest: str = ""
     step: int = 0
     """the number of steps that the process had ended"""

@@ -36,6 +36,6 @@ class CheckpointWatch:
         with self._lock:
             if not self._is_managed and self._log.is_managed:
                 self._is_managed = True
-                self._note(FileUse("managed", 0))
+                self._note(FileUse("managed"))
             for use in self._log.take_new():
                 self._note(use)

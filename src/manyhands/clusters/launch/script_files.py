@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-import torch.distributed as dist
 
 from manyhands.clusters.launch.checkpoint_log import NOT_RESUMED, Action, CheckpointLog, FileUse, digest_of, has_resumed
 from manyhands.clusters.launch.place import Place
@@ -137,11 +136,9 @@ class FileRecorder:
         self._protected.clear()
 
     def _add(self, action: Action, path: str = "") -> None:
-        rank = dist.get_rank() if dist.is_available() and dist.is_initialized() else self._place.rank
-        use = FileUse(action, rank, step=self._steps.count)
         file = os.path.join(self._place.start_folder, path)
         with suppress(OSError):  # the file or the agent is gone
             if os.path.isfile(file):
-                self._log.add(use._replace(path=path, size=os.path.getsize(file), digest=digest_of(file)))
+                self._log.add(FileUse(action, path, digest_of(file), self._steps.count))
             elif not path:
-                self._log.add(use)
+                self._log.add(FileUse(action, step=self._steps.count))

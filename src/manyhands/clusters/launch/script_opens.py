@@ -50,7 +50,7 @@ class OpenRecorder:
         for owner, name in ((os.path, "exists"), (os.path, "isfile"), (Path, "exists"), (Path, "is_file")):
             self._wrap_test(owner, name)
         after_import("safetensors", self._wrap_safetensors)
-        after_import("torch", lambda: self._add(FileUse("imported", self._place.rank)))
+        after_import("torch", lambda: self._add(FileUse("imported")))
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open" and arguments[2] & os.O_TRUNC:
@@ -100,7 +100,7 @@ class OpenRecorder:
         if path in self._protected:
             self._check_resumed()
         if path in self._logged["written"] or self._is_new("written", path):
-            self._add(FileUse("written", self._place.rank, path, step=self.count_steps()))
+            self._add(FileUse("written", path, step=self.count_steps()))
             self.on_write()
 
     def _check_removal(self, file: object) -> None:
@@ -120,13 +120,13 @@ class OpenRecorder:
         if not os.access(os.path.join(self._place.start_folder, path), os.F_OK):
             self._note_search(file)
         elif path in self._protected or self._is_new("loaded", path):
-            self._add(FileUse("loaded", self._place.rank, path, step=self.count_steps()))
+            self._add(FileUse("loaded", path, step=self.count_steps()))
 
     def _note_search(self, file: object, ending: str = "") -> None:
         if self.count_steps() or len(self.sought) >= MOST_PATHS:
             return
         if (path := self._path_of(file)) and self._is_new("sought", path + ending):
-            self._add(FileUse("sought", self._place.rank, path + ending))
+            self._add(FileUse("sought", path + ending))
 
     def _is_new(self, action: Action, path: str) -> bool:
         paths = self._logged[action]
