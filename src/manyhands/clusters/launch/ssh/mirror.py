@@ -50,7 +50,8 @@ class Offer(NamedTuple):
 
 
 def read_listing(fields: dict[str, Any]) -> Listing:
-    return {name: Entry(*entry) for name, entry in fields.items()}
+    """Read entries from their JSON. Raises one of `DAMAGED` if a mode is no number."""
+    return {name: Entry(int(mode), *rest) for name, (mode, *rest) in fields.items()}
 
 
 DAMAGED = (OSError, ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError)
@@ -69,7 +70,7 @@ def _read_history(file: Path) -> _History:
     with suppress(*DAMAGED):
         record = json.loads(file.read_bytes())
         deletions = {name: int(moment) for name, moment in record["deletions"].items()}
-        return _History(list(map(str, record["names"])), deletions, _read_entries(record["fetched"]))
+        return _History(list(map(str, record["names"])), deletions, read_listing(record["fetched"]))
     return _History([], {}, {})
 
 
@@ -77,13 +78,8 @@ def _read_received(file: Path) -> tuple[Listing, float]:
     """Return the entries and the time of a mirror's last update. If that is not known, no deletion is later."""
     with suppress(*DAMAGED):
         record = json.loads(file.read_bytes())
-        return _read_entries(record["entries"]), int(record["time"])
+        return read_listing(record["entries"]), int(record["time"])
     return {}, inf
-
-
-def _read_entries(fields: dict[str, Any]) -> Listing:
-    """Like `read_listing`, for a record that may be damaged."""
-    return {name: entry._replace(mode=int(entry.mode)) for name, entry in read_listing(fields).items()}
 
 
 class Original:
