@@ -21,6 +21,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
 from functools import cache, partial
 from pathlib import Path
@@ -587,7 +588,7 @@ def emulated_gpu(kind: Kind = "cuda", index: int = 0, stand_in: torch.device = M
         patch.setattr(_device.DeviceContext, "__torch_function__", _with_default_device)
         if kind == "cuda":  # the emulation belongs to this thread; Apple's GPU is never used by another one
             patch.setattr(Executor, "submit", Executor._at_once)
-            patch.setattr(wire, "in_thread", lambda work: work())
+            patch.setattr(wire, "in_thread", _in_this_thread)
         patch.setattr(ScriptNode, "_run", _with_the_gpu(ScriptNode._run))
         patch.setattr(checks, "ORDINARY", (Tensor, OnGPU))
         stack.callback(torch.set_num_threads, torch.get_num_threads())
@@ -620,6 +621,16 @@ def old_driver() -> Iterator[None]:
         patch.setattr(torch.cuda, "_raw_device_count_nvml", lambda: 2)
         patch.setattr(torch.cuda, "_cached_device_count", None)
         yield
+
+
+def _in_this_thread(work: Callable[[], Any]) -> "Future[Any]":
+    """Stands for `wire.in_thread`."""
+    outcome: Future[Any] = Future()
+    try:
+        outcome.set_result(work())
+    except BaseException as error:
+        outcome.set_exception(error)
+    return outcome
 
 
 def _with_the_gpu(work: Callable[[Any], None]) -> Callable[[Any], None]:

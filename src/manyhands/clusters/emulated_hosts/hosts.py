@@ -29,6 +29,7 @@ from manyhands.clusters.emulated_hosts.medium import ENTRANCE, Medium
 from manyhands.trainer.cluster import PACKET_SECONDS, check_count, check_rate
 from manyhands.trainer.networks import is_shared, link_rate
 from manyhands.utils.config.units import nanoseconds
+from manyhands.utils.system.threads import in_background
 
 INTERFACE = "eth0"
 QUEUE_SECONDS = 0.05
@@ -348,15 +349,14 @@ def _round_trips(one: socket.socket, other: socket.socket, count: int) -> list[f
             for _ in range(count):
                 other.sendall(other.recv(1))
 
-    thread = threading.Thread(target=answer)
-    thread.start()
+    answering = in_background(answer)
     times = []
     for _ in range(count):
         start = time.perf_counter()
         one.sendall(b"?")
         one.recv(1)
         times.append(time.perf_counter() - start)
-    thread.join()
+    answering.result()
     return times
 
 
@@ -371,8 +371,7 @@ def _stream(sender: socket.socket, receiver: socket.socket, seconds: float, warm
                 sender.sendall(chunk)
             sender.shutdown(socket.SHUT_WR)
 
-    thread = threading.Thread(target=send)
-    thread.start()
+    sending = in_background(send)
     buffer = bytearray(2**20)
     try:
         _take(receiver, buffer, warm_up)
@@ -381,7 +380,7 @@ def _stream(sender: socket.socket, receiver: socket.socket, seconds: float, warm
         stop.set()
         while receiver.recv_into(buffer):
             pass
-        thread.join()
+        sending.result()
     return received / took
 
 

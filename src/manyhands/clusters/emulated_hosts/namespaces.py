@@ -7,11 +7,11 @@ So the network between processes goes when they end, for whatever reason. Nothin
 import contextlib
 import ctypes
 import os
-import threading
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 from manyhands.utils.errors import UserError
+from manyhands.utils.system.threads import in_background
 
 T = TypeVar("T")
 
@@ -67,21 +67,7 @@ def netlink() -> Iterator[Any]:
 
 def _in_thread(act: Callable[[], T]) -> T:
     """Run a function in a new thread, which can be in another namespace than the rest of the process."""
-    results: list[T] = []
-    errors: list[BaseException] = []
-
-    def run() -> None:
-        try:
-            results.append(act())
-        except BaseException as error:
-            errors.append(error)
-
-    thread = threading.Thread(target=run)
-    thread.start()
-    thread.join()
-    if errors:
-        raise errors[0]
-    return results[0]
+    return in_background(act).result()
 
 
 def _call(name: str, *arguments: int) -> None:

@@ -1,7 +1,6 @@
 """An exchange of equally long messages among workers, which neither the processor nor a GPU waits for."""
 
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
 from functools import partial
 from itertools import cycle
 from threading import Event
@@ -47,22 +46,20 @@ class BackgroundSwaps:
             self.release()
             self._is_released = Event()
             waits.append(partial(self._is_released.wait, LONGEST_HOLD))
-        future, is_released = Future[Arrived](), self._is_released
+        is_released = self._is_released
         leave = self._leave_later(parts, waits) if waits else self._leave_now(parts)
 
-        def travel() -> None:
-            try:
-                exchange, start = leave()
-                future.set_result((exchange.result(), start, self._clock()))
-            except BaseException as error:  # whoever asks for the result gets it
-                future.set_exception(error)
+        def travel() -> Arrived:
+            exchange, start = leave()
+            return exchange.result(), start, self._clock()
+
+        future = in_thread(travel)
 
         def result() -> Arrived:
             is_released.set()
             with waiting(group=group):
                 return future.result()
 
-        in_thread(travel)
         return result
 
     def release(self) -> None:
