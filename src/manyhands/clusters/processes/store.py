@@ -7,6 +7,7 @@ import json
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack
 from typing import Any, Self, TypeVar
 
 from torch._C._distributed_c10d import Store
@@ -14,6 +15,7 @@ from torch._C._distributed_c10d import Store
 from manyhands.nodes.message import NOTHING
 from manyhands.trainer.callback import Callback, RunProgress
 from manyhands.utils.config.json_files import Json
+from manyhands.utils.system.threads import alongside
 
 T = TypeVar("T")
 
@@ -87,28 +89,24 @@ class ProgressWriter(Callback):
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._over = threading.Event()
-        self._thread: threading.Thread | None = None
+        self._writing = ExitStack()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._over.set()
-        if self._thread:
-            self._thread.join()
+        self._writing.close()
 
     def on_train_begin(self, record: Json, progress: Callable[[], RunProgress]) -> None:
         """Write the progress to the store regularly, in another thread."""
 
-        def write() -> None:
+        def write(is_over: threading.Event) -> None:
             while True:
                 self._store.set(PROGRESS, json.dumps(progress()))
-                if self._over.wait(PERIOD):
+                if is_over.wait(PERIOD):
                     return
 
-        self._thread = threading.Thread(target=write, daemon=True)
-        self._thread.start()
+        self._writing.enter_context(alongside(write))
 
 
 def read_progress(store: Store) -> RunProgress:

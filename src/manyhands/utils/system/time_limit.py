@@ -6,6 +6,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
+
+from manyhands.utils.system.threads import alongside
 
 _TICK, _IDLE = 0.5, 0.002
 """the seconds between two looks at the clock, and the processor time below which the process has only waited"""
@@ -27,9 +30,9 @@ def limited_to(seconds: float | None) -> Iterator[None]:
     if seconds is None:
         yield
         return
-    thread, has_ended = threading.get_ident(), threading.Event()
+    thread = threading.get_ident()
 
-    def watch(left: float, wake: Callable[[], None]) -> None:
+    def watch(left: float, wake: Callable[[], None], has_ended: threading.Event) -> None:
         while left > 0:
             before = time.process_time()
             if has_ended.wait(_TICK):
@@ -39,14 +42,8 @@ def limited_to(seconds: float | None) -> Iterator[None]:
         ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(TimeLimitError))
         wake()
 
-    with _waking(thread) as wake:
-        watcher = threading.Thread(target=watch, args=(seconds, wake), daemon=True)
-        watcher.start()
-        try:
-            yield
-        finally:
-            has_ended.set()
-            watcher.join()
+    with _waking(thread) as wake, alongside(partial(watch, seconds, wake)):
+        yield
 
 
 @contextmanager
