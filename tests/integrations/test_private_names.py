@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 
 from manyhands import UserError
 from manyhands.integrations import private_names as private
-from manyhands.integrations.library_run import overriding
+from manyhands.utils.attributes import overriding
 
 NAMES = {key: value for key, value in vars(private).items() if isinstance(value, private.PrivateName)}
 

@@ -14,7 +14,6 @@ from manyhands.integrations.library_run import (
     GIVE_LOADERS,
     LibraryRun,
     check_processes,
-    overriding,
     read_strategy,
     refuse,
 )
@@ -27,6 +26,7 @@ from manyhands.own_loop.job import MismatchedCalls
 from manyhands.own_loop.run import DistributedRun
 from manyhands.own_loop.startup import RunOptions
 from manyhands.strategies import Strategy
+from manyhands.utils.attributes import overriding
 from manyhands.utils.errors import UserError
 
 __all__ = ["Accelerator"]

@@ -71,19 +71,6 @@ def agree_on_grid(job: ScriptJob, options: RunOptions, *, shard: bool) -> RankGr
     return grid_checks.read_grid(job, options.ranks_per_worker)
 
 
-@contextmanager
-def overriding(target: object, **values: object) -> Iterator[None]:
-    """Give an object of a library other attributes in this block."""
-    before = {name: vars(target)[name] for name in values if name in vars(target)}
-    vars(target).update(values)
-    try:
-        yield
-    finally:
-        for name in values:
-            del vars(target)[name]
-        vars(target).update(before)
-
-
 class LibraryRun:
     """A run in which the library calls the model itself, and says where its passes are.
 

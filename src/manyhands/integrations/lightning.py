@@ -2,7 +2,7 @@
 
 import threading
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack
 from math import ceil, inf
 from pathlib import Path
 from typing import Any, Literal
@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DistributedSampler
 
 from manyhands import strategies
-from manyhands.integrations.library_run import GIVE_LOADERS, LibraryRun, overriding, read_strategy, refuse
+from manyhands.integrations.library_run import GIVE_LOADERS, LibraryRun, read_strategy, refuse
 from manyhands.integrations.lightning_files import STATES, LightningFiles
 from manyhands.integrations.private_names import (
     BROADCAST_SIGTERM,
@@ -31,6 +31,7 @@ from manyhands.own_loop.checkpoints.origins import describe_optimizer
 from manyhands.own_loop.grace import EXIT_STATUS
 from manyhands.own_loop.hints import Hints
 from manyhands.own_loop.startup import RunOptions
+from manyhands.utils.attributes import overriding
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import signals
 
@@ -229,13 +230,8 @@ class Strategy(DDPStrategy):  # type: ignore[misc]
             self._run.before_forward()
         return super().training_step(*arguments, **named)
 
-    @contextmanager
-    def block_backward_sync(self) -> Iterator[None]:
-        self._accumulates = True
-        try:
-            yield
-        finally:
-            self._accumulates = False
+    def block_backward_sync(self) -> AbstractContextManager[None]:
+        return overriding(self, _accumulates=True)
 
     def backward(self, closure_loss: Tensor, *arguments: Any, **named: Any) -> Any:
         """In the place of `DDPStrategy.backward`, with the exchange before ``on_after_backward``."""

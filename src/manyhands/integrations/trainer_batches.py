@@ -12,12 +12,12 @@ from torch.utils.data import BatchSampler
 
 from manyhands.clusters.processes.notices import notify
 from manyhands.integrations.batch_shares import BatchShares, ShareSampler
-from manyhands.integrations.library_run import overriding
 from manyhands.integrations.trl_metrics import is_of_trl
 from manyhands.own_loop.checkpoints.disks import Disks
 from manyhands.own_loop.grid import RankGrid
 from manyhands.own_loop.grid_checks import read_mean_factor
 from manyhands.own_loop.startup import RunOptions
+from manyhands.utils.attributes import overriding
 from manyhands.utils.errors import UserError
 
 GATHERS = ("gather", "reduce", "pad_across_processes")

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from manyhands.clusters.processes.notices import notify
 from manyhands.integrations.checkpoints import introduce, open_store
-from manyhands.integrations.library_run import agree_on_grid, check_processes, overriding, read_strategy, refuse
+from manyhands.integrations.library_run import agree_on_grid, check_processes, read_strategy, refuse
 from manyhands.integrations.private_names import (
     MAKE_SAMPLER,
     MOVE_MODEL,
@@ -30,6 +30,7 @@ from manyhands.own_loop.hints import Hints
 from manyhands.own_loop.startup import RunOptions
 from manyhands.own_loop.steps.shards import fsdp_layers
 from manyhands.strategies import Strategy
+from manyhands.utils.attributes import overriding
 
 __all__ = ["Trainer", "TrainerMixin"]
 

@@ -10,8 +10,8 @@ from torch import Tensor
 
 from manyhands.clusters.processes.notices import notify
 from manyhands.integrations.deferred import DeferredGathers, known
-from manyhands.integrations.library_run import overriding
 from manyhands.integrations.private_names import INNER_LOSS, METRICS, TOKEN_COUNT
+from manyhands.utils.attributes import overriding
 
 KNOWN_LOSSES = {
     "SFTTrainer.compute_loss": (METRICS, TOKEN_COUNT),

@@ -7,11 +7,11 @@ holds for them, too. Any other program would start its training again, or has no
 import ast
 import sys
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from pathlib import Path
 from traceback import walk_stack
 
+from manyhands.utils.attributes import overriding
 from manyhands.utils.config import syntax
 
 _GUARDS = ("__name__ == '__main__'", "'__main__' == __name__")
@@ -40,14 +40,6 @@ def imported_names() -> frozenset[str] | None:
     return frozenset(node.name for node in definitions if node.lineno not in skipped)
 
 
-@contextmanager
-def hidden() -> Iterator[None]:
+def hidden() -> AbstractContextManager[None]:
     """Processes that start in this block do not import the program."""
-    names = vars(sys.modules["__main__"])
-    before: dict[str, object] = {name: names[name] for name in ("__file__", "__spec__") if name in names}
-    names.update(__file__=None, __spec__=None)
-    try:
-        yield
-    finally:
-        del names["__file__"], names["__spec__"]
-        names.update(before)
+    return overriding(sys.modules["__main__"], __file__=None, __spec__=None)

@@ -12,6 +12,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from manyhands.own_loop.balance.epoch import LOCK, Epoch, Source
 from manyhands.own_loop.balance.script_line import script_line
+from manyhands.utils.attributes import overriding
 
 
 class LoaderCallbacks:
@@ -72,11 +73,8 @@ class Loaders:
             source.epoch = epoch = Epoch(source, script_line()) if has_gradients else None
             if epoch:
                 self.callbacks.before_epoch(epoch)
-        vars(loader)["batch_sampler"] = source
-        try:
+        with overriding(loader, batch_sampler=source):
             iterator = usual(loader)
-        finally:
-            vars(loader)["batch_sampler"] = batches
         return _Deliveries(iterator, epoch, self, partial(_load, loader, usual)) if epoch else iterator
 
     def note_request(self, epoch: Epoch) -> None:

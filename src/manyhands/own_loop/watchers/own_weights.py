@@ -1,7 +1,7 @@
 """Notices that a script evaluates or saves one worker's weights, as scripts for DDP do at any step."""
 
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
 
 import torch
 from torch import nn
@@ -12,6 +12,7 @@ from manyhands.own_loop.watchers.watcher import RunWarnings, StepView, StepWatch
 from manyhands.strategies.local_sgd import Periodic
 from manyhands.strategies.subclasses import is_symmetric
 from manyhands.trainer.traits import traits_of
+from manyhands.utils.attributes import overriding
 
 
 class OwnWeightsWatcher(StepWatcher):
@@ -73,14 +74,9 @@ class OwnWeightsWatcher(StepWatcher):
             return False
         return not self._seems_loaded()
 
-    @contextmanager
-    def ignoring(self) -> Iterator[None]:
+    def ignoring(self) -> AbstractContextManager[None]:
         """In this block, the model has the workers' mean, or the run itself reads it."""
-        was_watching, self._is_watching = self._is_watching, False
-        try:
-            yield
-        finally:
-            self._is_watching = was_watching
+        return overriding(self, _is_watching=False)
 
     def note_checkpoint(self) -> None:
         """Note that the script saves or has loaded the states of all workers, perhaps with that of its model."""

@@ -18,6 +18,7 @@ from multiprocessing import active_children, forkserver, get_start_method
 from multiprocessing.process import BaseProcess
 from typing import Any
 
+from manyhands.utils.attributes import overriding
 from manyhands.utils.system import output, signals
 from manyhands.utils.system.processes import end_with_parent
 
@@ -63,12 +64,11 @@ def _start(process: BaseProcess) -> None:
         return
     if method != "fork":
         signals.start_resource_tracker()
-    with signals.blocked(signals.shutdown_signals()) as newly_blocked:
-        vars(process)["run"] = partial(_run, process, newly_blocked)
-        try:
-            _usual_start(process)
-        finally:
-            del vars(process)["run"]
+    with (
+        signals.blocked(signals.shutdown_signals()) as newly_blocked,
+        overriding(process, run=partial(_run, process, newly_blocked)),
+    ):
+        _usual_start(process)
     if is_worker:
         handle = vars(process)["_popen"]  # multiprocessing also calls its method when the script ends
         handle.terminate = partial(_terminate, weakref.proxy(handle))
