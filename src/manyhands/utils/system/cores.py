@@ -7,7 +7,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cache
 from math import ceil, floor, inf
@@ -52,26 +52,35 @@ def machine_cores() -> int:
     return _before_confinement or available_cores()
 
 
+def control_groups(listed: str, controller: str, mounted: Path) -> Iterator[tuple[Path, int]]:
+    """Yield the folder and the version of each control group whose limits for a ``controller`` apply to a process.
+
+    ``listed``: its groups, as in ``/proc/self/cgroup``. All groups above them have limits, too.
+    """
+    for line in listed.splitlines():
+        _, controllers, path = line.split(":", 2)
+        if controllers and controller not in controllers.split(","):
+            continue
+        root, version = (mounted / controller, 1) if controllers else (mounted, 2)
+        own = Path(path.lstrip("/"))
+        for group in (own, *own.parents):
+            yield root / group, version
+
+
 def quota(groups: str, mounted: Path = Path("/sys/fs/cgroup")) -> float:
     """The processor time per second that Linux gives to control groups, in cores; infinite without a limit.
 
-    ``groups``: as in ``/proc/self/cgroup``. All groups above them have limits, too.
+    ``groups``: as in ``/proc/self/cgroup``.
     """
     least = inf
-    for line in groups.splitlines():
-        _, controllers, path = line.split(":", 2)
-        if controllers and "cpu" not in controllers.split(","):
-            continue
-        own = Path(path.lstrip("/"))
-        for group in (own, *own.parents):
-            with suppress(OSError, ValueError):
-                if controllers:  # the first version of control groups
-                    folder = mounted / "cpu" / group
-                    allowed, period = ((folder / f"cpu.cfs_{name}_us").read_bytes() for name in ("quota", "period"))
-                else:
-                    allowed, period = (mounted / group / "cpu.max").read_bytes().split()
-                if float(allowed) > 0:
-                    least = min(least, float(allowed) / float(period))
+    for folder, version in control_groups(groups, "cpu", mounted):
+        with suppress(OSError, ValueError):
+            if version == 1:
+                allowed, period = ((folder / f"cpu.cfs_{name}_us").read_bytes() for name in ("quota", "period"))
+            else:
+                allowed, period = (folder / "cpu.max").read_bytes().split()
+            if float(allowed) > 0:
+                least = min(least, float(allowed) / float(period))
     return least
 
 

@@ -121,13 +121,9 @@ def faster_device(seconds: Callable[[torch.device], float], at_once: int, nodes:
     """
     if not torch.cuda.is_available():
         return CPU, f"auto: {_no_cuda()}"
-    gpu, threads = torch.device("cuda"), torch.get_num_threads()
-    if at_once > 1:
-        torch.set_num_threads(1)
-    try:
+    gpu = torch.device("cuda")
+    with torch_threads(1 if at_once > 1 else torch.get_num_threads()):
         on_cpu = seconds(CPU) / at_once
-    finally:
-        torch.set_num_threads(threads)
     try:
         sharing = ceil(nodes / gpu_count())
         on_gpu = seconds(gpu) * sharing

@@ -12,6 +12,7 @@ from math import inf
 from pathlib import Path
 
 from manyhands.utils.errors import UserError
+from manyhands.utils.system.cores import control_groups
 
 _HUGE_PAGE = 2**21
 _DONT_NEED, _USE_HUGE_PAGES, _COLLAPSE = 4, 14, 25
@@ -71,15 +72,10 @@ def job_memory(listed: Path = Path("/proc/self/cgroup"), mounted: Path = Path("/
     """The bytes to which Linux limits the container or job of this process; infinite without a limit."""
     least = inf
     with suppress(OSError):
-        for line in listed.read_text("utf-8").splitlines():
-            _, controllers, path = line.split(":", 2)
-            if controllers and "memory" not in controllers.split(","):
-                continue
-            root, name = (mounted / "memory", "memory.limit_in_bytes") if controllers else (mounted, "memory.max")
-            own = Path(path.lstrip("/"))
-            for group in (own, *own.parents):
-                with suppress(OSError, ValueError):  # "max" is no limit
-                    least = min(least, float((root / group / name).read_bytes()))
+        for folder, version in control_groups(listed.read_text("utf-8"), "memory", mounted):
+            file = folder / ("memory.limit_in_bytes" if version == 1 else "memory.max")
+            with suppress(OSError, ValueError):  # "max" is no limit
+                least = min(least, float(file.read_bytes()))
     return least
 
 
@@ -118,10 +114,14 @@ def freeing_at_once() -> Iterator[None]:
         _keep(*before)
 
 
+def _has_glibc() -> bool:
+    return sys.platform == "linux" and platform.libc_ver()[0] == "glibc"
+
+
 def _keep(block: int, top: int) -> None:
     global _kept
     _kept = block, top
-    if sys.platform == "linux" and platform.libc_ver()[0] == "glibc":
+    if _has_glibc():
         libc, trim_threshold, mmap_threshold = ctypes.CDLL(None), -1, -3
         libc.mallopt(trim_threshold, top)
         libc.mallopt(mmap_threshold, block)
@@ -132,7 +132,7 @@ def keep_heaps_of_threads() -> None:
 
     glibc gives them heaps of 64 MiB, and returns each heap that is empty.
     """
-    if sys.platform == "linux" and platform.libc_ver()[0] == "glibc":
+    if _has_glibc():
         top_pad = -2
         ctypes.CDLL(None).mallopt(top_pad, 2**26)
 
@@ -198,5 +198,5 @@ def _memcmp() -> Callable[[int, int, int], int]:
 
 def return_freed_memory() -> None:
     """Give the system what the C library has kept so far, such as the models of a trial."""
-    if sys.platform == "linux" and platform.libc_ver()[0] == "glibc":
+    if _has_glibc():
         ctypes.CDLL(None).malloc_trim(0)

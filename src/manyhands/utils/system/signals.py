@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any
 
 PERIOD = 0.1
@@ -195,15 +195,20 @@ def hangup_as_termination() -> Iterator[None]:
             signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
-@contextmanager
-def termination_ignored() -> Iterator[None]:
+def termination_ignored() -> AbstractContextManager[None]:
     """For a program that is ending already, as after Ctrl-C or a failure."""
-    before = {number: signal.signal(number, lambda *_: None) for number in shutdown_signals()}
+    return _handling(shutdown_signals(), lambda *_: None)
+
+
+@contextmanager
+def _handling(numbers: Collection[int], handler: Callable[[int, object], None]) -> Iterator[None]:
+    """Give these signals another handler in this block."""
+    before = {number: signal.signal(number, handler) for number in numbers}
     try:
         yield
     finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
+        for number, usual in before.items():
+            signal.signal(number, usual)
 
 
 def ignore_interrupts() -> None:
@@ -273,12 +278,10 @@ def _handled_afterwards(numbers: Collection[int]) -> Iterator[None]:
         return
     heard: list[int] = []
     handled = [number for number in numbers if callable(signal.getsignal(number))]
-    handlers = {number: signal.signal(number, lambda number, _: heard.append(number)) for number in handled}
     try:
-        yield
+        with _handling(handled, lambda number, _: heard.append(number)):
+            yield
     finally:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
         for number in heard:
             signal.raise_signal(number)
 
