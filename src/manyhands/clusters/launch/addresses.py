@@ -98,9 +98,8 @@ def interface_of(address: str) -> str:
     """Raises UserError unless the address belongs to this machine."""
     if ip_address(address).is_loopback:
         return network.loopback_interface()
-    for name in network.interface_names():
-        if address in network.addresses_of(name):
-            return name
+    if name := network.interface_with(address):
+        return name
     choices = ", ".join(dict.fromkeys([*usable_addresses(), network.LOOPBACK]))
     raise UserError(f"--address {address} is not an address of this machine: choose from {choices}")
 

@@ -172,7 +172,7 @@ def _listen_at_master(master: str, port: int) -> int | None:
     None for a name or a forwarded address, because the others may then arrive at any address of this host.
     """
     address = network.LOOPBACK if master == "localhost" else master
-    if any(address in network.addresses_of(name) for name in network.interface_names()):
+    if address in network.own_addresses():
         return network.listen(port, address).detach()
     notify(
         f"rank 0's store listens at all addresses of this host, without authentication, because MASTER_ADDR is "
@@ -297,8 +297,7 @@ def _is_loopback(address: str) -> bool:
 def _interface_to(address: str) -> str:
     """The network interface through which this host would reach an IP address; empty if there is none."""
     with suppress(OSError):
-        own = network.address_towards(address)
-        return next((name for name in network.interface_names() if own in network.addresses_of(name)), "")
+        return network.interface_with(network.address_towards(address))
     return ""
 
 

@@ -50,6 +50,11 @@ def own_addresses() -> set[str]:
     return {address for name in interface_names() for address in addresses_of(name)}
 
 
+def interface_with(address: str) -> str:
+    """The name of the interface that has this IP address; empty if there is none."""
+    return next((name for name in interface_names() if address in addresses_of(name)), "")
+
+
 def first_address(interface: str) -> str:
     """The address at which Gloo and NCCL listen if they are given this interface; empty if it has none."""
     return next(iter(addresses_of(interface)), "")
