@@ -36,16 +36,9 @@ class MeanOfWrapper(GradientMean):
     def finish(self) -> None:
         """Count the time since the last gradient as exposed communication."""
         super().finish()
-        node, timer, ready = self._node, self._node.timer, self._last_gradient
-        if not ready or len(node.workers) == 1:
-            return
-
-        def book(now: Timestamp) -> None:
-            start, timer.booked = timer.booked, ready.before(now)
-            node.account.book("compute", start, timer.booked, "gradient")
-
-        timer.later(book)
-        timer.lap("exposed", "gradient")
+        if self._last_gradient and len(self._node.workers) > 1:
+            self._node.timer.lap_until(self._last_gradient, "compute", "gradient")
+            self._node.timer.lap("exposed", "gradient")
 
 
 class LoadsWithoutProbes(LoadWatcher):

@@ -8,7 +8,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from manyhands.clusters.processes.wire import add_up
-from manyhands.own_loop.checks import looks_scaled
+from manyhands.own_loop.checks import looks_scaled, parameters_of
 from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.steps.weights import values_of
 from manyhands.own_loop.torch_private import has_scaled, norms
@@ -43,8 +43,8 @@ class Overflows:
 
     def is_finite(self) -> bool:
         """Whether this worker's gradient is finite."""
-        groups, is_sharded = self._optimizer.param_groups, self._weights.is_sharded
-        gradients = [parameter.grad for group in groups for parameter in group["params"] if parameter.grad is not None]
+        is_sharded = self._weights.is_sharded
+        gradients = [parameter.grad for parameter in parameters_of(self._optimizer) if parameter.grad is not None]
         if not gradients:
             return True
         gradients = [values_of(one) if is_sharded or one.is_sparse else one.detach() for one in gradients]
