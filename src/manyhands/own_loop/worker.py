@@ -57,7 +57,6 @@ class Worker:
     chooser_class = StrategyChooser
     gradient_mean_class = GradientMean
     load_watcher_class = LoadWatcher
-    replica_watcher_class = ReplicaWatcher
 
     def __init__(
         self,
@@ -105,10 +104,10 @@ class Worker:
         self.scaler = overflows.scaler
         self._loads = self.load_watcher_class(node, optimizer, job.gather_if_all_come, warn, self.hooks)
         self.own_weights_watcher = OwnWeightsWatcher(node, self._loads.seems_loaded, warn, self.hooks)
-        self._replicas = self.replica_watcher_class(job, node, optimizer, warn, self.hooks, may_skip=bool(self.scaler))
+        self.replica_watcher = ReplicaWatcher(job, node, optimizer, warn, self.hooks, may_skip=bool(self.scaler))
         watchers: list[StepWatcher] = [
             self.own_weights_watcher,
-            self._replicas,
+            self.replica_watcher,
             *self._watchers_of_wrappers(),
             ScriptWatcher(job, node, overflows, warn),
             OptimizerCopyWatcher(node, optimizer, warn),
@@ -146,7 +145,7 @@ class Worker:
 
     def add_chooser(self, shares: Sequence[float]) -> None:
         """Let the first steps choose the strategy. See `StrategyChooser`."""
-        self._replicas.compares_weights = True  # it may choose one under which the guard does not look
+        self.replica_watcher.compares_weights = True  # it may choose one under which the guard does not look
         with self.calling(), self.job.off_the_clock():
             self.chooser = self.chooser_class(
                 self.job,

@@ -51,8 +51,8 @@ class AutoTraining(StreamingTraining):
     def after_optimizer(self, optimizer: Optimizer) -> None:
         if optimizer in self._optimizers:
             self._sample_of_pass = None
-        if self._update_start and optimizer in self._optimizers:
-            self.chooser.note_update(self._update_start)
+            if self._update_start:
+                self.chooser.note_update(self._update_start)
             self._update_start = None
         super().after_optimizer(optimizer)
 

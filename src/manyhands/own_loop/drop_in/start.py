@@ -150,6 +150,7 @@ def start_training(
         allows_nccl=dist.get_backend(group) != "gloo",
     )
     worker, logger = start_run(model, NoOptimizer(), options)
+    worker.replica_watcher.compares_weights = False  # the snapshots' check does that
     grid, gradient_bytes = worker.node.grid, sum(parameter.nbytes for parameter in trainable(model))
     training: DropInTraining
     if isinstance(strategy, AutoStrategy) and grid.workers > 1:

@@ -6,7 +6,6 @@ from manyhands.clusters.processes.account import Timestamp
 from manyhands.own_loop.drop_in.choosing import DropInChooser
 from manyhands.own_loop.steps.ddp import GradientMean
 from manyhands.own_loop.steps.node import ScriptNode
-from manyhands.own_loop.watchers.mistakes import ReplicaWatcher
 from manyhands.own_loop.watchers.probes import LoadWatcher
 from manyhands.own_loop.watchers.watcher import StepWatcher
 from manyhands.own_loop.worker import Worker
@@ -46,18 +45,12 @@ class LoadsWithoutProbes(LoadWatcher):
         """A `WeightPair` finds all that the script does to the weights."""
 
 
-class SamplesWatcher(ReplicaWatcher):
-    def after_change(self, *, is_exchange: bool) -> None:
-        """A `SnapshotCheck` looks at the first weights."""
-
-
 class DropInWorker(Worker):
     """Its script has a DDP on purpose, and does not name its optimizers."""
 
     chooser_class = DropInChooser
     gradient_mean_class = MeanOfWrapper
     load_watcher_class = LoadsWithoutProbes
-    replica_watcher_class = SamplesWatcher
 
     def _watchers_of_wrappers(self) -> list[StepWatcher]:
         return []

@@ -66,9 +66,11 @@ class ReplicaWatcher(StepWatcher):
             self._norms[id(parameter)] = values_of(parameter.grad).norm()
 
     def after_change(self, *, is_exchange: bool) -> None:
-        if not (self.is_done or is_exchange or self._node.done):
+        if self.is_done or is_exchange or self._node.done:
+            return
+        self._earlier_steps = _steps_taken(self._optimizer)
+        if self.compares_weights:
             self._first_weights, _ = self._node.shared.checksums()
-            self._earlier_steps = _steps_taken(self._optimizer)
 
     def after_step(self, step: StepView) -> None:
         node, grid = self._node, self._node.grid
