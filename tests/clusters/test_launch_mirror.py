@@ -12,8 +12,8 @@ from types import SimpleNamespace
 import pytest
 
 from manyhands.clusters.launch.project import Project
-from manyhands.clusters.launch.ssh.channel import Message
-from manyhands.clusters.launch.ssh.mirror import Mirror, Offer, Original
+from manyhands.clusters.launch.ssh.channel import KeeperMessage
+from manyhands.clusters.launch.ssh.mirror import Mirror, Original, ProjectOffer
 from manyhands.clusters.launch.ssh.results import ResultReceiver
 from manyhands.clusters.launch.ssh.transfer import send_files
 from manyhands.utils.errors import UserError
@@ -47,7 +47,7 @@ def deliver(root, entries, receiver, *, until=None):
     def send(kind, content=None, payload=b""):
         if kind == until:
             raise EOFError
-        receiver.take(Message(kind, json.loads(json.dumps(content)), payload))
+        receiver.take(KeeperMessage(kind, json.loads(json.dumps(content)), payload))
         return True
 
     send_files(SimpleNamespace(send=send), root, entries, lambda _: None)
@@ -56,7 +56,7 @@ def deliver(root, entries, receiver, *, until=None):
 def update(script="train.py", *, excluded=(), checkpoints=(), until=None):
     """Return the mirror, and the names of what was sent."""
     original = Original(script, excluded)
-    mirror, offer = Mirror(original.name), Offer.read(json.loads(json.dumps(original.offer(checkpoints)[0])))
+    mirror, offer = Mirror(original.name), ProjectOffer.read(json.loads(json.dumps(original.offer(checkpoints)[0])))
     receiver, wanted = mirror.claim(secrets.token_hex()), mirror.wanted(offer)
     try:
         deliver(original.root, {name: offer.entries[name] for name in wanted}, receiver, until=until)
@@ -145,7 +145,7 @@ def test_a_second_job_does_not_break_the_update_of_the_first(project):
 def fetch(mirror, script="train.py"):
     """Return the files at home. A name that was set aside ends with a plus."""
     original = Original(script, [])
-    offer = Offer.read(json.loads(json.dumps(original.offer([])[0])))
+    offer = ProjectOffer.read(json.loads(json.dumps(original.offer([])[0])))
     with closing(ResultReceiver(original, offer)) as receiver:
         results, receiver.bases = mirror.results(offer, [])
         deliver(mirror.root, results, receiver)

@@ -6,7 +6,7 @@ from manyhands.clusters.launch.checkpoint_log import FileUse
 from manyhands.clusters.launch.progress import SavedProgress
 from manyhands.clusters.launch.same_start import RankStart, counters_in, difference, holds_training
 from manyhands.clusters.launch.ssh.host_list import SshHost
-from manyhands.clusters.launch.ssh.restarts import MOST_FAILURES, STABLE, Decision, Ending, RestartRule
+from manyhands.clusters.launch.ssh.restarts import MOST_FAILURES, STABLE, AttemptEnding, Decision, RestartRule
 from manyhands.clusters.launch.ssh.seats import Seats
 from manyhands.clusters.launch.supervision import Cause
 
@@ -76,14 +76,14 @@ def tries(ending, *, retries_errors=True, can_spare_host=False):
 @pytest.mark.parametrize(
     ("ending", "count"),
     [
-        (Ending(Cause.FAILED, seconds=9), 3),
-        (Ending(Cause.FAILED, seconds=9, has_saved=True), 3),
-        (Ending(Cause.FAILED, seconds=2 * STABLE), MOST_FAILURES),
-        (Ending(Cause.KILLED, seconds=9), 5),
-        (Ending(Cause.KILLED, seconds=9, has_saved=True), MOST_FAILURES),
-        (Ending(Cause.LOST, seconds=9), MOST_FAILURES + 1),
-        (Ending(Cause.REFUSED), 1),
-        (Ending(Cause.STOPPED, seconds=9), 1),
+        (AttemptEnding(Cause.FAILED, seconds=9), 3),
+        (AttemptEnding(Cause.FAILED, seconds=9, has_saved=True), 3),
+        (AttemptEnding(Cause.FAILED, seconds=2 * STABLE), MOST_FAILURES),
+        (AttemptEnding(Cause.KILLED, seconds=9), 5),
+        (AttemptEnding(Cause.KILLED, seconds=9, has_saved=True), MOST_FAILURES),
+        (AttemptEnding(Cause.LOST, seconds=9), MOST_FAILURES + 1),
+        (AttemptEnding(Cause.REFUSED), 1),
+        (AttemptEnding(Cause.STOPPED, seconds=9), 1),
     ],
 )
 def test_no_failure_is_repeated_for_ever(ending, count):
@@ -91,11 +91,11 @@ def test_no_failure_is_repeated_for_ever(ending, count):
 
 
 def test_a_job_that_advances_outlives_any_number_of_losses():
-    assert tries(Ending(Cause.LOST, seconds=9, has_saved=True), retries_errors=False) is None
+    assert tries(AttemptEnding(Cause.LOST, seconds=9, has_saved=True), retries_errors=False) is None
 
 
 def test_an_error_ends_a_job_without_hosts_and_costs_a_spare_otherwise():
-    ending = Ending(Cause.FAILED, host=HOSTS["b"], seconds=9)
+    ending = AttemptEnding(Cause.FAILED, host=HOSTS["b"], seconds=9)
     assert tries(ending, retries_errors=False) == (1, Decision.END)
     assert tries(ending, can_spare_host=True) == (3, Decision.RESTART_WITHOUT_HOST)
 
@@ -132,7 +132,7 @@ def test_a_script_whose_saves_are_unseen_resumes_unless_that_fails_at_its_start(
 
 
 def test_a_script_that_had_nothing_to_resume_from_begins_anew_once():
-    ending = Ending(Cause.FAILED, seconds=9, found_no_checkpoint=True)
+    ending = AttemptEnding(Cause.FAILED, seconds=9, found_no_checkpoint=True)
     assert tries(ending, retries_errors=False) == (2, Decision.END)
 
 

@@ -8,7 +8,7 @@ import pytest
 from manyhands.cli.script_command import shares_of_ranks
 from manyhands.clusters.launch.descriptions import HostDescription, describe_hosts
 from manyhands.clusters.launch.ssh import variables
-from manyhands.clusters.launch.ssh.channel import MARK, Channel
+from manyhands.clusters.launch.ssh.channel import MARK, KeeperChannel
 from manyhands.clusters.launch.ssh.host_list import read_hosts
 from manyhands.clusters.launch.ssh.tunnel import TunnelEnd
 from manyhands.utils.errors import UserError
@@ -81,7 +81,7 @@ def test_a_host_skips_the_name_of_an_interface_that_it_lacks(monkeypatch, tmp_pa
 @pytest.fixture
 def channels():
     (incoming, outgoing), (other_incoming, other_outgoing) = os.pipe(), os.pipe()
-    yield Channel(incoming, other_outgoing), Channel(other_incoming, outgoing), outgoing
+    yield KeeperChannel(incoming, other_outgoing), KeeperChannel(other_incoming, outgoing), outgoing
     for pipe in (incoming, outgoing, other_incoming, other_outgoing):
         os.close(pipe)
 

@@ -76,7 +76,7 @@ Listing = dict[str, Entry]
 """by their paths below a root. A folder comes before its content."""
 
 
-class Survey(NamedTuple):
+class ProjectSurvey(NamedTuple):
     entries: Listing
     left_out: list[str]
     """environments, and what the user has excluded"""
@@ -107,9 +107,9 @@ class Project:
     def name_of(self, path: Path) -> str:
         return path.relative_to(self.root).as_posix()
 
-    def survey(self) -> Survey:
+    def survey(self) -> ProjectSurvey:
         """List all that a copy must have."""
-        survey = Survey({}, [], [])
+        survey = ProjectSurvey({}, [], [])
         for folder in self.folders:
             way = [path for path in [*reversed(folder.parents), folder] if self.root in path.parents]
             survey.entries.update({self.name_of(path): Entry(stat.S_IFDIR) for path in way})
@@ -122,12 +122,12 @@ class Project:
 
     def checksums(self) -> dict[str, int]:
         """Return one for each file of code or settings, by its path from the current folder. Data is not searched."""
-        entries = islice(self._walk(Survey({}, [], []), skips_data=True), MOST_SEARCHED)
+        entries = islice(self._walk(ProjectSurvey({}, [], []), skips_data=True), MOST_SEARCHED)
         kinds = (*CODE, *SETTINGS, *SETTINGS_OR_OUTPUT)
         files = (path for path, _ in entries if path.name.endswith(kinds) and not LOG.fullmatch(path.name))
         return checksums_of(map(_from_current_folder, islice(files, MOST_COMPARED)))
 
-    def _walk(self, survey: Survey, *, skips_data: bool = False) -> Iterator[tuple[Path, Entry]]:
+    def _walk(self, survey: ProjectSurvey, *, skips_data: bool = False) -> Iterator[tuple[Path, Entry]]:
         """Yield the outer entries first, and note in the ``survey`` what is left out."""
         folders = deque(self.folders)
         while folders:

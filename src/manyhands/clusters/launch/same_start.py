@@ -38,7 +38,7 @@ class RankStart(NamedTuple):
     """the learning rate of the first step; 0 if the optimizer has none"""
 
 
-class Difference(NamedTuple):
+class StartDifference(NamedTuple):
     description: str
     is_certain: bool
 
@@ -57,31 +57,31 @@ def counters_in(content: object) -> dict[str, int]:
     return {str(key): value for key, value in content.items() if type(value) is int and COUNTER.search(str(key))}
 
 
-def difference(first: RankStart, other: RankStart) -> Difference | None:
+def difference(first: RankStart, other: RankStart) -> StartDifference | None:
     """Say how two ranks have begun differently, if anything shows that."""
     if first.optimizer_steps == other.optimizer_steps > 1:  # whatever each has loaded, both continue the same training
         return None
     of_files = [*_differences_of_files(first, other), *_differences_of_files(other, first)]
     of_optimizers = _difference_of_optimizers(first, other)
     if of_files and of_optimizers:
-        return Difference(f"{of_files[0].description}; {of_optimizers}", is_certain=True)
+        return StartDifference(f"{of_files[0].description}; {of_optimizers}", is_certain=True)
     if of_files:
         return max(of_files, key=lambda found: found.is_certain)
     if min(first.optimizer_steps, other.optimizer_steps) == 1 < max(first.optimizer_steps, other.optimizer_steps):
-        return Difference(of_optimizers, is_certain=False)
+        return StartDifference(of_optimizers, is_certain=False)
     return None
 
 
-def _differences_of_files(start: RankStart, other: RankStart) -> Iterator[Difference]:
+def _differences_of_files(start: RankStart, other: RankStart) -> Iterator[StartDifference]:
     """Files whose names differ only in their digits may be of different times, or each rank's own."""
     for path, counters in start.counters.items():
         loaded = f"rank {start.rank} has loaded {path}{_in_words(counters)}"
         namesakes = {name: own for name, own in other.counters.items() if _kind_of(name) == _kind_of(path)}
         if namesakes and all(own.keys() == counters.keys() and own != counters for own in namesakes.values()):
             name = path if path in namesakes else max(namesakes)
-            yield Difference(f"{loaded}, but rank {other.rank} {name}{_in_words(namesakes[name])}", name == path)
+            yield StartDifference(f"{loaded}, but rank {other.rank} {name}{_in_words(namesakes[name])}", name == path)
         elif not namesakes and _has_missed(other, path):
-            yield Difference(f"{loaded}, but rank {other.rank} has not found that file", is_certain=False)
+            yield StartDifference(f"{loaded}, but rank {other.rank} has not found that file", is_certain=False)
 
 
 def _has_missed(start: RankStart, path: str) -> bool:

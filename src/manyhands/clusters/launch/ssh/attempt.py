@@ -9,11 +9,11 @@ from math import inf
 
 from manyhands.clusters.launch.checkpoint_log import FileUse
 from manyhands.clusters.launch.ssh import keeper
-from manyhands.clusters.launch.ssh.channel import Message
+from manyhands.clusters.launch.ssh.channel import KeeperMessage
 from manyhands.clusters.launch.ssh.connection import HostFailure, KeeperConnection, News, SharedOutput, close_all
 from manyhands.clusters.launch.ssh.job import SshJob
 from manyhands.clusters.launch.ssh.keeper import HostFacts
-from manyhands.clusters.launch.ssh.restarts import Ending
+from manyhands.clusters.launch.ssh.restarts import AttemptEnding
 from manyhands.clusters.launch.supervision import Cause, Role
 from manyhands.utils.system import network
 
@@ -46,16 +46,16 @@ class Attempt:
             file=lambda message: on_use(FileUse(*message.content)),
         )
 
-    def _print(self, connection: KeeperConnection, message: Message) -> None:
+    def _print(self, connection: KeeperConnection, message: KeeperMessage) -> None:
         self._output.print(connection.host, message.content, is_error=message.kind == "err")
 
-    def _pass_to_store(self, message: Message) -> None:
+    def _pass_to_store(self, message: KeeperMessage) -> None:
         self._first.channel.send(*message)
 
-    def _pass_from_store(self, message: Message) -> None:
+    def _pass_from_store(self, message: KeeperMessage) -> None:
         self.connections[message.content[0]].channel.send(*message)
 
-    def _note_start(self, message: Message) -> None:
+    def _note_start(self, message: KeeperMessage) -> None:
         self._began, self.processes = time.monotonic(), message.content
 
     @property
@@ -128,20 +128,20 @@ class Attempt:
         failures = self._failures.items()
         return [host for host, failure in failures if failure.cause == Cause.LOST and failure.moment == -inf]
 
-    def ending(self) -> Ending:
+    def ending(self) -> AttemptEnding:
         """Return, after `stop`, what has ended the attempt. Of several failures, the earliest is the cause."""
         seconds = max(0.0, self._stopped - self._began)
         if self._first.status == 0 and all(host in self.lost for host in self._failures):
-            return Ending(Cause.FINISHED, "the script has finished", seconds=seconds)
+            return AttemptEnding(Cause.FINISHED, "the script has finished", seconds=seconds)
         if not self._failures or (self._is_cut_short and not self.lost):
-            return Ending(Cause.GROWING, "stopped to take in more machines", seconds=seconds)
+            return AttemptEnding(Cause.GROWING, "stopped to take in more machines", seconds=seconds)
         culprit, failure = min(self._failures.items(), key=lambda item: item[1])
         if self.lost:
             culprit, failure = self.lost[0], self._failures[self.lost[0]]
         errors = [other.message.partition("): ")[2] for other in self._failures.values() if other.cause == Cause.FAILED]
         is_common = failure.cause == Cause.FAILED and errors.count(failure.message.partition("): ")[2]) > 1
         names = ", ".join(host.host.name for host in self.lost or [culprit])
-        return Ending(failure.cause, f"{names}: {failure.message}", None if is_common else culprit.host, seconds)
+        return AttemptEnding(failure.cause, f"{names}: {failure.message}", None if is_common else culprit.host, seconds)
 
 
 def _usable(seen: str, first: HostFacts, others: Sequence[HostFacts]) -> str:

@@ -13,7 +13,7 @@ BLOCK = 1 << 18
 """bytes that are read or sent at once"""
 
 
-class Message(NamedTuple):
+class KeeperMessage(NamedTuple):
     kind: str
     content: Any = None
     payload: bytes = b""
@@ -23,7 +23,7 @@ def header_of(kind: str, content: object = None, size: int = 0) -> bytes:
     return MARK + json.dumps([kind, content, size]).encode()
 
 
-class Channel:
+class KeeperChannel:
     """Two pipes, given as file descriptors. Any thread may send, and one may receive."""
 
     def __init__(self, incoming: int, outgoing: int) -> None:
@@ -49,13 +49,13 @@ class Channel:
         with self._sending:
             self._is_closed = True
 
-    def receive(self, patience: float | None = None) -> Message:
+    def receive(self, patience: float | None = None) -> KeeperMessage:
         """Raises EOFError if the writer has gone, and TimeoutError if no byte comes for ``patience`` seconds."""
         while True:
             header = self._take_line(patience).partition(MARK)[2]
             with suppress(ValueError):  # the login's output
                 kind, content, *size = json.loads(header)  # earlier releases give no size
-                return Message(kind, content, self._take(sum(size), patience))
+                return KeeperMessage(kind, content, self._take(sum(size), patience))
 
     def _take_line(self, patience: float | None) -> bytes:
         searched = 0

@@ -14,7 +14,7 @@ from queue import Queue
 from typing import Any, NamedTuple
 
 from manyhands import __version__
-from manyhands.clusters.launch.ssh.channel import Channel, Message
+from manyhands.clusters.launch.ssh.channel import KeeperChannel, KeeperMessage
 from manyhands.clusters.launch.ssh.client import last_complaint
 from manyhands.clusters.launch.ssh.host_list import SshHost
 from manyhands.clusters.launch.ssh.keeper import HostFacts, KeeperOrder, Start
@@ -96,7 +96,7 @@ class KeeperConnection:
         self.facts: HostFacts | None = None
         self.answers: dict[str, Any] = {}
         """the content of the latest message of each kind that has no handler"""
-        self.handlers: dict[str, Callable[[Message], object]] = {}
+        self.handlers: dict[str, Callable[[KeeperMessage], object]] = {}
         """by the kind of message. The other thread calls them."""
         self.told_failure: HostFailure | None = None
         self.status: int | None = None
@@ -109,7 +109,7 @@ class KeeperConnection:
         self._process = processes.start_apart(command, os.environ | {"SSH_ASKPASS_REQUIRE": "never"})
         assert self._process.stdin
         assert self._process.stdout
-        self.channel = Channel(self._process.stdout.fileno(), self._process.stdin.fileno())
+        self.channel = KeeperChannel(self._process.stdout.fileno(), self._process.stdin.fileno())
         self._complaining = in_background(lambda: self._complaints.extend(self._process.stderr or ()))
         self._listening = in_background(self._listen)
 
@@ -190,7 +190,7 @@ class KeeperConnection:
         for pipe in filter(None, (self._process.stdin, self._process.stdout)):
             pipe.close()
 
-    def _note(self, message: Message) -> None:
+    def _note(self, message: KeeperMessage) -> None:
         kind, content, _ = message
         if handler := self.handlers.get(kind):
             handler(message)

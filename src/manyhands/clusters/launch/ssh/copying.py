@@ -6,10 +6,10 @@ from functools import partial
 
 from manyhands.clusters.launch.addresses import name_some
 from manyhands.clusters.launch.ssh import transfer
-from manyhands.clusters.launch.ssh.channel import Message
+from manyhands.clusters.launch.ssh.channel import KeeperMessage
 from manyhands.clusters.launch.ssh.connection import KeeperConnection, News
 from manyhands.clusters.launch.ssh.journal import Journal, names_of
-from manyhands.clusters.launch.ssh.mirror import JOBS, Offer, Original, read_listing
+from manyhands.clusters.launch.ssh.mirror import JOBS, Original, ProjectOffer, read_listing
 from manyhands.clusters.launch.ssh.results import ResultReceiver
 from manyhands.utils.config.units import format_size
 from manyhands.utils.errors import UserError
@@ -24,7 +24,7 @@ class Copier:
         self._original, self._journal, self._news = original, journal, news
         self._trains_here, self._is_first_offer = trains_here, True
 
-    def offer(self, checkpoints: Collection[str] = ()) -> Offer:
+    def offer(self, checkpoints: Collection[str] = ()) -> ProjectOffer:
         """List the original. If the script runs elsewhere, what the user deletes meanwhile is not deleted there."""
         original = self._original
         offer, survey = original.offer(checkpoints, notes_deletions=self._trains_here or self._is_first_offer)
@@ -76,7 +76,7 @@ class Copier:
         """Bring home what the script has written into this host's mirror. Returns False if the host has ended."""
         errors: list[OSError] = []
 
-        def take(message: Message) -> None:
+        def take(message: KeeperMessage) -> None:
             if message.kind == "sent":
                 connection.answers["sent"] = None
             try:
@@ -86,7 +86,7 @@ class Copier:
                 errors.append(error)
             _add(bar, len(message.payload))
 
-        def announce(message: Message) -> None:
+        def announce(message: KeeperMessage) -> None:
             sizes, bases = message.content
             receiver.bases = read_listing(bases)
             if sizes:

@@ -36,8 +36,8 @@ from manyhands import __version__
 from manyhands.clusters.launch import supervision
 from manyhands.clusters.launch.checkpoint_log import FileUse, digest_of
 from manyhands.clusters.launch.project import checksums_of
-from manyhands.clusters.launch.ssh.channel import Channel
-from manyhands.clusters.launch.ssh.mirror import JOBS, Mirror, Offer
+from manyhands.clusters.launch.ssh.channel import KeeperChannel
+from manyhands.clusters.launch.ssh.mirror import JOBS, Mirror, ProjectOffer
 from manyhands.clusters.launch.ssh.transfer import send_files
 from manyhands.clusters.launch.ssh.tunnel import TunnelEnd
 from manyhands.clusters.launch.ssh.variables import fitting_this_host
@@ -105,7 +105,7 @@ class HostKeeper:
 
     def __init__(self, job: str, attempt: int) -> None:
         self._job, self._attempt = job, attempt
-        self._channel = Channel(0, 1)
+        self._channel = KeeperChannel(0, 1)
         self._tunnel = TunnelEnd(self._channel)
         self._mirror: Mirror | None = None
         self._must_stop, self._must_kill = threading.Event(), threading.Event()
@@ -180,9 +180,9 @@ class HostKeeper:
             assert self._mirror
             try:
                 if kind == "fetch":
-                    self._send_results(self._mirror, Offer.read(content), order.excluded)
+                    self._send_results(self._mirror, ProjectOffer.read(content), order.excluded)
                 else:
-                    self._update(self._mirror, Offer.read(content))
+                    self._update(self._mirror, ProjectOffer.read(content))
             except OSError as error:
                 raise _mirror_failure(error) from None
             self._enter_mirror(order)  # the user may have deleted the working folder, and made it again
@@ -193,12 +193,12 @@ class HostKeeper:
             if other.arguments[:1] == [self._job] and int(other.arguments[1]) < self._attempt:
                 processes.kill_descendants(other.pid)
 
-    def _send_results(self, mirror: Mirror, offer: Offer, excluded: list[str]) -> None:
+    def _send_results(self, mirror: Mirror, offer: ProjectOffer, excluded: list[str]) -> None:
         results, bases = mirror.results(offer, excluded)
         self._channel.send("results", [[entry.size for entry in results.values() if entry.is_file], bases])
         send_files(self._channel, mirror.root, results, lambda _: None)
 
-    def _update(self, mirror: Mirror, offer: Offer) -> None:
+    def _update(self, mirror: Mirror, offer: ProjectOffer) -> None:
         receiver = mirror.claim(f"{self._job}-{offer.time}", is_shared=self._has_other_job())
         self._channel.send("wanted", mirror.wanted(offer) if receiver else [])
         if receiver:

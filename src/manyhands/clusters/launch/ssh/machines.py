@@ -23,7 +23,7 @@ REBOOT = 5
 """times ``--timeout`` for which a job without ``--hosts`` waits for a machine"""
 
 
-class Machines:
+class JobMachines:
     def __init__(self, job: SshJob, journal: Journal, progress: SavedProgress, news: News) -> None:
         self._job, self._journal, self._progress, self._news = job, journal, progress, news
         self._checksums = {} if job.original else job.project.checksums()

@@ -15,7 +15,7 @@ from math import inf
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
-from manyhands.clusters.launch.project import OWN_PREFIX, Entry, Listing, Project, Survey, holds_home
+from manyhands.clusters.launch.project import OWN_PREFIX, Entry, Listing, Project, ProjectSurvey, holds_home
 from manyhands.clusters.launch.ssh.transfer import FileReceiver, path_within, remove
 from manyhands.utils.config.units import format_size
 from manyhands.utils.errors import UserError
@@ -31,7 +31,7 @@ def name_for(folder: Path) -> str:
     return f"{folder.name[:50]}-{digest[:8]}"
 
 
-class Offer(NamedTuple):
+class ProjectOffer(NamedTuple):
     """The state of the original. Its times are those of the user's machine, in nanoseconds."""
 
     entries: Listing
@@ -44,7 +44,7 @@ class Offer(NamedTuple):
     """what has come home from a mirror, as it was there"""
 
     @classmethod
-    def read(cls, fields: Sequence[Any]) -> "Offer":
+    def read(cls, fields: Sequence[Any]) -> "ProjectOffer":
         entries, moment, deletions, checkpoints, fetched = fields
         return cls(read_listing(entries), moment, deletions, checkpoints, read_listing(fetched))
 
@@ -112,7 +112,9 @@ class Original:
     def _name(self, path: Path | str) -> str:
         return os.path.relpath(path, self.root)
 
-    def offer(self, checkpoints: Collection[str], *, notes_deletions: bool = True) -> tuple[Offer, Survey]:
+    def offer(
+        self, checkpoints: Collection[str], *, notes_deletions: bool = True
+    ) -> tuple[ProjectOffer, ProjectSurvey]:
         """List the files, and remember their names. ``checkpoints``: paths from the working folder."""
         survey, now = self.project.survey(), time.time_ns()
         names, deletions, fetched = _read_history(self._record)
@@ -121,7 +123,7 @@ class Original:
             deletions |= {name: now for name in gone if str(PurePosixPath(name).parent) not in gone}
         fetched = {name: entry for name, entry in fetched.items() if name not in gone}
         self._remember(_History(list(survey.entries), deletions, fetched))
-        return Offer(survey.entries, now, deletions, list(map(self._name, checkpoints)), fetched), survey
+        return ProjectOffer(survey.entries, now, deletions, list(map(self._name, checkpoints)), fetched), survey
 
     def note_fetched(self, entries: Listing) -> None:
         history = _read_history(self._record)
@@ -158,7 +160,7 @@ class Mirror:
                 shutil.rmtree(leftover, ignore_errors=True)
         return FileReceiver(self.root, scratch)
 
-    def wanted(self, offer: Offer) -> list[str]:
+    def wanted(self, offer: ProjectOffer) -> list[str]:
         """Return the names that must be sent. Raises UserError if the disk has no room for them."""
         received = self._follow_deletions(offer)
         own = self._saved_here() - set(offer.checkpoints)
@@ -176,7 +178,7 @@ class Mirror:
         self.note(offer._replace(entries={name: entry for name, entry in received.items() if name not in wanted}))
         return list(wanted)
 
-    def results(self, offer: Offer, excluded: Sequence[str]) -> tuple[Listing, Listing]:
+    def results(self, offer: ProjectOffer, excluded: Sequence[str]) -> tuple[Listing, Listing]:
         """Return what a script has written here and is not home yet, and what was received under these names."""
         received, results = self._follow_deletions(offer), {}
         for name, entry in Project(self.root, [self.root], excluded).survey().entries.items():
@@ -184,7 +186,7 @@ class Mirror:
                 results[name] = entry
         return results, {name: received[name] for name in results if name in received}
 
-    def note(self, offer: Offer) -> None:
+    def note(self, offer: ProjectOffer) -> None:
         """Remember that this mirror has got these entries."""
         write_private(self._record, json.dumps({"entries": offer.entries, "time": offer.time}).encode())
 
@@ -196,7 +198,7 @@ class Mirror:
     def _saved_here(self) -> set[str]:
         return set(os.fsdecode(self._saved.read_bytes()).split("\0")) if self._saved.exists() else set()
 
-    def _follow_deletions(self, offer: Offer) -> Listing:
+    def _follow_deletions(self, offer: ProjectOffer) -> Listing:
         """Delete what the user has deleted since the last update. Returns the entries of that update."""
         received, updated = _read_received(self._record)
         for name, moment in offer.deletions.items():

@@ -14,7 +14,7 @@ MOST_FAILURES = 20
 """of the script in the whole job; and losses of machines in a row without progress"""
 
 
-class Ending(NamedTuple):
+class AttemptEnding(NamedTuple):
     """How an attempt has ended."""
 
     cause: Cause
@@ -46,7 +46,7 @@ class RestartRule:
         self._strikes: list[SshHost | None] = []
         """the hosts of the latest failures in a row"""
 
-    def decide(self, ending: Ending, *, can_spare_host: bool) -> Decision:
+    def decide(self, ending: AttemptEnding, *, can_spare_host: bool) -> Decision:
         self._has_run |= ending.seconds > 0
         if ending.found_no_checkpoint and self._may_begin_anew:
             self._may_begin_anew = False
@@ -70,7 +70,7 @@ class RestartRule:
                 return Decision.END
         return self._count_strike(ending, can_spare_host=can_spare_host)
 
-    def _count_strike(self, ending: Ending, *, can_spare_host: bool) -> Decision:
+    def _count_strike(self, ending: AttemptEnding, *, can_spare_host: bool) -> Decision:
         self._failures += 1
         self._strikes.append(ending.host)
         if self._failures >= MOST_FAILURES:

@@ -4,15 +4,15 @@ import time
 from pathlib import PurePosixPath
 
 from manyhands.clusters.launch.project import Entry, Listing
-from manyhands.clusters.launch.ssh.channel import Message
-from manyhands.clusters.launch.ssh.mirror import Offer, Original
+from manyhands.clusters.launch.ssh.channel import KeeperMessage
+from manyhands.clusters.launch.ssh.mirror import Original, ProjectOffer
 from manyhands.clusters.launch.ssh.transfer import FileReceiver
 
 
 class ResultReceiver:
     """A result replaces only the file from which it stems. If the user has another of its name, both are kept."""
 
-    def __init__(self, original: Original, offer: Offer) -> None:
+    def __init__(self, original: Original, offer: ProjectOffer) -> None:
         self._original, self._offer = original, offer
         self.bases: Listing = {}
         """what the mirror had received under the names of its results"""
@@ -23,7 +23,7 @@ class ResultReceiver:
         self.set_aside: list[str] = []
         """the new names of the results that could not take their own"""
 
-    def take(self, message: Message) -> None:
+    def take(self, message: KeeperMessage) -> None:
         """Raises OSError."""
         if message.kind == "entry":
             name, entry = message.content[0], Entry(*message.content[1])

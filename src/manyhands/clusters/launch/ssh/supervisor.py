@@ -10,9 +10,9 @@ from manyhands.clusters.launch.ssh.connection import KeeperConnection, News, Sha
 from manyhands.clusters.launch.ssh.copying import Copier
 from manyhands.clusters.launch.ssh.job import SshJob
 from manyhands.clusters.launch.ssh.journal import Journal, names_of
-from manyhands.clusters.launch.ssh.machines import PAUSE, Machines
+from manyhands.clusters.launch.ssh.machines import PAUSE, JobMachines
 from manyhands.clusters.launch.ssh.mirror import JOBS
-from manyhands.clusters.launch.ssh.restarts import Decision, Ending, RestartRule
+from manyhands.clusters.launch.ssh.restarts import AttemptEnding, Decision, RestartRule
 from manyhands.clusters.launch.supervision import Cause
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system import shell, signals, terminal
@@ -23,7 +23,7 @@ class Supervisor:
         self._job, self._say = job, say
         self._news, self._output, self._journal = News(), SharedOutput(), Journal(job.command, say)
         self._progress = SavedProgress()
-        self._machines = Machines(job, self._journal, self._progress, self._news)
+        self._machines = JobMachines(job, self._journal, self._progress, self._news)
         self._seats = self._machines.seats
         self._rule = RestartRule(retries_errors=job.is_persistent)
         self._copier: Copier | None = None
@@ -81,7 +81,7 @@ class Supervisor:
 
     # ---- one attempt
 
-    def _run_attempt(self, connections: Sequence[KeeperConnection]) -> Ending:
+    def _run_attempt(self, connections: Sequence[KeeperConnection]) -> AttemptEnding:
         attempt = Attempt(self._job, connections, self._output, self._news, self._progress.note)
         added_arguments = self._arguments_for_restart()
         try:

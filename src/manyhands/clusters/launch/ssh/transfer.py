@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import IO
 
 from manyhands.clusters.launch.project import OWN_PREFIX, Entry, Listing
-from manyhands.clusters.launch.ssh.channel import BLOCK, Channel, Message
+from manyhands.clusters.launch.ssh.channel import BLOCK, KeeperChannel, KeeperMessage
 from manyhands.utils.system.files import link_if_possible
 
 KINDS = ("entry", "block", "whole", "sent")
@@ -20,7 +20,7 @@ FLUSHED = 1_000_000
 """bytes from which a file is written through to the disk. If a power cut shortens a smaller one, it is sent again."""
 
 
-def send_files(channel: Channel, root: Path, entries: Listing, count: Callable[[int], None]) -> None:
+def send_files(channel: KeeperChannel, root: Path, entries: Listing, count: Callable[[int], None]) -> None:
     """Send these entries, except for files that have vanished. ``count`` gets each number of bytes. Raises OSError."""
     for name, entry in entries.items():
         if not entry.is_file:
@@ -47,7 +47,7 @@ class FileReceiver:
         self._root, self._scratch = root, scratch
         self._arriving: tuple[Path, Entry, IO[bytes]] | None = None
 
-    def take(self, message: Message) -> None:
+    def take(self, message: KeeperMessage) -> None:
         """Raises OSError."""
         if message.kind == "entry":
             name, fields = message.content

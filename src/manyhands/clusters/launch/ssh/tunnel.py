@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 
-from manyhands.clusters.launch.ssh.channel import BLOCK, Channel, Message
+from manyhands.clusters.launch.ssh.channel import BLOCK, KeeperChannel, KeeperMessage
 from manyhands.utils.system import network
 from manyhands.utils.system.threads import in_background
 
@@ -20,7 +20,7 @@ Stream = tuple[int, int]
 
 
 class TunnelEnd:
-    def __init__(self, channel: Channel) -> None:
+    def __init__(self, channel: KeeperChannel) -> None:
         self._channel = channel
         self._sockets: dict[Stream, socket.socket] = {}
         self.store_port: int | None = None
@@ -37,7 +37,7 @@ class TunnelEnd:
         in_background(accept)
         return int(listener.getsockname()[1])
 
-    def deliver(self, message: Message) -> None:
+    def deliver(self, message: KeeperMessage) -> None:
         place, number = message.content
         stream = place, number
         try:
