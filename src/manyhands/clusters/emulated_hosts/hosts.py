@@ -18,7 +18,6 @@ import statistics
 import sys
 import threading
 import time
-from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 
@@ -65,8 +64,8 @@ class Host:
         Call it in the main thread, before other threads use the network. Open sockets stay in their old network.
         """
         global _here
-        with _opened(self.namespace) as file:
-            namespaces.enter(file)
+        with open(self.namespace, "rb", buffering=0) as file:
+            namespaces.enter(file.fileno())
         for path in self.groups:
             with open(path, "w") as processes:
                 processes.write(str(os.getpid()))
@@ -81,10 +80,10 @@ class Host:
         The token buckets count them. The counts in /proc/net/dev are too low: there, many TCP segments still form one
         large packet with a single header.
         """
-        with _opened(self.namespace) as file:
-            sent = namespaces.within(file, partial(_count, INTERFACE))
-        with _opened(self.switch) as file:
-            return sent, namespaces.within(file, partial(_count, _port(self.number)))
+        with open(self.namespace, "rb", buffering=0) as file:
+            sent = namespaces.within(file.fileno(), partial(_count, INTERFACE))
+        with open(self.switch, "rb", buffering=0) as file:
+            return sent, namespaces.within(file.fileno(), partial(_count, _port(self.number)))
 
 
 _here: Host | None = None
@@ -289,15 +288,6 @@ def check_machine() -> None:
         import pyroute2  # noqa: F401
     except ImportError:
         raise CannotEmulate("emulated hosts need pyroute2: pip install pyroute2, or ") from None
-
-
-@contextlib.contextmanager
-def _opened(path: str) -> Iterator[int]:
-    file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        yield file
-    finally:
-        os.close(file)
 
 
 def _count(name: str) -> int:
