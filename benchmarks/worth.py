@@ -10,8 +10,12 @@ FOLDER keeps each finished run, and a repeated command does only what is missing
 steps that a float32 exchange takes on it, but an emulated link has at least 1 Mbit/s.
 
 The way "unchanged" is the DDP script with "auto", and "eden:2" the same with two bits. "auto" is that of `distribute`,
-and "diloco" its choice if it may take nothing else. The jobs with pretrained models need a folder --data with
-banking77/{train,test}.csv and gsm8k/{train,test}.jsonl. torchft takes part if it is installed.
+and "diloco" its choice if it may take nothing else. torchft takes part if it is installed.
+
+The two fine-tunings need a folder --data. MiniLM trains on banking77/{train,test}.csv, from
+https://github.com/PolyAI-LDN/task-specific-datasets. LoRA trains distilgpt2 on the first 5,000 problems of
+gsm8k/{train,test}.jsonl, from https://github.com/openai/grade-school-math. Both keep a typical learning rate, which can
+overstate the speedup: if one machine's short training doubles that rate, MiniLM's step efficiency falls by 0.1 to 0.2.
 """
 
 import argparse
