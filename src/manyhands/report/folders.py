@@ -1,6 +1,5 @@
 """Finds what a report is about: the runs in some folders, those that are only planned, and those that it skips."""
 
-from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -17,6 +16,7 @@ from manyhands.runs.reading import DAMAGED, NOT_BEGUN, RunView, StudyView, find_
 from manyhands.trainer.specification import with_defaults
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
+from manyhands.utils.grouping import group_by
 from manyhands.utils.measures import LOSS
 
 _OF_RUNS = ("run.json", "study.json")
@@ -43,11 +43,8 @@ def with_later_options(run: RunView) -> RunView:
 
 def named_apart(runs: Sequence[RunView]) -> tuple[RunView, ...]:
     """Runs that share a name get the end of their path instead, as long as it takes to tell them apart."""
-    namesakes = defaultdict(list)
-    for run in runs:
-        namesakes[run.name].append(run)
     renamed = {}
-    for group in namesakes.values():
+    for group in group_by(runs, lambda run: run.name).values():
         if len(group) > 1:
             for run, name in zip(group, _distinct_ends([run.folder for run in group]), strict=True):
                 renamed[run.folder] = replace(run, record=run.record | {"name": name})

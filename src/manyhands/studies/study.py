@@ -3,7 +3,7 @@
 import json
 import shutil
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -36,6 +36,7 @@ from manyhands.trainer.run_record import describe_copy
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.trainer import Trainer, describe_failure
 from manyhands.utils.errors import BusyError, RunError, UserError
+from manyhands.utils.grouping import group_by
 from manyhands.utils.measures import ACCURACY
 from manyhands.utils.system import terminal
 from manyhands.utils.system.capacity import most_processes
@@ -281,10 +282,7 @@ def _scratch_for_growth(shorter: RunFolder) -> TemporaryDirectory[str]:
 
 def _in_series(runs: "Sequence[_Run]") -> "list[list[_Run]]":
     """Group the runs that differ only in their seed."""
-    groups: defaultdict[Hashable, list[_Run]] = defaultdict(list)
-    for run in runs:
-        groups[run.planned.series].append(run)
-    return list(groups.values())
+    return list(group_by(runs, lambda run: run.planned.series).values())
 
 
 def _find_twins(runs: "Sequence[_Run]") -> None:

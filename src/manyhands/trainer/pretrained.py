@@ -1,6 +1,5 @@
 """The weights of ``--pretrained``: those of a finished run, or those in a file."""
 
-from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
@@ -21,6 +20,7 @@ from manyhands.tasks.wrappers import without_prefixes
 from manyhands.trainer.earlier_runs import run_of
 from manyhands.trainer.weight_files import State, is_safetensors, read_entries
 from manyhands.utils.errors import UserError
+from manyhands.utils.grouping import group_by
 from manyhands.utils.system.paging import is_paging
 
 
@@ -107,9 +107,7 @@ def _candidates(place: str, entry: State, expected: State) -> Iterator[_Candidat
 def _stored_names(stored: State, expected: State, prefix: str = "") -> dict[str, str]:
     """Return the stored name for each tensor of the model that has one. Tied weights need only be stored once."""
     by_plain_name = {without_prefixes(name.removeprefix(prefix)): name for name in stored}
-    ties = defaultdict(list)
-    for name, tensor in expected.items():
-        ties[id(tensor)].append(name)
+    ties = group_by(expected, lambda name: id(expected[name]))
 
     names = {}
     for name, tensor in expected.items():

@@ -11,6 +11,7 @@ from manyhands.report.numbers import number
 from manyhands.report.results.series import prefixes
 from manyhands.report.results.target import aim
 from manyhands.utils.config.json_files import Json
+from manyhands.utils.grouping import group_by
 from manyhands.utils.measures import ACCURACY, Measure
 
 PREDICTION = "prediction.json"
@@ -45,10 +46,7 @@ NOTES = (
 
 def panels(content: Json) -> dict[str, list[Json]]:
     """The predictions for each network and batch size."""
-    groups: dict[str, list[Json]] = {}
-    for row in content["predictions"]:
-        groups.setdefault(f"{row['network']}, batch {row['batch_size']}", []).append(row)
-    return groups
+    return group_by(content["predictions"], lambda row: f"{row['network']}, batch {row['batch_size']}")
 
 
 def refusal(row: Json) -> str:

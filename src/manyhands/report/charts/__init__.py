@@ -40,10 +40,11 @@ from manyhands.report.charts.timeline import timeline_figures
 from manyhands.report.charts.topology import topology_figures
 from manyhands.report.document import Figure
 from manyhands.report.results.rows import Row, by_condition, labels_of
-from manyhands.report.results.series import prefixes
+from manyhands.report.results.series import prefixes, with_prefixes
 from manyhands.report.results.status import naming_absent
 from manyhands.report.results.time_to_accuracy import Times
 from manyhands.runs.reading import RunView
+from manyhands.utils.grouping import group_by
 
 
 def study_figures(rows: Sequence[Row]) -> dict[str, list[Figure]]:
@@ -51,13 +52,12 @@ def study_figures(rows: Sequence[Row]) -> dict[str, list[Figure]]:
 
     With several conditions, learning, time and clients have a section for each, as one chart would be too crowded.
     """
-    tasks = list(dict.fromkeys(row.series.task for row in rows))
+    tasks = group_by(rows, lambda row: row.series.task)
     sections = {}
-    for task, of in zip(tasks, prefixes(tasks), strict=True):
-        of_task = [row for row in rows if row.series.task == task]
+    for of, task, of_task in with_prefixes(tasks):
         groups: dict[tuple[str, str], list[Figure]] = {("Other networks", ""): network_figures(of_task)}
         conditions = by_condition(of_task)
-        for (condition, own), prefix in zip(conditions.items(), prefixes(list(conditions)), strict=True):
+        for prefix, condition, own in with_prefixes(conditions):
             series = [row.series for row in own]
             groups["Learning", condition] = placed(learning_figures(series, given_target(own)), prefix)
             times = [*time_figures(series), *speedup_figures(own), *speedup_by_target(own)]
@@ -90,17 +90,14 @@ def asked_figures(rows: Sequence[Row], name: str) -> list[Figure]:
 def divided(rows: Sequence[Row]) -> Iterator[tuple[str, str, list[Row]]]:
     """The rows of each task and condition, after the beginning of their keys and words that tell them from others."""
     tasks = by_task(rows)
-    for (task, of_task), of in zip(tasks.items(), prefixes(list(tasks)), strict=True):
-        conditions = by_condition(of_task)
-        for (condition, own), prefix in zip(conditions.items(), prefixes(list(conditions)), strict=True):
+    for of, task, of_task in with_prefixes(tasks):
+        for prefix, condition, own in with_prefixes(by_condition(of_task)):
             yield of + prefix, ", ".join(filter(None, [task if len(tasks) > 1 else "", condition])), own
 
 
 def by_task(rows: Sequence[Row]) -> dict[str, list[Row]]:
     """The rows of each task. If there are several, labels lose the parts that only tell one task from another."""
-    tasks: dict[str, list[Row]] = {}
-    for row in rows:
-        tasks.setdefault(row.series.task, []).append(row)
+    tasks = group_by(rows, lambda row: row.series.task)
     if len(tasks) == 1:
         return tasks
     return {task: _without_shared_words(own) for task, own in tasks.items()}

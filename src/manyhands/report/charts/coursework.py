@@ -25,8 +25,9 @@ from manyhands.report.charts.time import speedup_figures, time_figures
 from manyhands.report.document import Figure
 from manyhands.report.results.quantities import BY_KEY, SCORE
 from manyhands.report.results.rows import Row, by_condition, labels_of
-from manyhands.report.results.series import Series, prefixes, short
+from manyhands.report.results.series import Series, prefixes, short, with_prefixes
 from manyhands.report.results.status import about_unfinished, naming_absent
+from manyhands.utils.grouping import group_by
 
 COURSEWORK = (
     "training_curves",
@@ -46,12 +47,9 @@ def coursework_figures(rows: Sequence[Row]) -> list[Figure]:
     Each task and condition gets its own, because one chart would be too crowded.
     """
     found = []
-    tasks = list(dict.fromkeys(row.series.task for row in rows))
-    for task, of in zip(tasks, prefixes(tasks), strict=True):
-        of_task = [row for row in rows if row.series.task == task]
+    for of, _, of_task in with_prefixes(group_by(rows, lambda row: row.series.task)):
         found += placed(naming_absent(class_figures([row.series for row in of_task]), labels_of(of_task)), of)
-        conditions = by_condition(of_task)
-        for (condition, own), prefix in zip(conditions.items(), prefixes(list(conditions)), strict=True):
+        for prefix, condition, own in with_prefixes(by_condition(of_task)):
             found += placed(_of_condition(own), of + prefix, condition)
     return found
 
@@ -63,7 +61,7 @@ def class_results(rows: Sequence[Row]) -> list[Figure]:
     """
     found = []
     tasks = by_task(rows)
-    for (task, of_task), of in zip(tasks.items(), prefixes(list(tasks)), strict=True):
+    for of, task, of_task in with_prefixes(tasks):
         if own := [row for row in of_task if all(run.evaluation for run in row.series.runs)]:
             figures = naming_absent(_of_classes(own, with_baseline=len(tasks) == 1), labels_of(of_task))
             found += placed(figures, of, task if len(tasks) > 1 else "")
@@ -141,9 +139,8 @@ def _choose(rows: Sequence[Row], most: int) -> tuple[list[Row], str]:
     """
     if len(rows) <= most:
         return list(rows), ""
-    families: dict[str, list[Row]] = {}
-    for row in sorted(rows, key=lambda row: (not row.series.is_baseline, -row.merit)):
-        families.setdefault(row.series.family, []).append(row)
+    ranked = sorted(rows, key=lambda row: (not row.series.is_baseline, -row.merit))
+    families = group_by(ranked, lambda row: row.series.family)
     first = list(chain(*families.values()))[:most]
     chosen = [row for row in rows if row in first]
     return chosen, f"Shown are {len(chosen)} of {len(rows)} series: one worker, and the most accurate strategies."

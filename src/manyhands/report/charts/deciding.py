@@ -10,6 +10,7 @@ from manyhands.report.charts.figure import layer
 from manyhands.report.charts.learning import TIME, curves, judged
 from manyhands.report.document import Figure
 from manyhands.report.results.rows import Row
+from manyhands.utils.grouping import group_by
 from manyhands.utils.measures import Measure
 
 APPROACH = 0.12
@@ -52,8 +53,7 @@ def deciding_region(
 def on_the_way(rows: Sequence[Row]) -> list[Figure]:
     """The learning curves by time, for each clock. They are close-ups if several race to a target that was given."""
     figures = []
-    for clock in dict.fromkeys(row.series.clock for row in rows):
-        own = [row for row in rows if row.series.clock == clock]
+    for own in group_by(rows, lambda row: row.series.clock).values():
         series = [row.series for row in own]
         for figure in curves(series, judged(series), TIME, own[0].target):
             if len(own) > 1 and own[0].target_leads and not figure.has_failed:

@@ -19,6 +19,7 @@ from manyhands.report.results.target import data_of, goal
 from manyhands.report.results.time_to_accuracy import Times
 from manyhands.runs.reading import RunView, seconds, staleness, time_shares
 from manyhands.runs.statistics import Estimate
+from manyhands.utils.grouping import group_by
 
 SHARE = Axis(title="share of the time", unit="share", write=lambda share: numbers.percent(share, 1))
 EFFICIENCY = Axis(title=BY_KEY["efficiency"].heading, unit="share", write=lambda share: numbers.percent(share, 1))
@@ -42,8 +43,7 @@ def time_figures(series: Sequence[Series]) -> list[Figure]:
 def training_time_figures(series: Sequence[Series]) -> list[Figure]:
     """The whole time of each series, divided into what its workers did; a figure for each clock."""
     figures = []
-    for clock in dict.fromkeys(one.clock for one in series):
-        own = [one for one in series if one.clock == clock]
+    for clock, own in group_by(series, lambda one: one.clock).items():
         totals: dict[str, float] = {one.label: time.mean for one in own if (time := one.estimate(seconds))}
         shares = [share for share in _shares(own) if share.name in totals]
         if not shares:
@@ -148,9 +148,7 @@ def speedup_figures(rows: Sequence[Row]) -> list[Figure]:
 
 def _gain(gains: Mapping[Row, Estimate], key: str, title: str) -> Chart | None:
     """A chart of a quantity of rows."""
-    families: dict[str, list[Row]] = defaultdict(list)
-    for row in gains:
-        families[row.series.family].append(row)
+    families = group_by(gains, lambda row: row.series.family)
     metric = EFFICIENCY if key == "efficiency" else Axis(title=title, unit="×", write=numbers.times)
     if len(families) < len(gains):
         looks = styles([own[0].series.strategy for own in families.values()])

@@ -24,6 +24,7 @@ from manyhands.report.results.status import about_unfinished, with_empty_rows
 from manyhands.report.results.twins import with_twins
 from manyhands.runs.reading import DAMAGED, NOT_BEGUN
 from manyhands.utils.config.json_files import Json
+from manyhands.utils.grouping import group_by
 from manyhands.utils.measures import Measure
 
 METHODS = (
@@ -184,8 +185,7 @@ def _spaced(text: str) -> str:
 def find_answers(rows: Sequence[Row], about: str = "", unplaced: Sequence[Label] = ()) -> list[Answers]:
     """One for each task. ``about`` is a further note. ``unplaced`` names unfinished runs that have no row."""
     found = []
-    for task in dict.fromkeys(row.series.data_and_model for row in rows):
-        own = [row for row in rows if row.series.data_and_model == task]
+    for task, own in group_by(rows, lambda row: row.series.data_and_model).items():
         ranking = rank(own)
         doubts = doubts_about(run for row in own for run in row.series.runs)
         found.append(

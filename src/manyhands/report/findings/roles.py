@@ -8,6 +8,7 @@ from manyhands.report import numbers
 from manyhands.report.document import Table
 from manyhands.report.results.series import Series
 from manyhands.runs.files import finite
+from manyhands.utils.grouping import group_by
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,9 +63,9 @@ def role_tables(all_series: Sequence[Series]) -> list[Table]:
             title=f"Bytes per {unit} of each role",
             words=f"The bytes are those of an average node of the role{seed}.",
             header=("Strategy", "Role", "Nodes", f"{unit.capitalize()}s", *_per(unit)),
-            rows=[_cells(traffic) for traffic in roles if traffic.unit == unit],
+            rows=list(map(_cells, of_unit)),
         )
-        for unit in dict.fromkeys(traffic.unit for traffic in roles)
+        for unit, of_unit in group_by(roles, lambda traffic: traffic.unit).items()
     ]
 
 

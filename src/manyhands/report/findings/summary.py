@@ -12,6 +12,7 @@ from manyhands.report.results.series import UNDISTURBED, conditions, in_text
 from manyhands.report.results.target import NOT_REACHED
 from manyhands.report.results.time_to_accuracy import Times, times_tables
 from manyhands.utils.config.json_files import Json
+from manyhands.utils.grouping import group_by
 
 
 def sentences(rows: Sequence[Row]) -> list[str]:
@@ -20,10 +21,9 @@ def sentences(rows: Sequence[Row]) -> list[str]:
     Only finished runs of the same task are compared.
     """
     done = [row for row in rows if row.series.finished and row.score is not None]
-    tasks = list(dict.fromkeys(row.series.task for row in done))
+    tasks = group_by(done, lambda row: row.series.task)
     said = []
-    for task in tasks:
-        of_task = [row for row in done if row.series.task == task]
+    for task, of_task in tasks.items():
         prefix = f"{task}: " if len(tasks) > 1 else ""
         told = [_fairness(of_task), _replies(of_task), _privacy(of_task), _compression(of_task)]
         said += [prefix + sentence for sentence in told if sentence]

@@ -14,6 +14,7 @@ from manyhands.report.results.series import UNDISTURBED, Series
 from manyhands.report.results.settings import device
 from manyhands.report.results.status import UNFINISHED
 from manyhands.runs.reading import RunView
+from manyhands.utils.grouping import group_by
 
 T = TypeVar("T", bound=Hashable)
 Groups = tuple[tuple[str, tuple[Row, ...]], ...]
@@ -165,10 +166,7 @@ def order(row: Row) -> tuple[float, float, float]:
 
 
 def _grouped(rows: Sequence[Row], reason: Callable[[Row], str]) -> Groups:
-    groups: dict[str, list[Row]] = {}
-    for row in rows:
-        groups.setdefault(reason(row), []).append(row)
-    return tuple((name, tuple(sorted(own, key=order))) for name, own in groups.items())
+    return tuple((name, tuple(sorted(own, key=order))) for name, own in group_by(rows, reason).items())
 
 
 def _reason(row: Row, usual: Series) -> str:

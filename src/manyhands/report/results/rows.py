@@ -12,6 +12,7 @@ from manyhands.report.results.series import Series, collect_series, conditions, 
 from manyhands.report.results.target import Needed, aim, common_target, data_of, missed
 from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import Estimate, estimate
+from manyhands.utils.grouping import group_by
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -107,8 +108,7 @@ def summary_rows(runs: Sequence[RunView], target: float | None = None) -> list[R
     """
     series = collect_series(runs)
     rows: dict[Series, Row] = {}
-    for task in dict.fromkeys(one.data_and_model for one in series):
-        of_task = [one for one in series if one.data_and_model == task]
+    for of_task in group_by(series, lambda one: one.data_and_model).values():
         chosen = common_target(of_task) if target is None else target
         stops = any(one.runs[0].specification.get("until") is not None for one in of_task)
         leads = target is not None or (stops and chosen is not None)

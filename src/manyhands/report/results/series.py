@@ -9,10 +9,10 @@ colours that everybody can tell apart. If a series' colour is taken, it gets a f
 import json
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, count
-from typing import Literal
+from typing import Literal, TypeVar
 
 from manyhands._compat.earlier_reports import accelerators_of_script
 from manyhands.report import numbers
@@ -27,6 +27,7 @@ from manyhands.utils.config.values import write
 from manyhands.utils.measures import Measure
 from manyhands.utils.observations import VALUE_OF, differences
 
+T = TypeVar("T")
 Bands = Literal["interval", "std", "range", "none"]
 """what charts show of the seeds around their mean: its 95 % interval, ± their standard deviation, or their range"""
 UNDISTURBED = "iid"
@@ -529,3 +530,8 @@ def prefixes(texts: Sequence[str]) -> list[str]:
         names = chain([f"{plain}_"], (f"{plain}_no_{number}_" for number in count(2)))
         found[next(name for name in names if name not in found)] = None
     return list(found)
+
+
+def with_prefixes(groups: Mapping[str, T]) -> Iterator[tuple[str, str, T]]:
+    """Yield the beginning of its keys, the name and the content of each group; see `prefixes`."""
+    return zip(prefixes(list(groups)), groups, groups.values(), strict=True)

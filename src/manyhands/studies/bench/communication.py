@@ -32,6 +32,7 @@ from manyhands.trainer.cluster import Processes
 from manyhands.trainer.networks import link_rate
 from manyhands.utils.config.units import format_seconds
 from manyhands.utils.errors import UserError
+from manyhands.utils.grouping import group_by
 from manyhands.utils.system.device import CPU
 
 KIB = 1024
@@ -194,8 +195,7 @@ def tables(seconds: Mapping[tuple[str, int], Spread], processes: int, limit: Tcp
             }
         )
     summary: list[dict[str, Value]] = []
-    for operation in dict.fromkeys(operation for operation, _ in seconds):
-        own = [row for row in rows if row["operation"] == operation]
+    for own in group_by(rows, lambda row: row["operation"]).values():
         best = max(own, key=lambda row: number(row["busbw"]))
         summary.append(
             {"latency": own[0]["time"]} | {key: best[key] for key in ("operation", "busbw", "size", "share")}
