@@ -186,9 +186,7 @@ class RunView:
     @property
     def outcome(self) -> str:
         """The `status`, but ``diverged`` if the run failed because its loss or weights were no longer finite."""
-        if self.status == "failed" and has_diverged(self.record):
-            return "diverged"
-        return self.status
+        return "diverged" if has_diverged(self.record) else self.status
 
     @property
     def specification(self) -> Json:
@@ -492,9 +490,19 @@ def _knows_rare_class(run: RunView) -> bool:
     return tells_classes_apart(confusion) or beats_frequencies(final(run, "test_loss"), counts)
 
 
+def node_accounts(run: RunView) -> list[Json]:
+    """Return the entry of each node in the ledger; nothing without a ledger."""
+    return list(run.ledger["nodes"]) if run.ledger else []
+
+
+def worker_accounts(run: RunView) -> list[Json]:
+    """Return the `node_accounts` of the workers."""
+    return [node for node in node_accounts(run) if node["role"] == "worker"]
+
+
 def bytes_per_worker(run: RunView, direction: Literal["sent", "received"] = "sent") -> float | None:
     """Mean over the workers, without servers; None without a ledger."""
-    workers = _worker_accounts(run)
+    workers = worker_accounts(run)
     return sum(node[f"bytes_{direction}"] for node in workers) / len(workers) if workers else None
 
 
@@ -504,7 +512,7 @@ def staleness(run: RunView) -> dict[int, int]:
     Empty without a ledger and for strategies without stale updates.
     """
     counts: Counter[int] = Counter()
-    for node in run.ledger["nodes"] if run.ledger is not None else []:
+    for node in node_accounts(run):
         counts.update({int(versions): count for versions, count in (node.get("staleness") or {}).items()})
     return dict(sorted(counts.items()))
 
@@ -532,7 +540,7 @@ def time_shares(run: RunView) -> TimeShares | None:
     there is no ledger, or no time in it.
     """
     parts = ("compute", "exposed_communication", "waiting", "compression", "acting")
-    sums = [sum(float(node["seconds"].get(part, 0)) for node in _worker_accounts(run)) for part in parts]
+    sums = [sum(float(node["seconds"].get(part, 0)) for node in worker_accounts(run)) for part in parts]
     total = sum(sums)
     return TimeShares(*[part / total for part in sums]) if total > 0 else None
 
@@ -591,7 +599,3 @@ def efficiency(run: RunView, baseline: RunView) -> float | None:
 def _is_below(path: str) -> bool:
     pure = PurePosixPath(path)
     return not pure.is_absolute() and ".." not in pure.parts
-
-
-def _worker_accounts(run: RunView) -> list[Json]:
-    return [node for node in run.ledger["nodes"] if node["role"] == "worker"] if run.ledger is not None else []

@@ -17,7 +17,7 @@ from manyhands.report.results.rows import Row
 from manyhands.report.results.series import Series, styles
 from manyhands.report.results.target import data_of, goal
 from manyhands.report.results.time_to_accuracy import Times
-from manyhands.runs.reading import RunView, seconds, staleness, time_shares
+from manyhands.runs.reading import RunView, seconds, staleness, time_shares, worker_accounts
 from manyhands.runs.statistics import Estimate
 from manyhands.utils.grouping import group_by
 
@@ -98,8 +98,7 @@ def memory_figures(series: Sequence[Series]) -> list[Figure]:
         shown.setdefault((one.subject, one.workers), one)
     drawn = []
     for one in shown.values():
-        nodes = one.runs[0].ledger["nodes"] if one.runs[0].ledger else []
-        needed = [node["memory"] for node in nodes if node["role"] == "worker" and node.get("memory")]
+        needed = [node["memory"] for node in worker_accounts(one.runs[0]) if node.get("memory")]
         if needed:
             most = max(needed, key=lambda own: sum(own.values()))
             drawn += [
@@ -239,5 +238,4 @@ def staleness_figures(run: RunView, key: str) -> list[Figure]:
 
 def _workers_learn(run: RunView) -> bool:
     """Whether workers compute gradients themselves, instead of sending their experience to a learner."""
-    nodes = run.ledger["nodes"] if run.ledger else []
-    return any(node["role"] == "worker" and "gradients" in node.get("memory", {}) for node in nodes)
+    return any("gradients" in node.get("memory", {}) for node in worker_accounts(run))

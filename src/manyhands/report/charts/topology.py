@@ -15,7 +15,7 @@ from manyhands.report.charts.figure import as_is, layer
 from manyhands.report.charts.heat_map import HeatMapAxis, heat_map
 from manyhands.report.document import Chart, Figure
 from manyhands.report.results.series import Series, prefixes
-from manyhands.runs.reading import RunView
+from manyhands.runs.reading import RunView, node_accounts
 from manyhands.utils.config.json_files import Json
 
 MOST_NODES = 32  # on a circle
@@ -49,7 +49,7 @@ def topology_figures(series: Sequence[Series]) -> list[Figure]:
 
 def edges(run: RunView) -> Edges:
     """Who sent how much to whom; empty if the ledger does not say, or if nothing was sent."""
-    nodes = run.ledger["nodes"] if run.ledger is not None else []
+    nodes = node_accounts(run)
     known = {int(node["rank"]) for node in nodes}
     sent = {
         (int(node["rank"]), int(to)): float(count) for node in nodes for to, count in (node.get("to") or {}).items()
@@ -64,9 +64,8 @@ def _heaviest_link(sent: Edges) -> float:
 
 def _figure(series: Series, key: str, name: str, heaviest_link: float) -> Figure:
     run = series.runs[0]
-    assert run.ledger is not None
     sent = edges(run)
-    nodes = [(int(node["rank"]), str(node["role"])) for node in run.ledger["nodes"]]
+    nodes = [(int(node["rank"]), str(node["role"])) for node in node_accounts(run)]
     heaviest = sorted(sent.items(), key=lambda pair: (-pair[1], pair[0]))
     (rank, to), most = heaviest[0]
     servers = sum(role == "server" for _, role in nodes)

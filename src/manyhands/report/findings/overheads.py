@@ -18,7 +18,7 @@ OF_ONE_WORKER = "The bytes and times are those of rank 0 alone."
 
 def overhead_tables(run: RunView, prefix: str = "") -> list[Table]:
     """The time and bytes of each part of a run, and their total; nothing unless its ledger has overheads."""
-    nodes = run.ledger["nodes"] if run.ledger else []
+    nodes = reading.node_accounts(run)
     costs: dict[str, tuple[float, int]] = {}
     for part, name in PARTS.items():
         if booked := [node["overheads"][part] for node in nodes if part in node.get("overheads", {})]:

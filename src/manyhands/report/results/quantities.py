@@ -224,7 +224,7 @@ def _in_communication(run: RunView) -> float | None:
 
 def seconds_of_worker(run: RunView, activities: Sequence[str]) -> float | None:
     """The mean over the workers of the time for these activities."""
-    workers = [node["seconds"] for node in run.ledger["nodes"] if node["role"] == "worker"] if run.ledger else []
+    workers = [node["seconds"] for node in reading.worker_accounts(run)]
     return fmean(sum(seconds.get(name, 0.0) for name in activities) for seconds in workers) if workers else None
 
 

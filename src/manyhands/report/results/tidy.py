@@ -13,7 +13,7 @@ from manyhands.report.results.columns import RowColumn, columns_of, table_of
 from manyhands.report.results.quantities import BY_KEY, Quantity
 from manyhands.report.results.rows import Row, baseline_of
 from manyhands.runs.quantities import noted
-from manyhands.runs.reading import RunView
+from manyhands.runs.reading import RunView, node_accounts
 from manyhands.runs.statistics import Estimate, Interval
 from manyhands.runs.targets import crossing
 from manyhands.trainer.specification import with_defaults
@@ -155,5 +155,5 @@ def nodes(run: RunView) -> list[Json]:
         | {name: node.get(name) for name in ("bytes_sent", "bytes_received", "messages_sent")}
         | {f"{part}_bytes": size for part, size in (node.get("memory") or {}).items()}
         | status(run)
-        for node in (run.ledger["nodes"] if run.ledger else [])
+        for node in node_accounts(run)
     ]
