@@ -38,10 +38,16 @@ def judged_on(run: RunView) -> Literal["validation", "test"]:
     return "validation" if run.specification.get("until") is not None and is_validated(run) else "test"
 
 
+def judged_key(run: RunView, measure: Measure | None = None) -> str:
+    """Return the key in a run's history with which it reaches a target. The default ``measure`` is its headline."""
+    measure = measure or run.headline
+    return measure.validation_key if judged_on(run) == "validation" else measure.key
+
+
 def crossing(
-    run: RunView, target: float, quantity: str = "seconds", *, data: str = "", measure: Measure | None = None
+    run: RunView, target: float, quantity: str = "seconds", *, measure: Measure | None = None
 ) -> Crossing | None:
-    """When the run's headline first reached ``target``; None if no evaluation did. ``data``: default `judged_on`.
+    """When the run's headline first reached ``target``; None if no evaluation did.
 
     ``measure``: another one than the headline.
 
@@ -50,7 +56,7 @@ def crossing(
     2017, https://arxiv.org/abs/1602.05629), but never so far that the truth could be more than `TOLERANCE` away.
     """
     headline = measure or run.headline
-    key = headline.validation_key if (data or judged_on(run)) == "validation" else headline.key
+    key = judged_key(run, headline)
     better = max if headline.higher_is_better else min
     before: Json = {quantity: 0.0, "step": 0, "exchange": 0, "round": 0}
     best = None
@@ -74,7 +80,7 @@ def crossing(
 def score_at_target(run: RunView, target: float, key: str = "") -> float | None:
     """A test metric at the first evaluation that reached ``target``; by default the headline. None if none did."""
     headline = run.headline
-    judged = headline.validation_key if judged_on(run) == "validation" else headline.key
+    judged = judged_key(run)
     for row in run.evaluations:
         if row.get(judged) is not None and not row.get("unpaid") and headline.is_reached(row[judged], target):
             return finite(row.get(key or headline.key))
@@ -102,7 +108,7 @@ def may_have_touched(run: RunView, target: float) -> bool:
     seconds, headline = seconds_to_target(run, target), run.headline
     if not seconds:
         return False
-    key = headline.validation_key if judged_on(run) == "validation" else headline.key
+    key = judged_key(run)
     rows = [row for row in run.evaluations if None not in (row.get(key), row.get("seconds")) and not row.get("unpaid")]
     if (exchanges := [row["exchange"] for row in rows if row.get("exchange")]) and len(exchanges) == exchanges[-1]:
         seen = max(place for place, row in enumerate(rows) if "exchange" in row)  # until here, no exchange is unseen

@@ -10,8 +10,9 @@ from manyhands.report.charts.figure import Line, Point, lines
 from manyhands.report.colours import INK
 from manyhands.report.document import Figure
 from manyhands.report.results.rows import Row
-from manyhands.report.results.target import data_of, judged_key, speedups
+from manyhands.report.results.target import data_of, speedups
 from manyhands.runs.reading import RunView, guessed
+from manyhands.runs.targets import judged_key
 
 SPEEDUP = Axis(title="Speedup", unit="×", write=numbers.times)
 TARGETS = 20

@@ -14,7 +14,7 @@ from manyhands.runs.files import finite
 from manyhands.runs.guessing import BALANCED_ACCURACY
 from manyhands.runs.reading import RunView, final, guessed
 from manyhands.runs.statistics import Estimate, Interval, TwoSeeds, estimate
-from manyhands.runs.targets import Crossing, crossing, judged_on, may_have_touched, seconds_to_target
+from manyhands.runs.targets import Crossing, crossing, judged_key, judged_on, may_have_touched, seconds_to_target
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.measures import Measure
 
@@ -128,11 +128,6 @@ def missed(series: Series, target: float | None) -> str:
     if count:
         return f"{count} of {len(series.runs)} seeds"
     return "not at an exchange" if all(run.history[-1].get("unpaid") for run in series.runs) else NOT_REACHED
-
-
-def judged_key(run: RunView) -> str:
-    """That of the value in its history with which a run reaches a target."""
-    return run.headline.validation_key if judged_on(run) == "validation" else run.headline.key
 
 
 def last_judged(series: Series) -> float | None:
