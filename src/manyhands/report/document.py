@@ -144,6 +144,11 @@ class Chart:
         """Equal for charts that show the same, in whatever order and however they are drawn."""
         return frozenset(map(tuple, (self.header, *self.rows)))
 
+    def with_layers(self, above: Sequence[Json], datasets: Json, *, below: Sequence[Json] = ()) -> Self:
+        """Return a copy with more layers above and below its own, and with the ``datasets`` that they draw."""
+        layers = [*below, *self.spec["layer"], *above]
+        return replace(self, spec=self.spec | {"layer": layers, "datasets": self.spec["datasets"] | datasets})
+
 
 @dataclass(frozen=True, kw_only=True)
 class Figure:

@@ -333,7 +333,6 @@ def _figure(content: Json) -> Figure:
         layer("point", {}, data="mark", filled=True, size=110, opacity=1),
         layer("text", {"text": {"value": "recommended"}, "color": {"value": INK}}, data="mark", dy=16),
     ]
-    datasets = chart.spec["datasets"] | {"bands": bands, "yours": yours, "mark": mark}
     return Figure(
         key="winner_by_bandwidth",
         title=f"{'Hours' if in_hours else 'Time'} {content.get('work') or f'to {_goal(content)}'}, by bandwidth",
@@ -341,9 +340,7 @@ def _figure(content: Json) -> Figure:
         "the top shows which line is recommended at each bandwidth. That is not always the lowest line: a simpler "
         "setup is preferred if the faster one saves little time, or if the saving is uncertain. The band shows the "
         "range of times for the setup that is recommended for your network.",
-        chart=replace(
-            chart, spec=chart.spec | {"layer": [*behind, *chart.spec["layer"], *above], "datasets": datasets}
-        ),
+        chart=chart.with_layers(above, {"bands": bands, "yours": yours, "mark": mark}, below=behind),
         broad=True,
     )
 

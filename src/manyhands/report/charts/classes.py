@@ -121,8 +121,7 @@ def confused_figures(series: Sequence[Series]) -> list[Figure]:
         height: Json = {"field": "y", "type": "quantitative", "scale": None, "axis": None}
         at = {"x": column, "y": height, "url": {"field": "url"}}
         pictures = layer("image", at, data="tiles", width=TILE - 2, height=TILE - 2)
-        changed = {"layer": [*chart.spec["layer"], pictures], "datasets": chart.spec["datasets"] | {"tiles": tiles}}
-        chart = replace(chart, spec=chart.spec | changed)
+        chart = chart.with_layers([pictures], {"tiles": tiles})
     often, who, what = max(
         (counts[one][pair], one.label, name) for one in known for pair, name in zip(pairs, names, strict=True)
     )

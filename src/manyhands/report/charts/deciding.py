@@ -72,10 +72,9 @@ def _with_arrivals(figure: Figure, rows: Sequence[Row]) -> Figure:
     ]
     if not dots:
         return figure
-    spec, marks = figure.chart.spec, layer("point", {}, data="arrivals", filled=True, size=70, opacity=1, clip=True)
-    spec = spec | {"layer": [*spec["layer"], marks], "datasets": spec["datasets"] | {"arrivals": dots}}
+    marks = layer("point", {}, data="arrivals", filled=True, size=70, opacity=1, clip=True)
     caption = f"{figure.caption} Dots: the times in the table."
-    return replace(figure, caption=caption, chart=replace(figure.chart, spec=spec))
+    return replace(figure, caption=caption, chart=figure.chart.with_layers([marks], {"arrivals": dots}))
 
 
 def _in_region(figure: Figure, target: float | None, metric: Measure) -> Figure:

@@ -383,18 +383,18 @@ def _level(target: float, drawn: Sequence[Line]) -> Line:
 
 def with_target(figure: Figure, *, shown: bool) -> Figure:
     """For a figure that stands without its report: write "target" at the line of the target, or remove that line."""
-    spec, caption = figure.chart.spec, figure.caption
-    rows = spec.get("datasets", {}).get("lines", [])
+    chart, caption = figure.chart, figure.caption
+    rows = chart.spec.get("datasets", {}).get("lines", [])
     level = next((row for row in rows if (row.get("series"), row.get("width")) == ("target", 1)), None)
     if level and shown:
         at = {"x": {"value": 4}, "y": {"datum": level["y"][0]}, "text": {"value": "target"}, "color": {"value": INK}}
-        spec = spec | {"layer": [*spec["layer"], layer("text", at, data="once", align="left", dy=8, clip=True)]}
+        chart = chart.with_layers([layer("text", at, data="once", align="left", dy=8, clip=True)], {})
     elif level:
-        spec = spec | {"datasets": spec["datasets"] | {"lines": [row for row in rows if row is not level]}}
+        chart = chart.with_layers([], {"lines": [row for row in rows if row is not level]})
     if not shown:
         caption = without_remarks(caption, [one.target_remark for one in (figure, *figure.more)])
     more = [with_target(one, shown=shown) for one in figure.more]
-    return replace(figure, caption=caption, chart=replace(figure.chart, spec=spec), more=more)
+    return replace(figure, caption=caption, chart=chart, more=more)
 
 
 def _end(drawn: Sequence[Line]) -> float | None:
