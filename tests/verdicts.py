@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from manyhands.runs.folder import RunFolder
-from manyhands.trainer.recognition.fingerprint import Fingerprint, fingerprint_of
+from manyhands.trainer.recognition.fingerprint import Fingerprint
 from manyhands.trainer.recognition.verdict import StoredRun
 
 
@@ -13,7 +13,7 @@ def verdict_on(before, prepare_today, change_stored=lambda source: source):
     record = {
         "specification": before.specification.to_json(),
         "metrics": [metric.to_json() for metric in before.task.metrics],
-        "source": change_stored(fingerprint_of(before)),
+        "source": change_stored(Fingerprint(before).to_json()),
     }
     stored = StoredRun(RunFolder(Path("no such run")), json.loads(json.dumps(record)))
     return stored.verdict(Fingerprint(prepare_today(), prepare_today))

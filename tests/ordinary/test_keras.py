@@ -19,7 +19,7 @@ from manyhands.runs.folder import RunFolder
 from manyhands.tasks.batches import map_leaves
 from manyhands.tasks.task import Augmentation
 from manyhands.trainer.preparation import prepare
-from manyhands.trainer.recognition.fingerprint import fingerprint_of
+from manyhands.trainer.recognition.fingerprint import Fingerprint
 from manyhands.utils import seeds
 from own_loop import assert_same, specify, stop_after, trained
 
@@ -421,7 +421,7 @@ def test_the_fingerprint_has_the_settings_and_not_the_numbered_names(keras, case
             model = cases.with_layers(
                 keras.layers.Dense(4, activation), keras.layers.Dropout(rate), optimizer=optimizer
             )
-        return fingerprint_of(prepare(specify(), task_of(cases, model)))
+        return Fingerprint(prepare(specify(), task_of(cases, model))).to_json()
 
     usual = fingerprint()
     assert fingerprint() == usual

@@ -15,7 +15,7 @@ from manyhands.cli.main import main
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.task import Augmentation
 from manyhands.trainer.preparation import prepare
-from manyhands.trainer.recognition.fingerprint import fingerprint_of
+from manyhands.trainer.recognition.fingerprint import Fingerprint
 from own_loop import DATA, Y, assert_same, mlp, specify, stop_after, trained
 
 pytestmark = [pytest.mark.slow, pytest.mark.near_side("no threshold concerns an augmentation")]
@@ -69,7 +69,7 @@ def test_a_stopped_run_and_processes_give_the_same_weights(augmentation, tmp_pat
 
 def test_the_fingerprint_has_the_code_and_the_settings():
     def fingerprint(augmentation):
-        return json.dumps(fingerprint_of(prepare(specify(), task_of(augmentation=augmentation))))
+        return json.dumps(Fingerprint(prepare(specify(), task_of(augmentation=augmentation))).to_json())
 
     def scaled(factor):
         return lambda images: factor * images

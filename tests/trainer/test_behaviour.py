@@ -21,7 +21,7 @@ from manyhands.learner.inspection import behaviour, profiling
 from manyhands.learner.inspection.sketches import Sketch
 from manyhands.report.results.series import collect_series
 from manyhands.runs.folder import RunFolder
-from manyhands.trainer.recognition.fingerprint import fingerprint_of
+from manyhands.trainer.recognition.fingerprint import Fingerprint
 from manyhands.utils.observations import differences
 from verdicts import verdict_on
 
@@ -46,7 +46,7 @@ def task(**parts):
 
 
 def source(task):
-    return json.loads(json.dumps(fingerprint_of(lab.prepare(RUN, task))))
+    return json.loads(json.dumps(Fingerprint(lab.prepare(RUN, task)).to_json()))
 
 
 def test_the_distance_of_sketches_estimates_that_of_their_tensors():
@@ -74,7 +74,7 @@ def test_the_message_names_the_cause(monkeypatch):
 
 
 def test_a_built_in_task_is_known_by_its_name():
-    assert fingerprint_of(lab.prepare(mh.Specification(task="mnist-mini/logistic")))["behaviour"] == {}
+    assert Fingerprint(lab.prepare(mh.Specification(task="mnist-mini/logistic"))).to_json()["behaviour"] == {}
 
 
 # ---- no trace

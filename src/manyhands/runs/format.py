@@ -4,14 +4,13 @@
 read are not checked.
 """
 
-import hashlib
 import json
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, Literal, NotRequired, TypedDict
 
 from manyhands.utils.bounds import Count, Finite, NotNegative, Positive, Whole, WithinOne
-from manyhands.utils.observations import Observation, Observations
+from manyhands.utils.observations import Observation, Observations, short_digest
 
 FORMAT = 2
 """of all stored files. `manyhands.runs.migrations` reads older ones; newer ones are refused"""
@@ -789,7 +788,7 @@ def identity(specification: Mapping[str, Any] | None, source: Mapping[str, Any] 
     parts = [source.get("revisions", []), source["data"], source["model"], sorted(source["files"].values())]
     parts += sorted(source.get("arguments", {}).values())
     parts += source.get("versions", [])
-    return hashlib.sha256(json.dumps([specification, parts], sort_keys=True).encode()).hexdigest()[:16]
+    return short_digest(json.dumps([specification, parts], sort_keys=True))
 
 
 def timestamp() -> str:

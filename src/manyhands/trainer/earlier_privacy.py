@@ -1,6 +1,5 @@
 """Adds the privacy that earlier runs have spent to that of a run. Each ``record`` is a ``run.json``."""
 
-import hashlib
 import json
 from collections.abc import Sequence
 
@@ -8,6 +7,7 @@ from manyhands.runs.format import EarlierRunRecord
 from manyhands.trainer.cluster import Sites
 from manyhands.updates.privacy import PRIVACIES, DifferentialPrivacy, NoisyRounds, epsilon_of_rounds
 from manyhands.utils.config.json_files import Json
+from manyhands.utils.observations import short_digest
 
 
 def with_earlier_rounds(record: Json, phases: Sequence[tuple[float, int]]) -> Json:
@@ -61,4 +61,4 @@ def clients_of(record: Json) -> str:
     if options["cluster"]["name"] == Sites.name or not record.get("source"):
         return ""
     parts = [record["source"]["data"], options["workers"], options["partition"], options["seed"]]
-    return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:16]
+    return short_digest(json.dumps(parts))

@@ -2,7 +2,6 @@
 
 import asyncio
 import errno
-import hashlib
 import secrets
 import socket
 import tempfile
@@ -39,6 +38,7 @@ from manyhands.runs.folder import read_record
 from manyhands.runs.format import RunRecord
 from manyhands.utils.config.json_files import Json, parse_json
 from manyhands.utils.errors import UserError
+from manyhands.utils.observations import short_digest
 from manyhands.utils.system.network import LOOPBACK, listen
 
 T = TypeVar("T")
@@ -257,7 +257,7 @@ async def _refused(request: Request, error: Exception) -> Response:
 
 def _cached(request: Request, text: str, kind: str) -> Response:
     """A file that browsers cache. They ask each time whether it has changed."""
-    tag = f'"{hashlib.sha256(text.encode()).hexdigest()[:16]}"'
+    tag = f'"{short_digest(text)}"'
     headers = {"etag": tag, "cache-control": "private, no-cache"}
     if request.headers.get("if-none-match") == tag:
         return Response(status_code=304, headers=headers)

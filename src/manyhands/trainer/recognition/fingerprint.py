@@ -1,6 +1,5 @@
 """The fingerprint of a run, by which a later command recognises it. ``run.json`` has it under ``source``."""
 
-import hashlib
 import json
 from collections.abc import Callable, Hashable, Iterator
 from dataclasses import fields, replace
@@ -13,7 +12,7 @@ from torch.nn.parameter import is_lazy
 from manyhands import __version__
 from manyhands._compat.revisions import REVISIONS, revisions_of
 from manyhands.learner.inspection.model_factory import is_made_once
-from manyhands.runs.folder import weights_file
+from manyhands.runs.folder import digest_of_weights
 from manyhands.runs.format import MiniatureRecord, RehearsalRecord
 from manyhands.tasks.keras_models import AdaptedModel
 from manyhands.tasks.own_parts import is_all_built_in, sources_of
@@ -194,11 +193,6 @@ class Fingerprint:
         return source
 
 
-def fingerprint_of(experiment: Experiment) -> Json:
-    """Return the entry ``source`` of ``run.json`` for an experiment."""
-    return Fingerprint(experiment).to_json()
-
-
 def model_digest(layers: str, experiment: Experiment) -> str:
     """Return the digest of a model and its given weights. ``layers``: the model as PyTorch prints it."""
     model = experiment.architecture.meta_module
@@ -210,5 +204,4 @@ def _given_weights(experiment: Experiment) -> Iterator[str]:
     if (given := experiment.task.given_model) is not None:
         yield digest_of([tensor for tensor in given.state_dict().values() if not is_lazy(tensor)])
     if pretrained := experiment.specification.pretrained:
-        with weights_file(Path(pretrained)).open("rb") as file:
-            yield hashlib.file_digest(file, "sha256").hexdigest()
+        yield digest_of_weights(Path(pretrained))
