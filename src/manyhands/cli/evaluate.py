@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from manyhands.cli.flags import AsJson, DataDir, parse
+from manyhands.utils.config.units import format_count
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal
 
@@ -62,14 +63,10 @@ def run(argv: Sequence[str]) -> int:
             print(evaluation.value(evaluation.metrics[0]))
     else:
         if evaluation:
-            _show(evaluation, f"{_samples(evaluation.samples)} with labels:" if options.data else "test")
+            _show(evaluation, f"{format_count(evaluation.samples, 'sample')} with labels:" if options.data else "test")
         if options.predictions:
-            print(f"{options.predictions} has the predictions for {_samples(facts['samples'])}")
+            print(f"{options.predictions} has the predictions for {format_count(facts['samples'], 'sample')}")
     return 0
-
-
-def _samples(count: int) -> str:
-    return "1 sample" if count == 1 else f"{count:,} samples"
 
 
 def _of_test(options: EvaluateOptions) -> "Evaluation":

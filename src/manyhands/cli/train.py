@@ -20,7 +20,7 @@ from manyhands.trainer.specification import Specification, own_code, read_specif
 from manyhands.utils.bounds import NotNegative
 from manyhands.utils.config.json_files import read_json
 from manyhands.utils.config.own_code import split_name
-from manyhands.utils.config.units import format_size
+from manyhands.utils.config.units import format_count, format_size
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import launcher, shell, terminal
 from manyhands.utils.system.output import dropped_if_lost
@@ -264,7 +264,7 @@ def _length(row: Mapping[str, Any], specification: Mapping[str, Any]) -> str:
     epochs = "1 epoch" if row["epoch"] == 1 else f"{row['epoch']:.4g} epochs"
     if row.get("round") is None:
         return epochs
-    rounds = "1 round" if row["round"] == 1 else f"{row['round']:,} rounds"
+    rounds = format_count(row["round"], "round")
     return rounds if specification.get("rounds") else f"{rounds} ({epochs})"
 
 

@@ -12,6 +12,7 @@ from manyhands.cli.flags import POSITIONAL, parse
 from manyhands.cli.train import how_to_resume
 from manyhands.trainer.specification import Specification
 from manyhands.utils.bounds import Port
+from manyhands.utils.config.units import format_count
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import shell
 
@@ -94,14 +95,13 @@ def forms() -> "dict[str, Form]":
 
 
 def _units(specification: Specification) -> str:
-    unit = specification.strategy.unit
-    return f"{specification.total:,} {unit}{'s' if specification.total != 1 else ''} on {specification.nodes:,} nodes"
+    return f"{format_count(specification.total, specification.strategy.unit)} on {specification.nodes:,} nodes"
 
 
 def _count(options: Compare) -> str:
     check(options)
     count = len(study_of(options, ()).specifications)
-    return f"{count:,} run{'s' if count != 1 else ''}, one after another"
+    return f"{format_count(count, 'run')}, one after another"
 
 
 def _advised(options: Advise) -> str:

@@ -7,7 +7,9 @@ from typing import NamedTuple
 from manyhands.runs.format import LayersRecord, OptimizerRecord, ScalingRecord, SchedulerRecord, UnderstoodRecord
 from manyhands.tasks.recipes import recipe_of
 from manyhands.tasks.schema import Schema
+from manyhands.tasks.spelling import listed
 from manyhands.utils.config.json_files import Json
+from manyhands.utils.config.units import format_count
 from manyhands.utils.system import terminal
 
 INDENT = 11
@@ -68,7 +70,7 @@ def lines_of(record: Json, *, workers: bool = True, rates: bool = True) -> Itera
         schema = Schema.from_json(stored)
         yield from (SummaryLine(topic, text) for topic, text in schema.topics().items())
     if stored and schema.normalise:
-        yield SummaryLine("inputs", f"{_count(schema.width, 'number')} for each row, scaled as the schema says")
+        yield SummaryLine("inputs", f"{format_count(schema.width, 'number')} for each row, scaled as the schema says")
     elif scaling := understood["scaling"]:
         yield SummaryLine("inputs", _inputs(scaling))
     yield SummaryLine("metric", _metric(understood))
@@ -85,29 +87,28 @@ def lines_of(record: Json, *, workers: bool = True, rates: bool = True) -> Itera
     yield from (SummaryLine("hint", hint) for hint in record.get("hints", ()))
 
 
-def _count(number: int, thing: str, ending: str = "s") -> str:
-    return f"{number:,} {thing}{ending * (number != 1)}"
-
-
 def _at_sites(record: Json) -> str:
     joined = [node["samples"] for node in record["nodes"] if node["samples"]]
-    return f"{_count(sum(joined), 'training sample')} at {_count(len(joined), 'site')}"
+    return f"{format_count(sum(joined), 'training sample')} at {format_count(len(joined), 'site')}"
 
 
 def _data(understood: UnderstoodRecord) -> str:
     if environment := understood["environment"]:
-        steps, episodes = _count(environment["steps"], "step"), _count(environment["episodes"], "test episode")
+        steps, episodes = (
+            format_count(environment["steps"], "step"),
+            format_count(environment["episodes"], "test episode"),
+        )
         return f"{steps} in {environment['name']} per epoch; {episodes}"
     samples = understood["samples"]
     assert samples
     validation = f", {samples['validation']:,} validation" if samples["validation"] else ""
-    parts = [f"{samples['training']:,} training{validation} and {_count(samples['test'], 'test sample')}"]
+    parts = [f"{samples['training']:,} training{validation} and {format_count(samples['test'], 'test sample')}"]
     if not understood["division"]:
         parts[0] += " at this site"
     elif clients := understood["clients"]:
-        parts.append(_count(clients, "client"))
+        parts.append(format_count(clients, "client"))
     if classes := understood["classes"]:
-        parts.append(_count(classes, "class", "es"))
+        parts.append(format_count(classes, "class", "es"))
     return "; ".join(parts)
 
 
@@ -138,9 +139,7 @@ def _metric(understood: UnderstoodRecord) -> str:
 
 
 def _layers(layers: LayersRecord) -> str:
-    names = ", ".join(layers["names"][:MOST_LAYERS])
-    if len(layers["names"]) > MOST_LAYERS:
-        names += f" and {len(layers['names']) - MOST_LAYERS:,} more"
+    names = listed(layers["names"], MOST_LAYERS)
     if layers["role"] == "compared":
         return f"the contrastive term compares the inputs of {names}"
     if not names:
@@ -172,7 +171,7 @@ def _recipe(options: Json) -> str:
     augmentation = "augmentation" if options["augment"] else "no augmentation"
     evaluations = "early evaluations" if options["evaluate_early"] else "no early evaluations"
     return (
-        f"{_count(options[f'{unit}s'], unit)}, batch size {options['batch_size']:,} per worker, "
+        f"{format_count(options[f'{unit}s'], unit)}, batch size {options['batch_size']:,} per worker, "
         f"label smoothing {options['loss']['label_smoothing']:g}, {augmentation}, {evaluations}"
     )
 

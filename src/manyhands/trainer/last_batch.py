@@ -7,6 +7,7 @@ too, so a run does the same unless it has ``--drop-last``.
 from manyhands.runs.format import SHORT_LAST_BATCH
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.traits import traits_of
+from manyhands.utils.config.units import format_count
 
 TINY = 0.25
 """the largest share of a full step that counts as tiny"""
@@ -34,7 +35,7 @@ def warnings(experiment: Experiment) -> list[str]:
     sizes = _last_batches(experiment)
     if not sizes or max(sizes) > TINY * full or sum(sizes) >= ENOUGH:
         return []
-    samples = "1 sample" if max(sizes) == 1 else f"{max(sizes)} samples"
+    samples = format_count(max(sizes), "sample")
     return [f"{SHORT_LAST_BATCH}{samples} instead of {full}, whose noisy step can spoil the result: add --drop-last"]
 
 

@@ -352,7 +352,7 @@ def _slower(reached: Sequence[Row], named: Sequence[Row]) -> Sentence:
     names = dict.fromkeys(
         in_text(row.series.variant) if row.series.strategy in faster else row.series.strategy for row in rows
     )
-    who = numbers.listed(list(names)) if len(names) <= FEW else f"{len(names)} other strategies"
+    who = names_or_count(list(names), "other strategies")
     several = len(names) > 1
     verb = "are" if several else "is"
     return remark(f"{who} {verb} slower than one worker{_because(rows, they=several)}.", *rows[:FEW])

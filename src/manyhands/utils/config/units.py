@@ -41,6 +41,11 @@ def nanoseconds(text: str) -> int:
     return whole
 
 
+def format_count(number: int, noun: str, ending: str = "s") -> str:
+    """Write ``1 sample`` or ``1,200 samples``. ``ending`` is that of the plural."""
+    return f"1 {noun}" if number == 1 else f"{number:,} {noun}{ending}"
+
+
 def format_rate(bytes_per_second: float) -> str:
     """Write ``125e6`` bytes per second as ``1 Gbit/s``, to three digits."""
     return _write(bytes_per_second * 8, _BITS_PER_SECOND)
