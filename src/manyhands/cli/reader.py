@@ -10,7 +10,7 @@ from typing import Any
 from manyhands.cli.clusters import NETWORK, network_options
 from manyhands.optim.optimizers import OPTIMIZERS
 from manyhands.strategies import STRATEGIES
-from manyhands.trainer.cluster import CLUSTERS, Processes, Simulated
+from manyhands.trainer.cluster import CLUSTERS, Processes, Simulated, set_by_network
 from manyhands.utils.config.options import Option, first_line, options_of, read_texts, singular
 from manyhands.utils.config.values import Family, is_list, is_value
 from manyhands.utils.errors import UserError
@@ -196,8 +196,7 @@ def _of_cluster(kind: type[Any], values: dict[str, Any], network: str | None, fl
     """The fields of a cluster, from the words that all commands have for networks."""
     meant = network_options(network, simulated=issubclass(kind, Simulated)) if network else {}
     if both := sorted(flagged & meant.keys() - {"network"}):
-        flag = f"--cluster.{both[0]}"
-        raise UserError(f"--network {network} sets the {both[0]}: remove it, or {flag}", option=flag)
+        raise set_by_network(str(network), both[0])
     return values | meant
 
 

@@ -126,7 +126,7 @@ class _Comparison:
             return None if value is None else _Baseline(name, value, row.get("test_loss"))
         if not (self._task.has_data and self._tester.knows_initial_weights):
             return None
-        samples = _spread(self._task.test, SCREENED)
+        samples = evenly_spaced(self._task.test, SCREENED)
         before, after = (
             self._tester.evaluate(weights, samples, measured=False)
             for weights in (self._tester.initial_weights, self._weights)
@@ -175,7 +175,7 @@ class _Comparison:
         if not isinstance(outputs, Tensor):
             return None
         shape = outputs.shape[1:]
-        targets = train.targets if isinstance(train, Samples) else task.unpack(_spread(train, AVERAGED))[-1]
+        targets = train.targets if isinstance(train, Samples) else task.unpack(evenly_spaced(train, AVERAGED))[-1]
         if task.coding.is_multi_label:
             shares = (task.coding.classes_of(targets) == 1).float().mean(0)
             return self._constant("guessing by the frequencies of the labels", task.coding.guess(shares))
@@ -211,7 +211,7 @@ class _Constant(nn.Module):
         return self.outputs.expand(len(inputs), *self.outputs.shape).clone()
 
 
-def _spread(samples: Source, most: int) -> Source:
+def evenly_spaced(samples: Source, most: int) -> Source:
     """Some samples from all over a source, which may be sorted."""
     return samples.select(np.linspace(0, len(samples) - 1, min(most, len(samples))).astype(np.int64))
 

@@ -78,12 +78,16 @@ def check_task(experiment: Experiment) -> None:
         raise UserError(f"label-flip changes classes, but {lack}")
 
 
+def _divides_model(spec: Specification) -> bool:
+    return isinstance(spec.strategy, DividedModel) or bool(spec.mesh and spec.mesh.of(spec.size).holders > 1)
+
+
 def _check_keras(experiment: Experiment) -> None:
     """Strategies and optimizers that a Keras model cannot have."""
     spec, model = experiment.specification, experiment.architecture.meta_module
     if not isinstance(model, AdaptedModel):
         return
-    if isinstance(spec.strategy, DividedModel) or (spec.mesh and spec.mesh.of(spec.size).holders > 1):
+    if _divides_model(spec):
         advice = "use a strategy that keeps it whole, such as all-reduce, without --mesh"
         raise UserError(f"workers cannot divide a Keras model: {advice}")
     if model.has_constraints and not isinstance(spec.chosen_optimizer, FromTask):
@@ -119,7 +123,7 @@ def check_compared(runs: Sequence[tuple[Specification, Task]]) -> None:
 
 def _check_acting(spec: Specification, task: Task) -> None:
     """Options and strategies that need a dataset, or another model than one that chooses actions."""
-    if isinstance(spec.strategy, DividedModel) or (spec.mesh and spec.mesh.of(spec.size).holders > 1):
+    if _divides_model(spec):
         raise UserError(
             f"the workers of {task.name} need the whole model to choose their actions: use a strategy that does not "
             "divide it, such as all-reduce, without --mesh"

@@ -68,6 +68,12 @@ class Cluster(Component):
 CLUSTERS: Family[Cluster] = Family("cluster", Cluster)
 
 
+def set_by_network(network: str, name: str) -> UserError:
+    """Return the error for an option of a cluster that is given, although the ``network`` sets it."""
+    flag = f"--cluster.{name}"
+    return UserError(f"--network {network} sets the {name}: remove it, or {flag}", option=flag)
+
+
 def without_network(options: dict[str, Any]) -> dict[str, Any]:
     """The options of a simulated cluster, with the bandwidth and latency that its ``network`` stands for."""
     if not (network := accept("--cluster.network", str | None, options.pop("network", None))):
@@ -75,8 +81,7 @@ def without_network(options: dict[str, Any]) -> dict[str, Any]:
     meant = network_options(network, simulated=True)
     is_copy = options.keys() >= {field.name for field in fields(Simulated)}  # replace() passes every field
     if not is_copy and (both := sorted(meant.keys() & options.keys())):
-        flag = f"--cluster.{both[0]}"
-        raise UserError(f"--network {network} sets the {both[0]}: remove it, or {flag}", option=flag)
+        raise set_by_network(network, both[0])
     return options | meant
 
 
@@ -208,9 +213,7 @@ class Processes(Cluster):
         super().__post_init__()
         meant = network_options(self.network, simulated=False)
         if self.delay and "delay" in meant:
-            raise UserError(
-                f"--network {self.network} sets the delay: remove it, or --cluster.delay", option="--cluster.delay"
-            )
+            raise set_by_network(self.network, "delay")
         for name, value in {**meant, "slow": slow_nodes(self.slow)}.items():
             object.__setattr__(self, name, value)
         self._check_hosts()

@@ -5,12 +5,11 @@ That is open for a yes-or-no model, and for labels that are no plain class numbe
 
 from dataclasses import replace
 
-import numpy as np
-
 from manyhands.learner.evaluation import evaluate
 from manyhands.learner.inspection.models import borrowed
 from manyhands.learner.precision import FP32
 from manyhands.tasks.task import Guess, Task
+from manyhands.trainer.baselines import evenly_spaced
 from manyhands.utils import seeds
 from manyhands.utils.measures import LOSS, is_a_loss
 
@@ -33,8 +32,8 @@ def with_metric_for(target: float | None, task: Task) -> Task:
 
 def _untrained_loss(task: Task) -> float | None:
     """Return the loss with the weights of seed 0, so that all runs of a study decide alike."""
-    places = np.linspace(0, len(task.test) - 1, min(TESTED, len(task.test))).astype(np.int64)
+    samples = evenly_spaced(task.test, TESTED)
     assert task.traits
     batch = task.batch_size_of("test") or task.traits.evaluation_batch
     with seeds.seeded(0):
-        return evaluate(borrowed(task), task, task.test.select(places), FP32, batch=batch, measured=False).loss
+        return evaluate(borrowed(task), task, samples, FP32, batch=batch, measured=False).loss

@@ -22,6 +22,7 @@ from manyhands.report.results.clients import (
     fairness,
     has_tenths,
     in_words,
+    mean_of,
     own_accuracies,
     own_names,
     telling,
@@ -132,7 +133,7 @@ def _distribution(run: RunView, key: str) -> Figure:
         if count
     ]
     low, high = _ends(has_tenths([run]))
-    measures = {"Mean over the clients": _mean, low: worst_decile, high: best_decile, "Spread": spread}
+    measures = {"Mean over the clients": mean_of, low: worst_decile, high: best_decile, "Spread": spread}
     shown = list(measures.items()) if enough else list(measures.items())[:1]
     table = [[name, numbers.percent(of(values)), numbers.percent(of(own))] for name, of in shown]
     if enough:
@@ -144,7 +145,9 @@ def _distribution(run: RunView, key: str) -> Figure:
         header=("", "The run’s model", "Own weights of the clients that trained last"),
         rows=[*table, ["Clients", f"{len(values):,}", f"{len(own):,}"]],
     )
-    caption = f"{numbers.count(len(values), 'client')} at the end; mean {numbers.percent(_mean(values), 1)}. {FAIRNESS}"
+    caption = (
+        f"{numbers.count(len(values), 'client')} at the end; mean {numbers.percent(mean_of(values), 1)}. {FAIRNESS}"
+    )
     return Figure(key=key, title="Clients by accuracy", caption=caption, chart=chart)
 
 
@@ -183,10 +186,6 @@ def _sizes(run: RunView) -> tuple[dict[int, int], dict[int, int]]:
     """Training and test samples by client, as far as they are known."""
     trained = {node["rank"]: node["samples"] for node in run.nodes if isinstance(node.get("samples"), int)}
     return trained, dict(enumerate((run.partition or {}).get("test_samples") or []))
-
-
-def _mean(values: Sequence[float]) -> float | None:
-    return sum(values) / len(values) if values else None
 
 
 # ---- replies

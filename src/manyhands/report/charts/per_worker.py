@@ -20,6 +20,7 @@ from manyhands.report.charts.learning import (
 )
 from manyhands.report.colours import COLOURS, INK
 from manyhands.report.document import Chart, Figure
+from manyhands.report.results.clients import mean_of
 from manyhands.runs.reading import RunView
 from manyhands.utils.config.json_files import Json
 
@@ -117,7 +118,7 @@ def per_worker(
         curves = {rank: [Point(place, own[rank]) for place, own in zip(places, values, strict=True)] for rank in ranked}
         names = names if len(names) == count else [f"{each} {rank}" for rank in range(count)]
         drawn, caption = _named_lines(curves, each, names)
-        means = [Point(place, sum(own) / len(own) if own else None) for place, own in zip(places, known, strict=True)]
+        means = [Point(place, mean_of(own)) for place, own in zip(places, known, strict=True)]
         drawn.append(Line(name="mean", points=means, colour=INK))
     low, high = (y.write(end(known[-1], default=None)) for end in (min, max))
     chart = replace(

@@ -196,9 +196,9 @@ def target_figures(table: Times) -> list[Figure]:
         header=("Strategy", "Condition", "Seconds", "Factor"),
         rows=[[series.subject, name, cell.text, numbers.times(cell.factor)] for _, series, name, cell in known],
     )
-    what = f"{data_of(line.series for line in table.lines)} {table.headline.name}"
+    what = f"{table.data} {table.headline.name}"
     caption = f"Time until the {what} reached {table.goal} under each condition. Shorter is better."
-    title = f"Time to {table.goal}, {numbers.timing(table.clock)}"
+    title = f"Time to {table.goal}, {table.timing}"
     return [Figure(key="time_to_accuracy", title=title, caption=caption, chart=chart)]
 
 

@@ -182,7 +182,7 @@ def _seconds(lane: Lane, part: str) -> float:
     return sum(span.end - span.start for span in lane.spans if part_of(span) == part) / 1e9
 
 
-def draw_lanes(lanes: Sequence[Lane], start: int, end: int, time: Axis, each: str = "Node") -> Chart:
+def draw_lanes(lanes: Sequence[Lane], start: int, end: int, time: Axis) -> Chart:
     """A row for each lane, with a rectangle for each span. Hidden communication is below the other spans."""
     parts = [part for part in ACTIVITIES if any(_seconds(lane, part) for lane in lanes)]
     rows = [[lane.name, *(time.write(_seconds(lane, part)) for part in parts)] for lane in lanes]
@@ -190,7 +190,7 @@ def draw_lanes(lanes: Sequence[Lane], start: int, end: int, time: Axis, each: st
     return Chart(
         spec=_specification(lanes, start, end, parts, time),
         alt=f"Timeline of {time.write((end - start) / 1e9)}: {said}.",
-        header=(each, *(part.capitalize() for part in parts)),
+        header=("Node", *(part.capitalize() for part in parts)),
         rows=rows,
     )
 

@@ -47,7 +47,7 @@ class Fairness:
 
 def fairness(series: Series) -> Fairness | None:
     """None if a run of the series has no results of its clients."""
-    mean = series.estimate(lambda run: sum(values) / len(values) if (values := accuracies(run)) else None)
+    mean = series.estimate(lambda run: mean_of(accuracies(run)))
     if mean is None:
         return None
     return Fairness(
@@ -60,6 +60,11 @@ def fairness(series: Series) -> Fairness | None:
         personal=series.estimate(lambda run: final(run, "personal_accuracy")),
         gain=series.estimate(lambda run: final(run, "personalisation_gain")),
     )
+
+
+def mean_of(values: Sequence[float]) -> float | None:
+    """Return the mean over some clients or workers, without weights; None if there are none."""
+    return sum(values) / len(values) if values else None
 
 
 def has_tenths(runs: Iterable[RunView]) -> bool:
