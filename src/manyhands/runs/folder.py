@@ -219,6 +219,13 @@ class RunFolder:
     def update_run(self, **changes: Any) -> None:
         self.write_json("run.json", self.read_run() | changes)
 
+    def keep_warning(self, warning: str) -> bool:
+        """Add a warning to ``run.json``; returns whether it is new."""
+        before = self.read_run().get("warnings", [])
+        if warning not in before:
+            self.update_run(warnings=[*before, warning])
+        return warning not in before
+
     def set_aside(self, path: Path) -> Path:
         """Rename a file or checkpoint that cannot be read, so that nothing replaces it; returns its new path."""
         aside = free_path(path.with_name(f"damaged-{path.name}"))

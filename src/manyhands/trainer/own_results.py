@@ -57,7 +57,7 @@ class OwnResults:
             return
         warned = dict.fromkeys(warning for account in accounts for warning in account.warnings)
         for warning in warned:
-            self.recorder.keep_warning(warning)
+            self.recorder.folder.keep_warning(warning)
         self._is_unchanged = self._is_initial(model)
         used = {option for account in accounts for option in account.used}
         if self._is_unchanged or "data" not in used:

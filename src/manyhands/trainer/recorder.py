@@ -257,15 +257,8 @@ class Recorder:
 
     def warn(self, warning: str) -> None:
         """Say something about the results, and keep it in ``run.json``; only once."""
-        if self.keep_warning(warning):
+        if self.folder.keep_warning(warning):
             terminal.warn([warning], always=True)
-
-    def keep_warning(self, warning: str) -> bool:
-        """Add a warning to ``run.json``; returns whether it is new."""
-        before = self.folder.read_run().get("warnings", [])
-        if warning not in before:
-            self.folder.update_run(warnings=[*before, warning])
-        return warning not in before
 
     def withdraw_warnings(self, disproved: set[str]) -> None:
         """Remove these warnings from ``run.json``, if it has them."""

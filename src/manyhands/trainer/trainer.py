@@ -359,8 +359,7 @@ def _warn_of_correction(folder: RunFolder, stage: Stage, correction: str) -> Non
         return
     warning = f"continued although {correction}: a new run may give other results"
     terminal.warn([f"{folder.path} is {warning}"])
-    warnings = [*folder.read_run().get("warnings", ()), f"this run was {warning}"]
-    folder.update_run(warnings=list(dict.fromkeys(warnings)))
+    folder.keep_warning(f"this run was {warning}")
 
 
 def _with_changed_buffers(prepared: Experiment, failed: Experiment, change: LateChange) -> Experiment:

@@ -345,7 +345,7 @@ class RunWriter:
         if unchanged := self._own.unchanged_warning():
             self.recorder.warn(unchanged)
         elif warning := for_the_report("comparison with baselines", partial(self._poor_result, evaluation, model)):
-            self.recorder.keep_warning(warning)
+            self.recorder.folder.keep_warning(warning)
 
     def _poor_result(self, final: Evaluation, model: RecordedModel) -> str:
         first, untrained = self.recorder.folder.read_history()[0], RecordedModel(self._tester.initial_weights, {})

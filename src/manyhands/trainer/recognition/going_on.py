@@ -50,5 +50,4 @@ def note_going_on(stored: StoredRun, today: Fingerprint, verdict: Verdict) -> No
         today.findings.warn(f"{stored.folder.path} is {warning}")
     stored.accept(today, verdict)
     if verdict.overruled:
-        warning = f"this run was resumed with --unchanged, although {verdict.overruled}"
-        stored.folder.update_run(warnings=list(dict.fromkeys([*stored.record.get("warnings", ()), warning])))
+        stored.folder.keep_warning(f"this run was resumed with --unchanged, although {verdict.overruled}")
