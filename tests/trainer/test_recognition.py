@@ -21,7 +21,7 @@ from manyhands.strategies import FedAvg
 from manyhands.tasks.partition import Partition
 from manyhands.trainer.recognition import data, fingerprint, miniature, rehearsal
 from manyhands.trainer.recognition.fingerprint import Fingerprint
-from manyhands.trainer.recognition.verdict import Verdict
+from manyhands.trainer.recognition.verdict import RunVerdict
 from verdicts import verdict_on
 
 pytestmark = pytest.mark.slow
@@ -115,7 +115,7 @@ class LateDrop(Schedule):
 )
 def test_an_edit_of_a_method_is_noticed(options):
     run = replace(RUN, **options)
-    assert verdict_on(lab.prepare(run, task()), lambda: lab.prepare(run, task())) == Verdict()
+    assert verdict_on(lab.prepare(run, task()), lambda: lab.prepare(run, task())) == RunVerdict()
     assert "its code changed" in edited(run).change
 
 

@@ -12,7 +12,7 @@ from manyhands.runs.reading import StudyView
 from manyhands.studies.planned import PlannedRun
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.growth import with_stored_length
-from manyhands.trainer.recognition.verdict import StoredRun, Verdict
+from manyhands.trainer.recognition.verdict import RunVerdict, StoredRun
 from manyhands.trainer.specification import with_defaults
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
@@ -22,7 +22,7 @@ class Match(NamedTuple):
     """A stored run that a planned one keeps."""
 
     run: StoredRun
-    verdict: Verdict
+    verdict: RunVerdict
 
 
 class KeptRuns:

@@ -30,7 +30,7 @@ def is_tunable(name: str) -> bool:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Search(Tuning):
+class ListTuning(Tuning):
     """The tuning of `search`. It has one stage."""
 
     grids: "_Grids"
@@ -80,7 +80,7 @@ def search(lists: SearchLists, runs: Sequence[Specification]) -> Tuning:
     if max(counts.values()) == 1:
         raise UserError("--tune has nothing to choose from: give several values, as in --lr 0.01 0.1, or no --lr")
     budget = max((count for run, count in counts.items() if run.strategy.name not in by_method), default=0)
-    return Search(stages=[partial(grids.trials, budget)], validation=VALIDATION, grids=grids, budget=budget)
+    return ListTuning(stages=[partial(grids.trials, budget)], validation=VALIDATION, grids=grids, budget=budget)
 
 
 class _Grids(NamedTuple):

@@ -27,7 +27,7 @@ from manyhands.trainer.preparation import Preparations, prepare
 from manyhands.trainer.recognition.data import forget_readings
 from manyhands.trainer.recognition.fingerprint import Fingerprint
 from manyhands.trainer.recognition.going_on import check_same_run, note_going_on
-from manyhands.trainer.recognition.verdict import StoredRun, Verdict
+from manyhands.trainer.recognition.verdict import RunVerdict, StoredRun
 from manyhands.trainer.run_record import (
     changed_options,
     describe_copy,
@@ -83,7 +83,7 @@ class Trainer:
         self._unchanged = unchanged
         self._given_fingerprint = fingerprint
         self._fingerprints: dict[Experiment, Fingerprint] = {}
-        self._verdict: tuple[Fingerprint, Verdict] | None = None
+        self._verdict: tuple[Fingerprint, RunVerdict] | None = None
         """on the run that `prepare` has found in the folder"""
         protect_forks()
 

@@ -4,12 +4,12 @@ from pathlib import Path
 
 from manyhands.runs.folder import RunFolder, digest_of_weights
 from manyhands.trainer.recognition.fingerprint import Fingerprint
-from manyhands.trainer.recognition.verdict import StoredRun, Verdict, warning_of
+from manyhands.trainer.recognition.verdict import RunVerdict, StoredRun, warning_of
 from manyhands.trainer.specification import own_code
 from manyhands.utils.errors import UserError
 
 
-def check_same_run(stored: StoredRun, today: Fingerprint, *, unchanged: bool) -> Verdict:
+def check_same_run(stored: StoredRun, today: Fingerprint, *, unchanged: bool) -> RunVerdict:
     """Raise UserError if a run is proven to have begun with other data or code. You can declare code ``unchanged``."""
     verdict, path = stored.verdict(today, unchanged=unchanged), stored.folder.path
     if not verdict.change:
@@ -44,7 +44,7 @@ def _check_pretrained(stored: StoredRun, pretrained: Path) -> None:
     )
 
 
-def note_going_on(stored: StoredRun, today: Fingerprint, verdict: Verdict) -> None:
+def note_going_on(stored: StoredRun, today: Fingerprint, verdict: RunVerdict) -> None:
     """Say what the ``verdict`` leaves open, and keep today's fingerprint. The run's folder must be locked."""
     if warning := warning_of(verdict):
         today.findings.warn(f"{stored.folder.path} is {warning}")

@@ -48,7 +48,7 @@ from manyhands.utils.system.cores import processor_name
 from manyhands.utils.system.defaults import exact_products, plain_modes
 from manyhands.utils.system.device import CPU, torch_threads
 from manyhands.utils.system.model_context import model_context
-from manyhands.utils.system.threads import OutOfTime, limited_to
+from manyhands.utils.system.threads import ComputedTooLong, limited_to
 
 SIMULATE = "manyhands.clusters.simulated.unrecorded:simulate"
 GENTLE = 1e-3
@@ -184,21 +184,21 @@ def unnoticed() -> Iterator[None]:
 
 
 def _observe(experiment: Experiment, size: MiniatureRecord, rate: float, disturbance: float) -> Outcome:
-    watcher = _Watcher()
+    collector = _OutcomeCollector()
     try:
         with limited_to(MOST_SECONDS):
             small = miniature(experiment, size, rate)
             task = small.task.with_model(partial(_disturbed, share=disturbance))
             resolve_name(SIMULATE)(
-                Runtime(replace(small, task=task), PLAIN_CPU), watcher.on_weights, watcher.rows.append
+                Runtime(replace(small, task=task), PLAIN_CPU), collector.on_weights, collector.rows.append
             )
     except DivergedError:
-        return replace(watcher.outcome(experiment), has_diverged=True)
-    except OutOfTime:
+        return replace(collector.outcome(experiment), has_diverged=True)
+    except ComputedTooLong:
         return Outcome(problem=f"it takes more than {MOST_SECONDS} s")
     except Exception as error:  # your code may fail in any way
         return Outcome(problem=str(error) if isinstance(error, UserError | RunError) else in_one_line(error))
-    return watcher.outcome(experiment)
+    return collector.outcome(experiment)
 
 
 def observe_schedule(experiment: Experiment) -> Observation:
@@ -220,7 +220,7 @@ def _disturbed(model: nn.Module, share: float) -> nn.Module:
     return model
 
 
-class _Watcher:
+class _OutcomeCollector:
     """Collects what a simulation reports at each evaluation."""
 
     def __init__(self) -> None:

@@ -31,7 +31,7 @@ _WITH_NAMES = "the class of the optimizer", "the groups of the optimizer"
 
 
 @dataclass(frozen=True)
-class Verdict:
+class RunVerdict:
     """Whether a stored run is that of today. Without a ``change``, it is kept."""
 
     change: str = ""
@@ -89,19 +89,19 @@ class StoredRun:
             stored = options.with_new_names(stored, names, today.plain["names"], {*names_in_use, *inherited})
         return options.without_idle_options(stored, self.record, run, today.options)
 
-    def verdict(self, today: Fingerprint, *, unchanged: bool = False) -> Verdict:
+    def verdict(self, today: Fingerprint, *, unchanged: bool = False) -> RunVerdict:
         """Compare all but the specification. With ``unchanged``, a difference in what the code does is overruled."""
         fingerprints = self._comparable
         if change := self._other_settings(today):
-            return Verdict(change, "options")
+            return RunVerdict(change, "options")
         of_this_machine = [one for one in fingerprints if one.get("machine") == today.plain.get("machine")]
         verdicts = []
         for stored in reversed(of_this_machine or fingerprints[-1:]):
-            verdicts.append(_Comparison(self, stored, today).verdict())
+            verdicts.append(_FingerprintComparison(self, stored, today).verdict())
             if not verdicts[-1].change:
                 return self._with_old_names(verdicts[-1], today)
         if unchanged and not self.old_names(today) and any(verdict.part == "code" for verdict in verdicts):
-            return Verdict(overruled=verdicts[0].change)
+            return RunVerdict(overruled=verdicts[0].change)
         return verdicts[0]
 
     def correction(self, today: Fingerprint) -> str:
@@ -128,16 +128,16 @@ class StoredRun:
         known, now = [one.get("names", {}) for one in self._fingerprints], today.plain["names"]
         return {} if now in known else {kind: name for kind, name in known[-1].items() if now.get(kind, name) != name}
 
-    def _with_old_names(self, verdict: Verdict, today: Fingerprint) -> Verdict:
+    def _with_old_names(self, verdict: RunVerdict, today: Fingerprint) -> RunVerdict:
         """A new name of a class needs proof. Even then, it may be another method, which differs only late."""
         classes = [name for kind, name in self.old_names(today).items() if kind != "task"]
         if not classes:
             return verdict
         if verdict.doubt:
-            return Verdict("its name changed", "options")
+            return RunVerdict("its name changed", "options")
         return replace(verdict, remark=f"the name was {classes[0]}, because a rehearsal shows no other difference")
 
-    def accept(self, today: Fingerprint, verdict: Verdict) -> None:
+    def accept(self, today: Fingerprint, verdict: RunVerdict) -> None:
         """Let the run be known by today's fingerprint too, if that tells anything new. The folder may be read-only."""
         known, now = self._comparable, today.plain
         is_new_machine = all(one.get("machine") != now.get("machine") for one in known)
@@ -166,24 +166,24 @@ def _rehearsed_length(fingerprint: Json) -> int:
 
 
 @dataclass(frozen=True)
-class _Comparison:
+class _FingerprintComparison:
     """Compares one fingerprint of a run with today's."""
 
     run: StoredRun
     stored: Json
     today: Fingerprint
 
-    def verdict(self) -> Verdict:
+    def verdict(self) -> RunVerdict:
         if change := self._other_inputs():
-            return Verdict(change, "data")
+            return RunVerdict(change, "data")
         has_other_division = self._has_other_division()
         if has_other_division and not self._divides_at_random():
-            return Verdict("the division of its data among the workers changed", "data")
+            return RunVerdict("the division of its data among the workers changed", "data")
         verdict = self._by_rehearsal() if self._is_rehearsed else self._without_rehearsal()
         if verdict.change and self._is_rehearsed and self.run.correction(self.today):
             verdict = self._by_probe("its rehearsal differs, which a fix of manyhands may explain")
         if has_other_division and not (verdict.change or verdict.doubt):
-            return Verdict(doubt="the partition divides the data differently each time", is_settled=False)
+            return RunVerdict(doubt="the partition divides the data differently each time", is_settled=False)
         return verdict
 
     @property
@@ -237,7 +237,7 @@ class _Comparison:
 
     # ---- the code
 
-    def _by_rehearsal(self) -> Verdict:
+    def _by_rehearsal(self) -> RunVerdict:
         stored = self.stored["rehearsal"]
         if differences({"": self.stored["schedule"]}, {"": self.today.schedule}):
             return _shown_by("the schedule")
@@ -257,7 +257,7 @@ class _Comparison:
             return _shown_by(INITIAL_WEIGHTS)
         return self._by_probe("the code gives another result in each rehearsal")
 
-    def _on_other_machine(self, stored: Observations, rehearsal: Rehearsal) -> Verdict:
+    def _on_other_machine(self, stored: Observations, rehearsal: Rehearsal) -> RunVerdict:
         """A difference counts if it is above its tolerance, and far above all that a disturbance makes."""
         now, by_probe = rehearsal.rough(), self._by_probe()
         if by_probe.change:
@@ -265,7 +265,7 @@ class _Comparison:
         distances = {name: dist(stored[name]["values"], now[name]["values"]) for name in stored.keys() & now.keys()}
         unexplained = {name for name in distances if distances[name] > LOSSES * hypot(*stored[name]["values"])}
         if not unexplained:
-            return Verdict()
+            return RunVerdict()
         is_open = GENTLE_LOSSES in unexplained
         for disturbance in DISTURBANCES:
             disturbed = rehearsal.rough(disturbance)
@@ -279,19 +279,21 @@ class _Comparison:
         if changed and self._draws_alike() and not differences(rehearsal.outcome.exact, rehearsal.repeated.exact):
             return _shown_by(changed[0])
         if is_open or unexplained:
-            return Verdict(doubt="rounding on this machine leaves open whether the code has changed", is_settled=False)
-        return Verdict()
+            return RunVerdict(
+                doubt="rounding on this machine leaves open whether the code has changed", is_settled=False
+            )
+        return RunVerdict()
 
     def _draws_alike(self) -> bool:
         """Whether both machines get the same dropout from a seed. That depends on how PyTorch is built."""
         return bool(self.stored["rehearsal"]["dropout"] == dropout_mask())
 
-    def _without_rehearsal(self) -> Verdict:
+    def _without_rehearsal(self) -> RunVerdict:
         """For a run that is built in, that cannot be rehearsed, or that an earlier release has stored."""
         stored, today = self.stored, self.today
         is_probed = today.has_own_code and INITIAL_WEIGHTS in stored.get("behaviour", ())  # the digest has names too
         if not is_probed and not self._has_same_model():
-            return Verdict("the model changed", "code" if today.has_own_code else "options")
+            return RunVerdict("the model changed", "code" if today.has_own_code else "options")
         if not today.has_own_code:
             return self._by_probe()
         if "rehearsal" not in stored:
@@ -311,7 +313,7 @@ class _Comparison:
         layers = self.run.legacy.in_other_torch(str(experiment.architecture.meta_module))
         return bool(self.stored["model"] == model_digest(layers, experiment))
 
-    def _by_probe(self, doubt: str = "") -> Verdict:
+    def _by_probe(self, doubt: str = "") -> RunVerdict:
         """Compare the single step of the task that profiling observes, as far as that repeats itself."""
         now = self._probed(self.today.plain)
         if changed := differences(self.stored.get("behaviour", {}), now):
@@ -320,7 +322,7 @@ class _Comparison:
             if steady := [name for name in changed if name not in unsteady]:
                 return _shown_by(steady[0])
             doubt = doubt or f"the task gives another result for {changed[0]} each time"
-        return Verdict(doubt=doubt, is_settled=not doubt)
+        return RunVerdict(doubt=doubt, is_settled=not doubt)
 
     def _probed(self, fingerprint: Json) -> Observations:
         observations: Observations = fingerprint["behaviour"]
@@ -329,20 +331,20 @@ class _Comparison:
         return {name: one for name, one in observations.items() if not name.startswith((VALUE_OF, *_WITH_NAMES))}
 
 
-def _shown_by(observation: str) -> Verdict:
-    return Verdict(f"its code changed: a rehearsal shows a difference in {observation.removeprefix(VALUE_OF)}")
+def _shown_by(observation: str) -> RunVerdict:
+    return RunVerdict(f"its code changed: a rehearsal shows a difference in {observation.removeprefix(VALUE_OF)}")
 
 
-def _of_logs(stored: Observations, rehearsal: Rehearsal) -> Verdict:
+def _of_logs(stored: Observations, rehearsal: Rehearsal) -> RunVerdict:
     """What a method logs changes no training. Some of it, such as a wall time, is never the same."""
     now = rehearsal.outcome.logged
     other = [name for name in now if stored.get(name) != now[name]]
     if other and (steady := [name for name in other if rehearsal.repeated.logged.get(name) == now[name]]):
-        return Verdict(remark=f"'{steady[0]}' was not logged as today's code logs it", is_settled=False)
-    return Verdict()
+        return RunVerdict(remark=f"'{steady[0]}' was not logged as today's code logs it", is_settled=False)
+    return RunVerdict()
 
 
-def warning_of(verdict: Verdict) -> str:
+def warning_of(verdict: RunVerdict) -> str:
     """Return what you should know about a run that is kept, to follow the word "is"; or nothing."""
     if verdict.overruled:
         return f"kept as unchanged, although {verdict.overruled}"

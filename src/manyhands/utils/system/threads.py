@@ -35,19 +35,19 @@ def alongside(work: Callable[[threading.Event], None]) -> Iterator[None]:
         thread.join()
 
 
-class OutOfTime(BaseException):
+class ComputedTooLong(BaseException):
     """Ends the block of `limited_to`. Like an interrupt, it passes the handlers of usual errors."""
 
 
 @contextmanager
 def limited_to(seconds: float) -> Iterator[None]:
-    """Raise `OutOfTime` in this thread once the process has computed for so many seconds in the block."""
+    """Raise `ComputedTooLong` in this thread once the process has computed for so many seconds in the block."""
     thread, deadline = ctypes.c_ulong(threading.get_ident()), time.process_time() + seconds
 
     def watch(over: threading.Event) -> None:
         while not over.wait(min(seconds, 1.0)):
             if time.process_time() > deadline:
-                ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, ctypes.py_object(OutOfTime))
+                ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, ctypes.py_object(ComputedTooLong))
                 return
 
     with alongside(watch):
