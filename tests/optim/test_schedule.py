@@ -21,10 +21,11 @@ from manyhands.utils.errors import UserError
 
 PROGRESS = st.floats(0, 1)
 EXAMPLES = ["constant", "step:0.5", "step:0.3,0.6,0.9,gamma=0.2", "linear", "cosine", "one-cycle", "one-cycle:0.45"]
+EXAMPLES += ["exponential:0.998"]
 
 
 def test_every_schedule_has_an_example_here() -> None:
-    assert {text.partition(":")[0] for text in EXAMPLES} == set(SCHEDULES) - {"exponential"}  # it needs a length
+    assert {text.partition(":")[0] for text in EXAMPLES} == set(SCHEDULES)
 
 
 @pytest.mark.parametrize("total", [1, 49, 2000])

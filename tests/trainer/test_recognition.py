@@ -99,6 +99,11 @@ class LateDrop(Schedule):
         return 1.0 if progress < 0.9 + 0.01 * SETTINGS["value"] else 0.1
 
 
+class DropInLateRound(Schedule):
+    def factor_in(self, total, progress):
+        return 1.0 if progress * total < 90 + SETTINGS["value"] else 0.1
+
+
 @pytest.mark.parametrize(
     "options",
     [
@@ -110,6 +115,7 @@ class LateDrop(Schedule):
         {"strategy": Noisy(), "cluster": "processes"},
         {"strategy": Sleeping()},
         {"schedule": LateDrop()},
+        {"schedule": DropInLateRound()},
     ],
     ids=lambda options: " ".join(map(str, options.values())),
 )

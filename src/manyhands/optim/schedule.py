@@ -1,8 +1,8 @@
 """The learning rate during training: schedules, warm-up and scaling with the batch size.
 
 A schedule maps the progress of the training, from 0 to 1, to a factor on the learning rate. Steps and epochs play no
-part in it, so a schedule means the same for any number of workers and any batch size. Only `Exponential` counts epochs
-or rounds, so that it means the same for any length.
+part in it, so a schedule means the same for any number of workers and any batch size. Only `ExponentialDecay` counts
+epochs or rounds, so that it means the same for any length.
 """
 
 from dataclasses import dataclass
@@ -104,7 +104,7 @@ class OneCycle(Schedule):
 
 @SCHEDULES.register("exponential")
 @dataclass(frozen=True)
-class Exponential(Schedule):
+class ExponentialDecay(Schedule):
     """Multiply the learning rate by ``gamma`` after each round or epoch, e.g. ``exponential:0.998``.
 
     The rate does not depend on the length of the training, so a run can go on to more rounds or epochs.
@@ -113,8 +113,12 @@ class Exponential(Schedule):
     gamma: Share
     """the factor for the learning rate after each round or epoch"""
 
+    def factor(self, progress: float) -> float:
+        """Return the factor after so many epochs or rounds: this schedule measures its progress in those."""
+        return float(self.gamma**progress)
+
     def factor_in(self, total: int, progress: float) -> float:
-        return float(self.gamma ** whole_units(total, progress))
+        return self.factor(whole_units(total, progress))
 
 
 def whole_units(total: int, progress: float) -> int:

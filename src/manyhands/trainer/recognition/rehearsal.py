@@ -208,7 +208,9 @@ def observe_schedule(experiment: Experiment) -> Observation:
         rates = list(scheduled_rates(task, borrowed(task), SCHEDULED_STEPS)) if task.scheduler else []
         if not is_of_package(type(schedule)):
             with suppress(Exception):
-                rates += [schedule.factor(step / SCHEDULED_STEPS) for step in range(SCHEDULED_STEPS)]
+                rates += [
+                    schedule.factor_in(SCHEDULED_STEPS, step / SCHEDULED_STEPS) for step in range(SCHEDULED_STEPS)
+                ]
     return Sketch.of([torch.tensor(rates, dtype=torch.float64, device="cpu")]).observation(least=1e-6)
 
 
