@@ -9,11 +9,12 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode, _get_current_dispatch_mode, _pop_mode, _push_mode
+from torch.utils._python_dispatch import _get_current_dispatch_mode, _pop_mode, _push_mode
 from torch.utils.flop_counter import flop_registry
 
 from manyhands.learner.products import StepProducts
 from manyhands.tasks.batches import tensors_in
+from manyhands.utils.system.dispatch_modes import EagerDispatchMode
 
 _eager, _eager_lock, _eager_users = ExitStack(), threading.Lock(), 0
 
@@ -38,14 +39,8 @@ def uncompiled() -> Iterator[None]:
                 _eager.close()
 
 
-class KernelWatcher(TorchDispatchMode):  # type: ignore[no-untyped-call]
+class KernelWatcher(EagerDispatchMode):  # type: ignore[no-untyped-call]
     """Sees each kernel that runs. In inference mode, functions such as linear arrive whole, so it takes them apart."""
-
-    supports_higher_order_operators = True
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        return False  # skipping it would import it
 
     @contextmanager
     def watching(self) -> Iterator[None]:

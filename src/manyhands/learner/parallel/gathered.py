@@ -8,12 +8,12 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from manyhands.learner.inspection.activations import storage_of
 from manyhands.learner.parallel.empty_weights import absent
 from manyhands.learner.parallel.route import Storages
 from manyhands.utils.errors import RunError
+from manyhands.utils.system.dispatch_modes import EagerDispatchMode
 from manyhands.utils.system.spill import release_pages
 from manyhands.utils.system.tensors import bytes_of, shard
 
@@ -137,14 +137,8 @@ def rounding_again(*gathered: Gathered) -> Iterator[None]:
         yield
 
 
-class _Casts(TorchDispatchMode):
+class _Casts(EagerDispatchMode):
     """Notes how each copy of gathered weights was made."""
-
-    supports_higher_order_operators = True
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        return False  # skipping it would import it
 
     def __init__(self, gathered: Sequence[Gathered]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]

@@ -10,12 +10,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_leaves
 
 from manyhands.learner.counting import uncompiled
 from manyhands.learner.inspection.activations import saved_activations, storage_of
 from manyhands.learner.inspection.blocks import BlockCall, Gates, backward, mark
+from manyhands.utils.system.dispatch_modes import EagerDispatchMode
 from manyhands.utils.system.tensors import statistics_buffers
 
 Loss = Callable[[nn.Module], Tensor]
@@ -84,14 +84,8 @@ def follow(model: nn.Module, blocks: Sequence[str], loss: Loss) -> Route:
     return Route(blocks, watch.sections, watch.uses, changed, assigned)
 
 
-class _Watch(TorchDispatchMode):
+class _Watch(EagerDispatchMode):
     """Sees every operation, and notes by their storages which weights it reads and where its other inputs come from."""
-
-    supports_higher_order_operators = True
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        return False  # skipping it would import it
 
     def __init__(self, model: nn.Module, blocks: int) -> None:
         super().__init__()  # type: ignore[no-untyped-call]

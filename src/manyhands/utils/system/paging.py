@@ -18,12 +18,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from manyhands.utils.config.units import format_size
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import launcher, terminal
+from manyhands.utils.system.dispatch_modes import EagerDispatchMode
 from manyhands.utils.system.files import is_in_memory, is_on_local_disk
 from manyhands.utils.system.machine_memory import drop_mapped_pages, free_memory, freeing_at_once, job_memory
 from manyhands.utils.system.spill import LEAST, Spill, release_pages
@@ -144,13 +144,7 @@ def resident_copy(tensor: Tensor, device: torch.device) -> Tensor:
         release_pages()
 
 
-class _Paging(TorchDispatchMode):
-    supports_higher_order_operators = True
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        return False  # skipping it would import it
-
+class _Paging(EagerDispatchMode):
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._scratch = Scratch()

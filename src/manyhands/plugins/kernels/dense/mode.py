@@ -8,12 +8,13 @@ from typing import Any, Self
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode, _pop_mode, _push_mode
+from torch.utils._python_dispatch import _pop_mode, _push_mode
 
 from manyhands.plugins.kernels.dense.layers import LAYERS
 from manyhands.plugins.kernels.openmp import on_threads
 from manyhands.plugins.kernels.operands import is_plain
 from manyhands.plugins.kernels.team import Team
+from manyhands.utils.system.dispatch_modes import EagerDispatchMode
 
 GRAIN = 32_768
 """PyTorch gives a thread at least so many numbers of an operator on single numbers"""
@@ -39,18 +40,12 @@ _SOFTMAX = {_aten._softmax, _aten._safe_softmax, _aten._log_softmax}
 _PLUS_PRODUCT = {_aten.addmm.default: _aten.mm.default, _aten.baddbmm.default: _aten.bmm.default}
 
 
-class SafeThreads(TorchDispatchMode):
+class SafeThreads(EagerDispatchMode):
     """PyTorch computes everything. It gets the team's threads for the operators whose bits do not depend on them."""
-
-    supports_higher_order_operators = True
 
     def __init__(self, team: Team) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.team = team
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        return False  # skipping it would import it
 
     def __enter__(self) -> Self:
         _push_mode(self)  # the base class also sets global flags, which several threads would leave wrong
