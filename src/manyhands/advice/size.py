@@ -19,6 +19,7 @@ from manyhands.tasks.task import Task
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.system.cores import available_cores
 from manyhands.utils.system.machine_memory import free_memory, job_memory
+from manyhands.utils.system.tensors import count_parameters
 
 SMALL = 5_000_000
 """parameters up to which it is quicker to measure a model than to count its operations"""
@@ -44,7 +45,7 @@ def advise_if_too_large(
     A step that is quick to measure tells more than the planner, unless the user has named another device.
     """
     module = None if task.acting else on_meta(task.model)
-    if not isinstance(module, torch.nn.Module) or sum(_sizes(module)) <= SMALL:
+    if not isinstance(module, torch.nn.Module) or count_parameters(module) <= SMALL:
         return None
     model, has_gpu, batch_size = model_of_task(task), torch.cuda.is_available(), _batch_size(task, options)
     activations = batch_size * sum(block.kept for block in model.blocks)
@@ -75,8 +76,3 @@ def as_model(
 
 def _batch_size(task: Task, options: AdviceOptions) -> int:
     return max(options.batch_size, default=0) or usual_batch_size(task, task.name, 1)
-
-
-def _sizes(module: torch.nn.Module) -> list[int]:
-    """A lazy parameter has none yet."""
-    return [parameter.numel() for parameter in module.parameters() if not torch.nn.parameter.is_lazy(parameter)]

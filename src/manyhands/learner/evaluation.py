@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from manyhands.learner.evaluation_step import EvaluationStep, has_loss, without_loss
 from manyhands.learner.loss import CrossEntropy, OwnLoss, as_logits, per_sample
 from manyhands.learner.metric_state import MetricStates
+from manyhands.learner.state import device_of
 from manyhands.learner.step import StepOutput, logits_of
 from manyhands.tasks.batches import check_classes, is_flat, map_tensors, on_device, targets_of, tensors_in
 from manyhands.tasks.metrics import Metric
@@ -315,7 +316,7 @@ def evaluate(
     `Evaluation.finished` after the merge. Each submodule returns to its mode afterwards. Raises UserError if the
     outputs are not [b, classes], or not what the task's own loss takes.
     """
-    device = next((parameter.device for parameter in module.parameters()), torch.device("cpu"))
+    device = device_of(module)
     step = EvaluationStep(task, OwnLoss(task.loss if task.loss is not None else partial(_cross_entropy, task)))
     per_batch = bool(task.test_step or (task.traits and not task.traits.per_sample))
     looks = per_batch or bool(task.traits and task.traits.scored_call)

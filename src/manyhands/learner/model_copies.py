@@ -4,7 +4,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.learner.learner import Learner
-from manyhands.learner.state import ModelState
+from manyhands.learner.state import ModelState, names_of_tensors, tensors_by_name
 from manyhands.tasks.shapes import copy_of
 from manyhands.utils.errors import RunError
 from manyhands.utils.system.tensors import statistics_buffers, trainable
@@ -25,13 +25,9 @@ def model_with(learner: Learner, weights: Tensor) -> nn.Module:
 
 def weights_of(learner: Learner, model: nn.Module) -> Tensor:
     """The weights [P] of such a copy. Tensors are matched by name, because some may have been frozen since."""
-    names = {id(tensor): name for name, tensor in _tensors(learner.module).items()}
-    order = [names[id(tensor)] for tensor in (*trainable(learner.module), *statistics_buffers(learner.module))]
-    tensors = _tensors(model)
+    names = names_of_tensors(learner.module)
+    order = [names[tensor] for tensor in (*trainable(learner.module), *statistics_buffers(learner.module))]
+    tensors = tensors_by_name(model)
     if missing := [name for name in order if name not in tensors]:
         raise RunError(f"node.weights_of needs a module from node.model, but this one has no {missing[0]}")
     return torch.cat([tensors[name].detach().flatten().float() for name in order])
-
-
-def _tensors(module: nn.Module) -> dict[str, Tensor]:
-    return {**dict(module.named_parameters()), **dict(module.named_buffers())}

@@ -5,6 +5,7 @@ the model is constant, and the same in each of its copies.
 """
 
 from collections.abc import Container, Mapping, Sequence
+from itertools import chain
 
 import torch
 from torch import Tensor, nn
@@ -255,3 +256,18 @@ def marks_of(module: nn.Module) -> tuple[dict[str, bool], list[str]]:
     marks = {path: vars(layer).get(MARKS, {}).get(name) for path, (layer, name) in untrained(module).items()}
     places = {name: vars(layer)[CALLED] for name, layer in module.named_modules() if CALLED in vars(layer)}
     return {path: one for path, one in marks.items() if one is not None}, sorted(places, key=places.__getitem__)
+
+
+def tensors_by_name(module: nn.Module) -> dict[str, Tensor]:
+    """Return the parameters of a model and then its buffers, each once."""
+    return dict(chain(module.named_parameters(), module.named_buffers()))
+
+
+def names_of_tensors(module: nn.Module) -> dict[Tensor, str]:
+    """Return the name of each parameter and buffer of a model."""
+    return {tensor: name for name, tensor in tensors_by_name(module).items()}
+
+
+def device_of(module: nn.Module) -> torch.device:
+    """Return the device on which a module computes."""
+    return next((parameter.device for parameter in module.parameters()), torch.device("cpu"))

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.clusters.simulated.meta_tensors import as_meta
-from manyhands.learner.inspection.models import device_of, skeleton
+from manyhands.learner.inspection.models import skeleton
 from manyhands.learner.learner import Learner
 from manyhands.learner.parallel.passes import try_pass
 from manyhands.learner.parallel.plan import ParallelPlan
@@ -21,6 +21,7 @@ from manyhands.learner.parallel.stage import Of, Stage
 from manyhands.learner.parallel.traced_plan import TracedParallelPlan
 from manyhands.learner.parallel.traced_stage import cut_of
 from manyhands.learner.precision import Precision
+from manyhands.learner.state import device_of
 from manyhands.learner.step import StepOutput
 from manyhands.learner.torch_optimizer import FlatOptimizer
 from manyhands.nodes.layout import Layout

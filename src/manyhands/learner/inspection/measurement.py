@@ -14,9 +14,9 @@ from torch.autograd.function import BackwardCFunction
 
 from manyhands.learner.inspection.activations import FusedAttention, saved_activations, storage_of
 from manyhands.learner.inspection.flops import Count, counting_flops
-from manyhands.learner.inspection.models import device_of
 from manyhands.learner.loss import loss_of
 from manyhands.learner.precision import FP32, Precision
+from manyhands.learner.state import device_of
 from manyhands.learner.step import TaskStep
 from manyhands.tasks.batches import on_device, tensors_in
 from manyhands.tasks.cost import Cost, loss_work

@@ -14,10 +14,10 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from manyhands.learner.evaluation_step import EvaluationStep
-from manyhands.learner.inspection.models import device_of
 from manyhands.learner.known_layers import hooks_of
 from manyhands.learner.lightning import as_lightning, is_lightning
 from manyhands.learner.loss import loss_of
+from manyhands.learner.state import device_of
 from manyhands.learner.synced_norm import with_own_norms
 from manyhands.tasks.batches import describe
 from manyhands.tasks.keras_models import adapt, check_backend, is_keras_model

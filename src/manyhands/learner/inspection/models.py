@@ -5,7 +5,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-import torch
 from torch import nn
 
 from manyhands.learner.known_layers import is_ordinary
@@ -87,8 +86,3 @@ def hides_nothing(task: Task, module: nn.Module) -> bool:
     is_ours = all(kind in plain or kind.__module__.startswith("manyhands.") for kind in map(type, module.modules()))
     has_own_code = task.step or task.test_step or task.update or not isinstance(task.train, Samples)
     return is_ours and is_ordinary(module) and task.loss is next_character and not has_own_code
-
-
-def device_of(module: nn.Module) -> torch.device:
-    """Where a module computes."""
-    return next((parameter.device for parameter in module.parameters()), torch.device("cpu"))

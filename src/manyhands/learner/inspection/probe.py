@@ -15,13 +15,12 @@ from manyhands.learner.counting import uncompiled
 from manyhands.learner.evaluation_step import EvaluationStep
 from manyhands.learner.inspection.activations import storage_of
 from manyhands.learner.inspection.flops import Count, counting_flops
-from manyhands.learner.inspection.models import device_of
 from manyhands.learner.inspection.testing import is_sum
 from manyhands.learner.inspection.watch import StepWatch, global_generators, variables
 from manyhands.learner.known_layers import hooks_of, is_known, is_ordinary
 from manyhands.learner.loss import loss_of
 from manyhands.learner.loss_calls import LossCalls
-from manyhands.learner.state import checksum, is_unfrozen, unfrozen, untrained
+from manyhands.learner.state import checksum, device_of, is_unfrozen, unfrozen, untrained
 from manyhands.learner.step import TaskStep
 from manyhands.tasks.batches import on_device
 from manyhands.tasks.keras_models import AdaptedModel

@@ -28,7 +28,7 @@ from manyhands.learner.inspection.scaling import with_scaling
 from manyhands.learner.loss import loss_of
 from manyhands.learner.optimizer_state import groups_of
 from manyhands.learner.precision import FP32, Precision
-from manyhands.learner.state import mark
+from manyhands.learner.state import device_of, mark
 from manyhands.learner.step import TaskStep
 from manyhands.learner.torch_optimizer import FlatOptimizer, base_lr, optimizer_for, optimizers_for
 from manyhands.tasks.own_parts import is_all_built_in
@@ -67,7 +67,7 @@ def profile_task(
 
 
 def _profile(task: Task, factory: ModelFactory, model: nn.Module, batch_size: int, predicts: bool) -> Task:
-    with model_context(models.device_of(model)) as redirection:
+    with model_context(device_of(model)) as redirection:
         return _observe(task, factory, model, batch_size, predicts, redirection.named if redirection else set())
 
 
@@ -75,7 +75,7 @@ def _observe(
     task: Task, factory: ModelFactory, model: nn.Module, batch_size: int, predicts: bool, named: set[torch.device]
 ) -> Task:
     """``named`` collects the GPUs that the task's code names meanwhile."""
-    has_weights = models.device_of(model).type != "meta"
+    has_weights = device_of(model).type != "meta"
     is_kept = has_weights and count_parameters(model) <= models.SMALL
     initial = [parameter.detach().clone() for parameter in trainable(model)] if is_kept else []
     saving, probe = SavingCheck(task, model), ModelProbe(model)
@@ -178,9 +178,9 @@ def try_model(task: Task, samples: int) -> None:
 
 
 def _with_skeleton(task: Task, use: Callable[[nn.Module], T]) -> T:
-    if models.device_of(model := models.skeleton(task)).type == "meta":
-        with suppress(Exception), model_context(models.device_of(model)):  # as in `profile_task`
+    if device_of(model := models.skeleton(task)).type == "meta":
+        with suppress(Exception), model_context(device_of(model)):  # as in `profile_task`
             return use(model)
         model = build(task)
-    with model_context(models.device_of(model)):
+    with model_context(device_of(model)):
         return use(model)

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from manyhands.learner.counting import uncompiled
-from manyhands.learner.inspection.models import device_of
+from manyhands.learner.state import device_of
 from manyhands.tasks.batches import is_flat, on_device, tensors_in
 from manyhands.tasks.keras_models import AdaptedModel
 from manyhands.tasks.profile import FEW, Traits

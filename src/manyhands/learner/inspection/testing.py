@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.learner.evaluation_step import EvaluationStep, has_loss
-from manyhands.learner.inspection.models import device_of
 from manyhands.learner.inspection.watch import global_generators
+from manyhands.learner.state import device_of
 from manyhands.learner.step import StepOutput, is_of_torch, logits_of, outputs_of
 from manyhands.tasks.batches import are_classes, describe, on_device, targets_of
 from manyhands.tasks.keras_models import AdaptedModel

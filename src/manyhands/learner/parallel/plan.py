@@ -14,12 +14,12 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.learner.inspection.blocks import lists_of
-from manyhands.learner.inspection.models import device_of
 from manyhands.learner.known_layers import DROPOUTS
 from manyhands.learner.parallel.empty_weights import EmptyWeights, absent
 from manyhands.learner.parallel.passes import try_pass
 from manyhands.learner.parallel.places import Holders, Places, Spans, joined, sliced, span, spans_of
 from manyhands.learner.parallel.splitting import Chunk, Splitting, blocks_in, ends_of, modules_of, parameters_of
+from manyhands.learner.state import device_of
 from manyhands.optim.optimizers import Optimizer
 from manyhands.tasks.batches import is_flat
 from manyhands.tasks.profile import FEW, ForwardPass

@@ -15,6 +15,7 @@ from torch.utils._pytree import TreeSpec, tree_flatten, tree_leaves
 from manyhands.learner.counting import uncompiled
 from manyhands.learner.inspection.activations import saved_activations, storage_of
 from manyhands.learner.inspection.blocks import BlockCall, Gates, backward, mark
+from manyhands.learner.state import tensors_by_name
 from manyhands.utils.system.dispatch_modes import EagerDispatchMode
 from manyhands.utils.system.tensors import statistics_buffers
 
@@ -90,7 +91,7 @@ class _Watch(EagerDispatchMode):
     def __init__(self, model: nn.Module, blocks: int) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.section, self.sections = 0, [Section() for _ in range(blocks + 1)]
-        self._tensors = dict(chain(model.named_parameters(), model.named_buffers()))
+        self._tensors = tensors_by_name(model)
         self.uses: dict[str, set[int]] = {name: set() for name in self._tensors}
         self._storages = Storages()
         self._names = defaultdict[int, list[str]](list)

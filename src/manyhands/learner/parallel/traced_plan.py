@@ -15,13 +15,14 @@ from torch import Tensor, nn
 
 from manyhands.learner.inspection.blocks import lists_of
 from manyhands.learner.inspection.measurement import measure_step
-from manyhands.learner.inspection.models import device_of, skeleton
+from manyhands.learner.inspection.models import skeleton
 from manyhands.learner.parallel.empty_weights import EmptyWeights, is_frozen_matrix
 from manyhands.learner.parallel.plan import ParallelPlan, Tie, weighted
 from manyhands.learner.parallel.route import Route, follow
 from manyhands.learner.parallel.splitting import Chunk, Layer
 from manyhands.learner.parallel.stage import LayerCost
 from manyhands.learner.precision import Precision
+from manyhands.learner.state import device_of, names_of_tensors, tensors_by_name
 from manyhands.learner.step import TaskStep
 from manyhands.optim.optimizers import Optimizer
 from manyhands.tasks.batches import on_device
@@ -164,7 +165,7 @@ class Piece(nn.Module):
     def __init__(self, cut: Cut, names: Sequence[str]) -> None:
         super().__init__()
         self.cut, statistics = cut, set(statistics_buffers(cut.model))
-        tensors = _tensors(cut.model)
+        tensors = tensors_by_name(cut.model)
         own = {name.replace(".", "/"): tensors[name] for name in names}
         for name, tensor in own.items():
             if isinstance(tensor, nn.Parameter) and tensor not in statistics:
@@ -187,7 +188,7 @@ class TracedParallelPlan(ParallelPlan):
         self.tracer = tracer
         self.pauses = shared_by > 1 and mesh.holders == 1
         """whether all chunks are at each worker, so that one forward pass goes through them"""
-        self._named = _tensors(tracer.model)
+        self._named = tensors_by_name(tracer.model)
         super().__init__(
             tracer.model, tracer.forward, mesh, chunks=chunks, shared_by=shared_by, one_at_a_time=one_at_a_time
         )
@@ -244,7 +245,7 @@ class TracedParallelPlan(ParallelPlan):
         return found
 
     def part(self, model: nn.Module, rank: int, empty_weights: EmptyWeights | None = None) -> list[Chunk]:
-        stage, tensors = rank % self.mesh.holders, _tensors(model)
+        stage, tensors = rank % self.mesh.holders, tensors_by_name(model)
         own = {tensors[name] for names in self._names[stage] for name in names} | {
             *statistics_buffers(model),
             *model.buffers(),
@@ -309,14 +310,7 @@ class TracedParallelPlan(ParallelPlan):
             )
 
 
-def _tensors(model: nn.Module) -> dict[str, Tensor]:
-    return dict(chain(model.named_parameters(), model.named_buffers()))
-
-
 def _in_order(model: nn.Module) -> list[str]:
     """The names of the weights: the parameters that the model does not change itself, then its statistics."""
-    names, statistics = (
-        {tensor: name for name, tensor in _tensors(model).items()},
-        dict.fromkeys(statistics_buffers(model)),
-    )
+    names, statistics = names_of_tensors(model), dict.fromkeys(statistics_buffers(model))
     return [names[tensor] for tensor in (*(one for one in model.parameters() if one not in statistics), *statistics)]

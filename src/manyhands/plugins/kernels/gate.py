@@ -13,6 +13,7 @@ from torch import Tensor
 
 from manyhands.learner.fallback import Unsupported, failure, trying
 from manyhands.learner.learner import Learner
+from manyhands.learner.state import names_of_tensors
 from manyhands.tasks.profile import Feature, Traits
 from manyhands.tasks.sampler import Batch
 from manyhands.utils.system.tensors import statistics_buffers
@@ -98,7 +99,7 @@ def _eager(learner: Learner, request: Request, factor: float) -> dict[str, Tenso
 def _named(learner: Learner, changes: Tensor, gradient: Tensor, loss: Tensor) -> dict[str, Tensor]:
     """The results of a step that has made these changes to the statistics, by what a message calls them."""
     module = learner.module
-    names = {tensor: name for name, tensor in (*module.named_parameters(), *module.named_buffers())}
+    names = names_of_tensors(module)
     found = {"the loss": loss.detach().float().cpu()}
     for what, tensors, vector in (
         ("gradient", learner.state.parameters, gradient),

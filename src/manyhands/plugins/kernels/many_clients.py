@@ -19,6 +19,7 @@ from torch.func import functional_call, grad_and_value, vmap
 from manyhands.learner.fallback import Unsupported, fall_back, trying
 from manyhands.learner.learner import ClientSteps, Learner
 from manyhands.learner.loss import CrossEntropy, Objective
+from manyhands.learner.state import names_of_tensors
 from manyhands.optim.optimizers import SGD, Optimizer
 from manyhands.plugins.kernels.cuda_graph import CudaGraph
 from manyhands.plugins.kernels.gate import Request, admit
@@ -57,7 +58,7 @@ class ManyClients:
         self._parameters, self._statistics = trainable(module), statistics_buffers(module)
         self._counters = [one for name, one in module.named_buffers() if name.endswith("num_batches_tracked")]
         self._buffers = len(self._statistics) + len(self._counters)
-        names = {tensor: name for name, tensor in (*module.named_parameters(), *module.named_buffers())}
+        names = names_of_tensors(module)
         self._names = [names[tensor] for tensor in (*self._parameters, *self._statistics, *self._counters)]
         self._dropouts = [layer for layer in module.modules() if isinstance(layer, Dropout) and layer.rate]
         compute = vmap(grad_and_value(self._loss))

@@ -8,7 +8,7 @@ from torch import Tensor
 from torch.func import functional_call, grad_and_value
 
 from manyhands.learner.learner import Learner
-from manyhands.learner.state import counts_batches
+from manyhands.learner.state import counts_batches, names_of_tensors
 from manyhands.plugins.kernels.gate import Request
 from manyhands.tasks.profile import FEW, Feature
 from manyhands.tasks.sampler import Batch
@@ -30,7 +30,7 @@ class PureStep:
     def __init__(self, learner: Learner) -> None:
         self._learner, stepping = learner, learner.stepping
         self._parameters, self._statistics = trainable(stepping), statistics_buffers(stepping)
-        names = {tensor: name for name, tensor in (*stepping.named_parameters(), *stepping.named_buffers())}
+        names = names_of_tensors(stepping)
         changing = [*self._parameters, *self._statistics]
         self._names = [names.pop(tensor) for tensor in changing] + list(names.values())
         self.constants = [tensor.detach() for tensor in names]
