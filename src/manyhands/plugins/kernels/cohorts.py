@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
 from math import ceil
-from typing import TypeVar
+from typing import Generic, TypeVar
 
 from torch import Tensor
 
@@ -28,6 +28,7 @@ from manyhands.trainer.runtime import Runtime
 from manyhands.utils.system.device import torch_threads
 
 T = TypeVar("T")
+P = TypeVar("P", ManyClients, ManyWorkers)
 
 
 def why_no_cohorts(runtime: Runtime) -> str:
@@ -51,7 +52,7 @@ def why_no_cohorts(runtime: Runtime) -> str:
 def cohort_dispatcher(runtime: Runtime) -> Dispatcher:
     """The dispatcher for the run's device. If a processor cannot compute workers together, a line says why."""
     if runtime.device.type != "cpu":
-        return ManyClientsDispatcher()
+        return ManyClientsDispatcher(ManyClients)
     try:
         _admit_many_workers(runtime)
     except Unsupported as error:
@@ -78,22 +79,27 @@ def _admit_many_workers(runtime: Runtime) -> None:
         admit(ManyWorkers(learner), learner, [probe(learner, specification.batch_size, number) for number in range(3)])
 
 
-class ManyClientsDispatcher(Dispatcher):
-    """Gives a GPU the local steps of all waiting clients at once."""
+class CohortDispatcher(Dispatcher, Generic[P]):
+    """Gives each learner a path of this ``kind``, which computes several workers in one call."""
 
-    def __init__(self) -> None:
-        self._paths: dict[Learner, ManyClients] = {}
+    def __init__(self, kind: Callable[[Learner], P]) -> None:
+        self._kind: Callable[[Learner], P] = kind
+        self._paths: dict[Learner, P] = {}
 
     def attach(self, learner: Learner, pool_learners: Sequence[Learner]) -> None:
-        self._paths = {owner: ManyClients(owner) for owner in (learner, *pool_learners)}
-
-    def group(self, clients: Sequence[QueuedSteps], threads: int) -> list[Sequence[QueuedSteps]]:
-        return [clients] if clients else []
+        self._paths = {owner: self._kind(owner) for owner in (learner, *pool_learners)}
 
     def train_many(
         self, learner: Learner, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None
     ) -> list[list[float]]:
         return self._paths[learner].train_many(clients, optimizer, mask)
+
+
+class ManyClientsDispatcher(CohortDispatcher[ManyClients]):
+    """Gives a GPU the local steps of all waiting clients at once."""
+
+    def group(self, clients: Sequence[QueuedSteps], threads: int) -> list[Sequence[QueuedSteps]]:
+        return [clients] if clients else []
 
 
 @dataclass(eq=False, slots=True)
@@ -118,18 +124,15 @@ class JointGradient:
         return self.group.result()[self.place]
 
 
-class ManyWorkersDispatcher(Dispatcher):
+class ManyWorkersDispatcher(CohortDispatcher[ManyWorkers]):
     """Gives each core of a processor the gradients or local steps of a few workers at once.
 
     The last bits of a gradient depend on its group. So the groups never depend on the number of threads.
     """
 
     def __init__(self) -> None:
-        self._paths: dict[Learner, ManyWorkers] = {}
+        super().__init__(ManyWorkers)
         self._waiting: list[JointGradient] = []
-
-    def attach(self, learner: Learner, pool_learners: Sequence[Learner]) -> None:
-        self._paths = {owner: ManyWorkers(owner) for owner in (learner, *pool_learners)}
 
     def in_use(self) -> AbstractContextManager[None]:
         return plain_attention()
@@ -154,11 +157,6 @@ class ManyWorkersDispatcher(Dispatcher):
 
     def group(self, clients: Sequence[QueuedSteps], threads: int) -> list[Sequence[QueuedSteps]]:
         return _groups(clients)
-
-    def train_many(
-        self, learner: Learner, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None
-    ) -> list[list[float]]:
-        return self._paths[learner].train_many(clients, optimizer, mask)
 
 
 def _groups(workers: Sequence[T]) -> list[Sequence[T]]:
