@@ -12,7 +12,15 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import array_shapes, arrays
 
 from manyhands.plugins.zoo.datasets.catalogue import CARDS, File
-from manyhands.plugins.zoo.datasets.formats import READERS, Bytes, read_idx, read_records, reader, write_idx
+from manyhands.plugins.zoo.datasets.formats import (
+    READERS,
+    Bytes,
+    join_records,
+    read_idx,
+    read_records,
+    reader,
+    write_idx,
+)
 from manyhands.tasks.registry import load_task
 from manyhands.utils.errors import UserError
 
@@ -100,7 +108,7 @@ def test_cifar_round_trip(tmp_path_factory: pytest.TempPathFactory, seed: int, s
     labels = rng.integers(0, 100, (size, label_bytes), np.uint8)
     path = tmp_path_factory.mktemp("cifar") / "batch.bin"
     path.write_bytes(b"".join(bytes(label) + image.tobytes() for label, image in zip(labels, images, strict=True)))
-    read_images, read_labels = read_records(path, label_bytes)
+    read_images, read_labels = join_records([read_records(path, label_bytes)])
     assert read_images.dtype == read_labels.dtype == np.uint8
     assert (read_images == images).all()
     assert (read_labels == labels[:, -1]).all()

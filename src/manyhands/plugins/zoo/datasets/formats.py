@@ -43,13 +43,13 @@ def read_idx_pair(paths: Sequence[Path]) -> tuple[Bytes, Bytes]:
 @reader("cifar10")
 def read_cifar10(paths: Sequence[Path]) -> tuple[Bytes, Bytes]:
     """The binary version of CIFAR-10 (https://www.cs.toronto.edu/~kriz/cifar.html)."""
-    return _read_cifar(paths, label_bytes=1)
+    return join_records([read_records(path, label_bytes=1) for path in paths])
 
 
 @reader("cifar100")
 def read_cifar100(paths: Sequence[Path]) -> tuple[Bytes, Bytes]:
     """The binary version of CIFAR-100: the label is the fine one, which follows the coarse one."""
-    return _read_cifar(paths, label_bytes=2)
+    return join_records([read_records(path, label_bytes=2) for path in paths])
 
 
 _UNSIGNED_BYTE = 0x0800
@@ -92,24 +92,13 @@ def write_idx(path: Path, array: Bytes, level: int = 9) -> None:
 
 
 def join_records(batches: Sequence[Bytes]) -> tuple[Bytes, Bytes]:
-    """Images [n, 3, 32, 32] and labels [n] from batches of CIFAR, in which each row is a record."""
-    return _join([_split_records(batch) for batch in batches])
+    """Images [n, 3, 32, 32] and labels [n] from batches of CIFAR. Each row is a record, whose last label counts."""
+    images = np.concatenate([batch[:, -CIFAR_PIXELS:] for batch in batches])
+    return images.reshape(-1, 3, 32, 32), np.concatenate([batch[:, -CIFAR_PIXELS - 1] for batch in batches])
 
 
-def _split_records(records: Bytes) -> tuple[Bytes, Bytes]:
-    return records[:, -CIFAR_PIXELS:].reshape(-1, 3, 32, 32), records[:, -CIFAR_PIXELS - 1]
-
-
-def _read_cifar(paths: Sequence[Path], label_bytes: int) -> tuple[Bytes, Bytes]:
-    return _join([read_records(path, label_bytes) for path in paths])
-
-
-def _join(parts: Sequence[tuple[Bytes, Bytes]]) -> tuple[Bytes, Bytes]:
-    return np.concatenate([images for images, _ in parts]), np.concatenate([labels for _, labels in parts])
-
-
-def read_records(path: Path, label_bytes: int) -> tuple[Bytes, Bytes]:
-    """Images [n, 3, 32, 32] and labels [n], the last of each record's label bytes, as views of one array.
+def read_records(path: Path, label_bytes: int) -> Bytes:
+    """The records in a file of CIFAR, one in each row.
 
     Raises UserError unless the file is a whole number of records: label bytes, then the pixels of an image.
     """
@@ -120,4 +109,4 @@ def read_records(path: Path, label_bytes: int) -> tuple[Bytes, Bytes]:
         raise UserError(f"cannot read {path}: {error.strerror}") from None
     if len(data) == 0 or len(data) % record:
         raise UserError(f"{path} has {len(data):,} bytes, which is not a whole number of records of {record:,} bytes")
-    return _split_records(data.reshape(-1, record))
+    return data.reshape(-1, record)

@@ -253,12 +253,11 @@ def show(name: str, data_dir: Path | None = None, columns: int = 80) -> DatasetS
     counted = [split.inputs.ravel() if name in TEXTS else split.targets for split in (train, test)]
     train_counts, test_counts = (tuple(np.bincount(one, minlength=len(card.classes)).tolist()) for one in counted)
     if name in TEXTS:
-        beginning = texts.example(card, home(card, data_dir))
-        return DatasetSummary(card=card, train_counts=train_counts, test_counts=test_counts, picture=beginning)
-    across = max(1, columns // (card.input_shape[2] + 1))
-    return DatasetSummary(
-        card=card, train_counts=train_counts, test_counts=test_counts, picture=sketch(train.inputs[:across])
-    )
+        picture = texts.example(card, home(card, data_dir))
+    else:
+        across = max(1, columns // (card.input_shape[2] + 1))
+        picture = sketch(train.inputs[:across])
+    return DatasetSummary(card=card, train_counts=train_counts, test_counts=test_counts, picture=picture)
 
 
 _SHADES = np.array(list(" ░▒▓█"))
