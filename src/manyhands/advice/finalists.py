@@ -9,7 +9,7 @@ from typing import get_args
 
 from manyhands.advice.comparison import Alternative, Kind
 from manyhands.advice.predict.advise import averages_gradients
-from manyhands.advice.search import Candidate
+from manyhands.advice.search import Candidate, fastest_single
 from manyhands.advice.settings import Setting
 from manyhands.advice.step import MeasuredStep
 from manyhands.advice.throughput import ThroughputModel
@@ -92,8 +92,7 @@ class Finalists:
     @property
     def single(self) -> Candidate | None:
         """The fastest candidate with one worker."""
-        singles = (candidate for candidate in self.candidates if candidate.setting.is_single)
-        return min(singles, key=lambda candidate: candidate.tuned, default=None)
+        return fastest_single(self.candidates)
 
     def candidate_of(self, alternative: Alternative) -> Candidate:
         return next(candidate for candidate in self.candidates if candidate.setting == alternative.setting)

@@ -152,7 +152,7 @@ class Search:
     @property
     def single(self) -> Candidate | None:
         """The fastest candidate with one worker."""
-        return _fastest(one for one in self.candidates if one.setting.is_single)
+        return fastest_single(self.candidates)
 
     # ---- the stages
 
@@ -271,6 +271,11 @@ class Search:
         whole = self.reference.samples
         part = next((samples for samples, score in self.reference.scores if score >= outcome.best), whole)
         return outcome.seconds / min(max(part / whole, 0.1), 0.8)
+
+
+def fastest_single(candidates: Iterable[Candidate]) -> Candidate | None:
+    """Return the fastest candidate with one worker."""
+    return _fastest(candidate for candidate in candidates if candidate.setting.is_single)
 
 
 def _fastest(candidates: Iterable[Candidate]) -> Candidate | None:

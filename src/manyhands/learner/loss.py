@@ -251,8 +251,5 @@ def head_of(module: nn.Module, name: str) -> nn.Module:
 def inputs_of(layer: nn.Module) -> Iterator[list[Tensor]]:
     """A list that collects the first argument of each call of the layer inside the ``with`` block."""
     inputs: list[Tensor] = []
-    hook = layer.register_forward_pre_hook(lambda _, arguments: inputs.extend(arguments[:1]))
-    try:
+    with layer.register_forward_pre_hook(lambda _, arguments: inputs.extend(arguments[:1])):
         yield inputs
-    finally:
-        hook.remove()

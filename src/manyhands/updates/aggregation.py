@@ -3,11 +3,12 @@
 Torch is imported inside functions, so that the program can read a configuration without it.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil, floor, log2
 from typing import TYPE_CHECKING, Annotated, ClassVar, Protocol
 
+from manyhands.updates.chunks import ranges
 from manyhands.updates.effects import note_effect
 from manyhands.updates.statistics import join, split
 from manyhands.utils import limits, seeds
@@ -202,7 +203,7 @@ def _trimmed_mean(vectors: "Sequence[Tensor]", trimmed: int, server: Arithmetic)
     import torch
 
     count, result = len(vectors), torch.empty_like(vectors[0])
-    for part in _parts(len(result), count):
+    for part in ranges(len(result), max(1, PART // count)):
         rows = torch.stack([vector[part] for vector in vectors], dim=1)
         result[part] = rows.sort(dim=1).values[:, trimmed : count - trimmed].mean(dim=1)
     # Stacking and the mean read and write the rows once each; a sort does so log₂ count times.
@@ -381,7 +382,7 @@ def _inner_products(vectors: "Sequence[Tensor]", server: Arithmetic) -> "Tensor 
     if first.is_meta:
         return None
     gram = to_float64(first.new_zeros(count, count))
-    for part in _parts(len(first), count):
+    for part in ranges(len(first), max(1, PART // count)):
         rows = to_float64(torch.stack([vector[part] for vector in vectors]))
         gram += rows @ rows.T
     return gram
@@ -389,10 +390,3 @@ def _inner_products(vectors: "Sequence[Tensor]", server: Arithmetic) -> "Tensor 
 
 PART = 2**20
 """numbers to process at a time, so that aggregations need less than 20 MiB in addition to the vectors"""
-
-
-def _parts(size: int, count: int) -> Iterator[slice]:
-    """Parts of ``count`` vectors that have `PART` numbers together."""
-    step = max(1, PART // count)
-    for start in range(0, size, step):
-        yield slice(start, min(start + step, size))

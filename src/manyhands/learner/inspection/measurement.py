@@ -59,12 +59,13 @@ def measure_step(
     device, step = device_of(model), TaskStep(task, loss_of(task))
     batch = on_device(task.example(samples), device)
     with seeds.seeded(0), model_context(device), precision.autocast(device), warnings.catch_warnings(action="ignore"):
-        if task.update:  # this counts its backward passes too, which are taken to be twice as long as forward ones
+        if task.update or (task.traits and not task.traits.direct):
             whole = measure(model, lambda: step(model, batch, look=False).loss, samples, as_on_gpu=as_on_gpu)
+            if not task.update:
+                return whole
+            # An update includes its backward passes, which are taken to be twice as long as forward ones.
             cost, work = whole.cost, whole.cost.work.per_sample(3)
             return replace(whole, cost=Cost(cost.forward_flops // 3, cost.ready, work=work))
-        if task.traits and not task.traits.direct:
-            return measure(model, lambda: step(model, batch, look=False).loss, samples, as_on_gpu=as_on_gpu)
         forward = partial(model, *map(precision.layout, batch[:-1]))
         return measure(
             model, forward, samples, partial(step.compare, targets=batch[-1], look=False), as_on_gpu=as_on_gpu
