@@ -103,13 +103,13 @@ class PendingAllReduce:
         for key in state:
             match key.split("/"):
                 case ["leaving", steps, part]:
-                    return cls(node, state.pop(key), int(steps), _read_part(part))
+                    return cls(node, state.pop(key), int(steps), read_part(part))
                 case ["arrived", part]:
-                    arrived = cls(node, state[key], 0, _read_part(part))
+                    arrived = cls(node, state[key], 0, read_part(part))
                     arrived.has_left, arrived._result = True, state.pop(key)
                     return arrived
         return None
 
 
-def _read_part(name: str) -> slice:
+def read_part(name: str) -> slice:
     return slice(*(None if place == "None" else int(place) for place in name.split(":")))

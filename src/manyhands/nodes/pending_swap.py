@@ -7,6 +7,7 @@ from typing import NamedTuple, Self
 import torch
 from torch import Tensor
 
+from manyhands.nodes.pending_all_reduce import read_part
 from manyhands.updates.exchange import Started
 from manyhands.utils.system.tensors import to_device
 
@@ -57,13 +58,9 @@ class PendingSwap:
             match key.split("/"):
                 case ["posted", step, part]:
                     own, *messages = (row.clone() for row in state.pop(key))
-                    swaps.append(cls(int(step), _as_slice(part), to_device(own, device), messages))
+                    swaps.append(cls(int(step), read_part(part), to_device(own, device), messages))
                 case ["sent code", step, _, place, part]:
-                    sent[int(step)].append(SentCode(_as_slice(part), int(place), to_device(state.pop(key), device)))
+                    sent[int(step)].append(SentCode(read_part(part), int(place), to_device(state.pop(key), device)))
         for swap in swaps:
             swap.sent = tuple(sent[swap.step])
         return sorted(swaps, key=lambda swap: swap.step)
-
-
-def _as_slice(text: str) -> slice:
-    return slice(*map(int, text.split(":")))

@@ -17,6 +17,7 @@ from manyhands.learner.evaluation import Evaluation, evaluate
 from manyhands.learner.inspection.model_factory import build, build_unshared
 from manyhands.learner.loss import are_probabilities
 from manyhands.learner.precision import FP32
+from manyhands.learner.state import device_of
 from manyhands.learner.step import logits_of
 from manyhands.plugins.inference.predictions import Predictions
 from manyhands.plugins.tabular.model import TableModel
@@ -220,7 +221,7 @@ class TrainedModel:
         )
 
     def _outputs(self, new: "NewData") -> Tensor:
-        device = next((one.device for one in self.module.parameters()), torch.device("cpu"))
+        device = device_of(self.module)
         parts, done = [], 0
         with torch.no_grad(), UNFUSED_ATTENTION, terminal.bar("predicting", len(new.rows), "samples") as bar:
             for batch in (on_device(one, device) for one in new.batches):
