@@ -108,14 +108,12 @@ def table_task(name: str, schema: Schema | None = None) -> Task:
     return own.task(schema or own.schema_alone())
 
 
-def open_table(
-    name: str, defaults: Mapping[str, str] | None = None, schema: Schema | None = None, rules: int = FORMAT
-) -> "TableFiles":
+def open_table(name: str, defaults: Mapping[str, str] | None = None, rules: int = FORMAT) -> "TableFiles":
     """The table of one site. ``defaults`` are the server's `shared_options`; for the rest, see `TableFiles`."""
     named = TaskName.parse(name, defaults)
     if not named.files:
         raise UserError(f"{named.path} has the tables of several sites: name the file of this one, and any test=FILE")
-    return TableFiles(named, named.files, schema or given_schema(name), rules)
+    return TableFiles(named, named.files, given_schema(name), rules)
 
 
 def shared_options(name: str) -> dict[str, str]:
