@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from manyhands import Callback, Processes, RunView, Specification, Task, UserError, lab
+from manyhands import Callback, Processes, RunView, Specification, Task, UserError, compare, lab
 from manyhands.cli.main import main
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import STRATEGIES, parse_strategy
@@ -52,6 +52,24 @@ def test_the_same_call_keeps_the_choice_of_an_earlier_rule(tmp_path, monkeypatch
     torch.testing.assert_close(*(RunFolder(tmp_path / name).read_model() for name in ("auto", "named")), atol=0, rtol=0)
     with pytest.raises(UserError, match="other options"):  # nobody has asked for auto there
         lab.train(RUN, task=TASK, out=tmp_path / "named")
+
+
+def test_a_study_keeps_the_choice_of_an_earlier_rule_until_its_data_change(tmp_path, monkeypatch):
+    def strategies_after_study(task, seeds):
+        compare([RUN], task=task, seeds=seeds, out=tmp_path, jobs=1, quiet=True)
+        runs = [RunView.read(file.parent) for file in tmp_path.glob("*/run.json")]
+        assert all(run.record["status"] == "finished" for run in runs)
+        return sorted(run.specification["strategy"]["name"] for run in runs)
+
+    earlier = "all-reduce:compression=eden:1"
+    monkeypatch.setattr(strategy_choice, "choose", lambda conditions: replace(choose(conditions), strategy=earlier))
+    strategies_after_study(TASK, seeds=[0])
+    with pytest.raises(KeyboardInterrupt):
+        lab.train(replace(RUN, seed=1), task=TASK, out=tmp_path / "begun", observer=Interrupt())
+    monkeypatch.setattr(strategy_choice, "choose", choose)
+    assert strategies_after_study(TASK, seeds=[0, 1]) == ["all-reduce", "all-reduce"]
+    other_data = Task(model=TASK.model, train=(-SAMPLES[0], SAMPLES[1]), test=SAMPLES)
+    assert strategies_after_study(other_data, seeds=[0]) == ["all-reduce", "all-reduce", "diloco"]
 
 
 def test_the_same_call_continues_the_run_and_the_start_shows_the_choice(tmp_path, capsys):

@@ -32,7 +32,7 @@ from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.growth import Growth
 from manyhands.trainer.recognition.data import forget_readings
 from manyhands.trainer.recognition.verdict import StoredRun, warning_of
-from manyhands.trainer.run_record import describe_copy
+from manyhands.trainer.run_record import describe_copy, with_earlier_choice
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.trainer import Trainer, describe_failure
 from manyhands.utils.errors import BusyError, RunError, UserError
@@ -164,11 +164,14 @@ def task_to_time(name: str, partition: Partition, data_dir: Path | None) -> Task
 def _plan(study: StudyPlan, tasks: StudyTasks, out: Path) -> list[PlannedRun]:
     """The distinct runs of a study; raises UserError if one is impossible."""
     forget_readings(None, *study.specifications)
+    records = KeptRuns(out).stored
     try:
-        wanted = _as_stored([PlannedRun.of(one, tasks.of(one, out)) for one in study.specifications], study.target, out)
+        planned = [PlannedRun.of(one, tasks.of(one, out)) for one in study.specifications]
+        wanted = _as_stored(planned, study.target, records)
     except UserError:
         if not (wanted := _with_stored_classes(study, tasks, out)):
             raise
+    wanted = [_with_stored_choice(one, records) for one in wanted]
     check_compared([(one.specification, one.task) for one in wanted])
     for one in wanted:
         one.fingerprint.warn_if_outdated()
@@ -177,12 +180,11 @@ def _plan(study: StudyPlan, tasks: StudyTasks, out: Path) -> list[PlannedRun]:
     return list({(one.series, one.content["seed"]): one for one in [*wanted, *chosen]}.values())
 
 
-def _as_stored(planned: list[PlannedRun], target: float | None, out: Path) -> list[PlannedRun]:
+def _as_stored(planned: list[PlannedRun], target: float | None, records: Sequence[StoredRun]) -> list[PlannedRun]:
     """Plan the runs with the scores and the wrappers that they have in the folder, so that none is trained again.
 
     Stored runs without an accuracy are trained again if the study asks for one, or if a new run needs the classes.
     """
-    records = KeptRuns(out).stored
     stored = [
         (one, record)
         for one in planned
@@ -222,6 +224,19 @@ def _with_stored_classes(study: StudyPlan, tasks: StudyTasks, out: Path) -> list
         if any(_is_among(one, records) for one in planned):
             return planned
     return []
+
+
+def _with_stored_choice(run: PlannedRun, records: Sequence[StoredRun]) -> PlannedRun:
+    """Plan a run of auto with the strategy that it has in the folder, even if the rule would now choose another."""
+    if run.specification.strategy.name != "auto" or _is_among(run, records):
+        return run
+    for record in records:
+        options = record.options_for(run.fingerprint)
+        if as_begun := with_earlier_choice(run.fingerprint.experiment(), options, record.record):
+            earlier = replace(run, fingerprint=PlannedRun.of(as_begun, run.preparations).fingerprint)
+            if not earlier.why_not(record):
+                return earlier
+    return run
 
 
 def _is_among(run: PlannedRun, records: Sequence[StoredRun]) -> bool:
