@@ -32,7 +32,10 @@ class RunPace:
 
     @property
     def worth(self) -> float | None:
-        """The expected speedup at equal loss, if the hosts divide one host's batch; None if it is unknown."""
+        """The speedup at equal loss, if the hosts divide one host's batch; None if it is unknown.
+
+        It is an upper bound, because one host needs less time for the whole batch than for all of its parts.
+        """
         efficiency = self._record.get("efficiency")
         return None if efficiency is None else efficiency * self.speedup
 
@@ -96,8 +99,7 @@ class RunPace:
     def expectation(self) -> str:
         if self.worth is None:
             return "at equal loss, the speedup may be much smaller"
-        bound = "at most" if self.hides_waits else "about"
-        return f"at equal loss, expect a speedup of {bound} {self.worth:.1f}"
+        return f"at equal loss, expect a speedup of at most {self.worth:.1f}"
 
     def _expected(self) -> str:
         return f"{self.expectation()}, {'even' if self.worth is None else 'but only'} {self.condition}"
