@@ -1,6 +1,7 @@
 """What "auto" gives an unchanged script. The link and the step's time are stated: a step takes 1 s."""
 
 import re
+import time
 from dataclasses import replace
 from unittest.mock import patch
 
@@ -28,7 +29,7 @@ from manyhands.own_loop import choosing
 from manyhands.own_loop.drop_in.choosing import DropInChooser
 from manyhands.own_loop.drop_in.training import DropInTraining
 from manyhands.own_loop.link import WorkersLink
-from manyhands.strategies.auto import DdpConditions
+from manyhands.strategies.auto import DdpConditions, choose
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
 FAST, SLOW, VERY_SLOW = 1e-4, 8, 60
@@ -183,6 +184,40 @@ def test_hosts_of_two_ranks_follow_the_link(tmp_path):
     ranks = [rank.result for rank in on_hosts(tmp_path, everything, cases, [], per_host=2, imported=IMPORTED)]
     for links in cases:
         assert choices_in(links, ranks) == LINKS[links]
+
+
+def train_with_slices(all_links):
+    """The rule finds this model too small for them."""
+
+    def with_slices(conditions):
+        choice = choose(conditions)
+        return replace(choice, strategy=re.sub("^streaming-sgd:.*", r"\g<0>,reduce=slices", choice.strategy))
+
+    with patch.object(choosing, "choose", with_slices):
+        return {links: train(links) for links in all_links}
+
+
+def test_three_hosts_follow_the_link_with_slices(tmp_path):
+    cases = [(SLOW, VERY_SLOW), (VERY_SLOW, FAST)]
+    ranks = [rank.result for rank in on_hosts(tmp_path, train_with_slices, cases, disks="abc", imported=IMPORTED)]
+    for links in cases:
+        assert len(choices_in(links, ranks)) == 2
+        assert "reduce=slices" in ranks[0][links][2]
+
+
+def conditions_with_a_slow_optimizer(seconds):
+    model = network()
+    net, optimizer = wrap(model, "auto"), adam(model)
+    optimizer.register_step_post_hook(lambda *_: time.sleep(seconds))
+    with patch.object(choosing, "choose", wraps=choosing.choose) as rule:
+        while not rule.called:
+            step(net, optimizer)
+    return rule.call_args.args[0]
+
+
+def test_one_host_would_run_the_optimizer_only_once(tmp_path):
+    conditions = on_hosts(tmp_path, conditions_with_a_slow_optimizer, 0.05, imported=IMPORTED)[0].result
+    assert 0.05 <= conditions.update_seconds < conditions.alone_seconds <= 2 * conditions.step_seconds - 0.05
 
 
 def test_a_schedule_free_optimizer_gets_compressed_gradients(tmp_path):
