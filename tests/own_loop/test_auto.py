@@ -5,7 +5,7 @@ import re
 from dataclasses import replace
 from itertools import chain, repeat
 from types import SimpleNamespace
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 import torch
@@ -202,6 +202,13 @@ def test_when_a_worker_joins_only_all_reduce_is_chosen_again(first_link, words, 
     assert first.result[0].startswith("streaming-sgd")
     for other in others:
         assert_close(first.result[1], other.result[1], atol=0, rtol=0)
+
+
+def test_a_kept_choice_names_no_batch_that_was_for_other_workers():
+    chooser, remark = Mock(), "If your training suits a batch 4 times as large, that would give a speedup of 1.5."
+    choice = {"strategy": "diloco", "reason": "", "seconds_per_step": 1, "worth": 0.5, "remark": remark}
+    choosing.StrategyChooser.load_state_dict(chooser, {"choice": choice, "workers": 2})
+    assert str(chooser._adopt.call_args.args[0]).endswith("although workers have joined or left.")
 
 
 def test_a_short_run_with_the_defaults_of_diloco_hears_of_auto(tmp_path):

@@ -491,7 +491,8 @@ class StrategyChooser:
         """
         choice, workers = state["choice"] and StrategyChoice(**state["choice"]), self._node.grid.workers
         if choice and state.get("workers", workers) != workers:
-            kept = replace(choice, worth=1, reason="the run keeps its choice, although workers have joined or left")
+            reason = "the run keeps its choice, although workers have joined or left"
+            kept = replace(choice, worth=1, remark="", reason=reason)
             choice = None if parse_strategy(choice.strategy).name == ALL_REDUCE else kept
         elif choice and state.get("link"):  # so that another link counts as a change
             self.link = WorkersLink(*state["link"])
