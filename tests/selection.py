@@ -1,10 +1,9 @@
 """Which files of tests suit a change, and fit into a time. `suite` runs them.
 
 Only whole files are chosen, because their cases share costly fixtures. No clock is read: the choice depends on the
-changes, a seed and ``durations.json``. Paths are relative to the repository, with forward slashes.
+changes, the commit's number and ``durations.json``. Paths are relative to the repository, with forward slashes.
 """
 
-import hashlib
 import json
 import re
 from collections import Counter
@@ -24,19 +23,22 @@ PART_MINUTES = 25
 """of the tests in one part of a full run. That leaves time for the installation, and for slower machines"""
 LONGEST_FILE = 1.2
 """as a share of the time. It starts first, and runs faster once the others have ended"""
-SHARE_OF_OTHERS = 0.1
-"""of the time, for files that no change points to"""
+TURNS = 56
+"""of the rotation. One takes over a quarter of the gate's time. If the number changes, the rotation jumps"""
+COMMITS_PER_TURN = 130
+"""A turn lasts so long that the gate skips none, although it does not run on every commit."""
 
 CORE = (
     "tests/golden/test_histories.py",
     "tests/test_main_jobs.py",
     "tests/stored/test_scripts.py",
     "tests/conformance/test_killed.py",
-    "tests/own_loop/test_drop_in.py",
     "tests/integrations/test_entrances.py",
     "tests/report/test_pdf.py",
 )
 """It follows the fast tests, which compare more strategies with real processes, and resume runs of old releases."""
+UNUSUAL = tuple(sorted(file.relative_to(ROOT).as_posix() for file in ROOT.glob("tests/unusual/test_*.py")))
+"""the right but unusual programs, which every gate runs"""
 PACKAGE = "src/manyhands/"
 ALSO_TESTED_IN = {
     "__init__.py": "test_public_surface test_lazy_imports",
@@ -100,23 +102,42 @@ def durations() -> dict[str, float]:
 
 
 def parts(seconds: dict[str, float]) -> list[list[str]]:
-    """Divide all files into parts of about equal length. Neighbours stay together, so a new file moves few others."""
+    """Divide all files into the parts of a full run."""
+    return _divided(seconds, ceil(sum(seconds.values()) / (60 * PART_MINUTES * PROCESSES)))
+
+
+def turns(seconds: dict[str, float]) -> list[list[str]]:
+    """Divide the files into the turns of the rotation, apart from those that the gate has anyway."""
+    return _divided({file: length for file, length in seconds.items() if file not in CORE + UNUSUAL}, TURNS)
+
+
+def _divided(seconds: dict[str, float], count: int) -> list[list[str]]:
+    """Make groups of about equal length. Neighbours stay together, so a new file moves few others."""
     total = sum(seconds.values())
-    count = ceil(total / (60 * PART_MINUTES * PROCESSES))
-    divided = [[] for _ in range(count)]
+    groups = [[] for _ in range(count)]
     start = 0.0
     for file, length in seconds.items():
         middle = start + length / 2
-        divided[int(count * middle / total)].append(file)
+        groups[int(count * middle / total)].append(file)
         start += length
-    return divided
+    return groups
 
 
-def for_the_gate(affected: Sequence[str], seconds: dict[str, float], minutes: float, seed: str) -> list[str]:
-    """The core, then the affected files, and then others in the order that the seed decides."""
-    chosen = fitting(affected, seconds, minutes * (1 - SHARE_OF_OTHERS), required=CORE)
-    others = sorted(seconds, key=lambda file: hashlib.sha256(f"{seed} {file}".encode()).digest())
-    return fitting(others, seconds, minutes, required=chosen)
+def turn_of(number: int) -> int:
+    """Return the turn of the commit with this number, from 0."""
+    return number // COMMITS_PER_TURN % TURNS
+
+
+def for_the_gate(affected: Sequence[str], seconds: dict[str, float], minutes: float, number: int) -> list[str]:
+    """Choose the files for the commit with this number. The unusual programs and its turn run in any case.
+
+    The core gives way only to the most useful of the affected files. Time that the others leave goes to further turns,
+    which change with every commit.
+    """
+    rotation = turns(seconds)
+    further = [file for step in range(TURNS) for file in rotation[(number + step) % TURNS]]
+    wanted = [*affected[:1], *CORE, *affected, *further]
+    return fitting(wanted, seconds, minutes, required=[*UNUSUAL, *rotation[turn_of(number)]])
 
 
 def fitting(

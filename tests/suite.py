@@ -1,14 +1,15 @@
 """Runs a selection of the files of tests, each with its fast and its slow cases. Other options go to pytest.
 
 changed   the tests of the changes in the working tree
-core      the fixed core
-gate      the core, the tests of the last commits, and others that the commit's hash chooses
+core      the fixed core, and the unusual programs
+gate      these, the tests of the last commits, and the commit's turn of a rotation through all others
 tests-N   one part of all tests
 parts     only prints the names of these parts
 """
 
 import argparse
 import json
+import shlex
 import subprocess
 import sys
 from collections import Counter
@@ -23,6 +24,8 @@ MINUTES = 6
 """of the gate's twenty. Its other stages take ten, and the speed of a machine varies"""
 RECENT_COMMITS = 20
 """A clone cannot know which of its commits have passed the gate, so this many count as new."""
+SECONDS_PER_COMMIT = 15 * 60
+"""A shallow clone cannot count its commits, so it reads their dates. A turn then lasts longer than a day."""
 
 
 def main() -> int:
@@ -33,16 +36,18 @@ def main() -> int:
         print(*parts)
         return 0
 
-    affected = []
+    affected, closing_lines = [], []
     if options.which == "changed":
         affected = selection.affected_by([changes_since(options.since or "HEAD")], seconds)
         chosen = selection.fitting(affected, seconds, options.minutes)
     elif options.which == "gate":
         commits = [changes_since(options.since)] if options.since else recent_commits()
         affected = selection.affected_by(commits, seconds)
-        chosen = selection.for_the_gate(affected, seconds, options.minutes, seed=git("rev-parse", "HEAD"))
+        number = number_of_commit() if options.number is None else options.number
+        chosen = selection.for_the_gate(affected, seconds, options.minutes, number)
+        closing_lines.append(how_to_repeat(number, options))
     elif options.which == "core":
-        chosen = list(selection.CORE)
+        chosen = [*selection.CORE, *selection.UNUSUAL]
     else:
         chosen = parts[options.which]
 
@@ -53,7 +58,7 @@ def main() -> int:
     if chosen:  # without files, pytest would run all
         longest_first = sorted(chosen, key=seconds.get, reverse=True)  # so that the processes end together
         status = run(longest_first, for_pytest, options.store_durations)
-    print(what_is_left_out(chosen, affected, seconds))
+    print(summary(chosen, affected, seconds), *closing_lines, sep="\n")
     return status
 
 
@@ -64,6 +69,7 @@ def _parser(parts: list[str]) -> argparse.ArgumentParser:
     parser.add_argument("which", choices=["changed", "core", "gate", *parts, "parts"])
     parser.add_argument("--since", metavar="COMMIT", help="the changes are all since you branched from this commit")
     parser.add_argument("--minutes", type=float, default=MINUTES, help="the limit on two cores (default: %(default)s)")
+    parser.add_argument("--number", type=int, help="the gate's place in its rotation (default: the commit's number)")
     parser.add_argument("--list", action="store_true", help="only print the files")
     parser.add_argument("--store-durations", metavar="FILE", type=Path, help="update this file if the tests pass")
     return parser
@@ -73,7 +79,7 @@ def git(*words: str) -> str:
     try:
         return subprocess.check_output(["git", "-c", "core.quotePath=false", *words], cwd=ROOT, encoding="utf-8")
     except (OSError, subprocess.CalledProcessError):
-        sys.exit(f"git {words[0]} has failed, so the changes are unknown")
+        sys.exit(f"git {shlex.join(words)} has failed, so the changes are unknown")
 
 
 def changes_since(commit: str) -> list[str]:
@@ -83,9 +89,20 @@ def changes_since(commit: str) -> list[str]:
 
 
 def recent_commits() -> list[list[str]]:
-    """The paths that each has changed, the newest first. A merge has those of its branch."""
-    log = git("log", f"-{RECENT_COMMITS}", "--first-parent", "--name-only", "--no-renames", "--format=%x00")
+    """The paths that each has changed, the newest first. A merge has those of its branch.
+
+    The oldest commit of a shallow clone has none, because git would list all files.
+    """
+    options = [f"-{RECENT_COMMITS}", "--first-parent", "--name-only", "--no-renames", "--format=%x00"]
+    log = git("-c", "log.showRoot=false", "log", *options)
     return [commit.strip().splitlines() for commit in log.split("\0")[1:]]
+
+
+def number_of_commit() -> int:
+    """Return a number that grows with each commit, and decides the turn of the rotation."""
+    if git("rev-parse", "--is-shallow-repository").strip() == "true":
+        return int(git("log", "-1", "--format=%ct")) // SECONDS_PER_COMMIT
+    return int(git("rev-list", "--count", "HEAD"))
 
 
 def run(files: list[str], for_pytest: list[str], durations: Path | None) -> int:
@@ -110,20 +127,32 @@ def store_durations(results: Path, file: Path) -> None:
     file.write_text(json.dumps(rounded, indent=0) + "\n", encoding="utf-8")
 
 
-def what_is_left_out(chosen: list[str], affected: list[str], seconds: dict[str, float]) -> str:
+def summary(chosen: list[str], affected: list[str], seconds: dict[str, float]) -> str:
     if not chosen and not affected:
         return "No tests are known for the changes, if any. To include the commits of your branch, add --since main."
     left_out = [file for file in seconds if file not in chosen]
     minutes = sum(map(seconds.get, left_out)) / PROCESSES / 60
     folders = Counter(Path(*Path(file).parent.parts[:2]).name for file in left_out)
+    share = sum(map(seconds.get, chosen)) / sum(seconds.values())
     lines = [
-        f"Left out: {len(left_out)} of {len(seconds)} test files, {minutes:.0f} minutes. To run all: .ci/run full",
+        f"Chosen: {len(chosen)} of {len(seconds)} test files, with {100 * share:.1f} % of the suite's time.",
+        f"Left out: the other {len(left_out)}, which take {minutes:.0f} minutes. To run all: .ci/run full",
         "By folder: " + ", ".join(f"{folder} {count}" for folder, count in folders.most_common()),
     ]
     if missed := [file for file in affected if file not in chosen]:
         lines.append(f"The changes affect {len(missed)} of them. To run the closest:")
         lines.append(f'pytest -n {PROCESSES} -m "slow or not slow" {" ".join(missed[:10])}')
     return "\n".join(lines)
+
+
+def how_to_repeat(number: int, options: argparse.Namespace) -> str:
+    command = ["python", "tests/suite.py", "gate", "--number", str(number)]
+    if options.since:
+        command += ["--since", options.since]
+    if options.minutes != MINUTES:
+        command += ["--minutes", f"{options.minutes:g}"]
+    turn = f"This was turn {selection.turn_of(number) + 1} of {selection.TURNS}."
+    return f"{turn} To repeat the choice at commit {git('rev-parse', '--short', 'HEAD').strip()}: {shlex.join(command)}"
 
 
 if __name__ == "__main__":

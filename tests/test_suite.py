@@ -1,21 +1,30 @@
 """Which files the gate chooses, and that a full run loses none."""
 
 import json
+import random
 import subprocess
 import sys
+from itertools import accumulate
 
 import pytest
 
 import forked
 import selection
 import suite
-from selection import CORE, PROCESSES, ROOT, affected_by, for_the_gate
+from selection import COMMITS_PER_TURN, CORE, PROCESSES, ROOT, TURNS, UNUSUAL, affected_by, for_the_gate
 
 SECONDS = selection.durations()
+LAP = TURNS * COMMITS_PER_TURN
+ONE_OF_EACH_TURN = range(0, LAP, COMMITS_PER_TURN)
 
 
-def gate(*commits, seed="a"):
-    return for_the_gate(affected_by(commits, SECONDS), SECONDS, suite.MINUTES, seed)
+def gate(affected=(), number=0):
+    return for_the_gate(affected, SECONDS, suite.MINUTES, number)
+
+
+def busy_gate(number):
+    """The changes affect every file, so they leave the rotation only the time that is its own."""
+    return gate(sorted(SECONDS, key=SECONDS.get), number)
 
 
 def minutes_of(files):
@@ -38,14 +47,15 @@ def test_the_parts_together_hold_every_case_once():
 
 
 def test_no_part_is_too_long_for_a_full_run_and_no_file_for_the_gate():
-    assert [file for file in SECONDS if file not in for_the_gate([file], SECONDS, suite.MINUTES, "a")] == []
+    longest = max(SECONDS, key=SECONDS.get)
+    assert all(longest in gate([longest], number) for number in ONE_OF_EACH_TURN)
     assert max(map(minutes_of, selection.parts(SECONDS))) < 32
 
 
 @pytest.mark.parametrize(
     ("changed", "test"),
     [
-        ("src/manyhands/clusters/launch/agent.py", "cli/test_launch.py"),
+        ("src/manyhands/clusters/launch/agent.py", "clusters/test_launch_rounds.py"),
         ("src/manyhands/strategies/gossip.py", "strategies/test_gossip.py"),
         ("references/problem.py", "references/test_references.py"),
         ("src/manyhands/plugins/kernels/signs.cpp", "plugins/kernels/test_exchange_kernels.py"),
@@ -57,15 +67,49 @@ def test_no_part_is_too_long_for_a_full_run_and_no_file_for_the_gate():
     ],
 )
 def test_the_gate_has_the_core_and_the_tests_of_the_last_change_within_its_time(changed, test):
-    chosen = gate([changed], ["src/manyhands/tasks/task.py"])
-    assert {*CORE, f"tests/{test}"} <= set(chosen)
-    assert suite.MINUTES - 1 < minutes_of(chosen) <= suite.MINUTES
+    affected = affected_by([[changed], ["src/manyhands/tasks/task.py"]], SECONDS)
+    for number in ONE_OF_EACH_TURN:
+        chosen = gate(affected, number)
+        assert {*CORE, f"tests/{test}"} <= set(chosen)
+        assert suite.MINUTES - 1 < minutes_of(chosen) <= suite.MINUTES * selection.LONGEST_FILE
 
 
-def test_the_seed_alone_chooses_the_others_and_each_has_its_turn():
-    assert gate(seed="a") == gate(seed="a") != gate(seed="b")
-    seen = {file for seed in range(300) for file in gate(seed=str(seed))}
-    assert seen >= {file for file, seconds in SECONDS.items() if seconds < 200}
+def test_every_gate_has_the_unusual_programs_and_keeps_its_time():
+    assert len(UNUSUAL) > 10
+    for number in ONE_OF_EACH_TURN:
+        chosen = busy_gate(number)
+        assert {*CORE, *UNUSUAL} <= set(chosen)
+        assert len(chosen) == len(set(chosen))
+        assert sum(map(SECONDS.get, chosen)) <= 60 * suite.MINUTES * PROCESSES
+
+
+def test_the_rotation_and_the_changes_each_get_a_fair_share_of_the_time():
+    whole = 60 * suite.MINUTES * PROCESSES
+    fixed = sum(map(SECONDS.get, CORE + UNUSUAL))
+    turn = (sum(SECONDS.values()) - fixed) / TURNS
+    assert turn > whole / 5
+    assert whole - fixed - turn > whole / 5
+
+
+def test_every_file_runs_in_one_lap_even_if_the_changes_want_all_the_time():
+    assert {file for number in ONE_OF_EACH_TURN for file in busy_gate(number)} == set(SECONDS)
+
+
+@pytest.mark.parametrize("gaps", [[1], [30], [TURNS], [2 * TURNS], [130], range(30, 131)], ids=str)
+def test_a_gate_that_runs_only_on_some_commits_skips_no_turn(gaps):
+    for first in (0, 129, 2600):
+        numbers = accumulate(random.Random(first).choices(gaps, k=LAP // min(gaps) + 1), initial=first)
+        assert {selection.turn_of(number) for number in numbers if number < first + LAP} == set(range(TURNS))
+
+
+def test_a_nightly_gate_in_a_shallow_clone_skips_no_turn():
+    dates = range(0, LAP * suite.SECONDS_PER_COMMIT, 24 * 3600)
+    assert {selection.turn_of(date // suite.SECONDS_PER_COMMIT) for date in dates} == set(range(TURNS))
+
+
+def test_time_that_is_left_goes_to_other_files_with_each_commit():
+    assert gate(number=1) == gate(number=1) != gate(number=2)
+    assert minutes_of(gate(number=1)) > suite.MINUTES - 1
 
 
 def test_the_tables_name_only_what_exists():
@@ -76,15 +120,50 @@ def test_the_tables_name_only_what_exists():
                 assert any(file.startswith(f"tests/{start}") for file in SECONDS), start
 
 
-@pytest.mark.slow
-def test_changes_include_new_staged_and_deleted_files_but_not_those_of_another_branch(tmp_path, monkeypatch):
-    def commit(name):
-        (tmp_path / name).write_text(name)
-        suite.git("add", name)
-        suite.git("-c", "user.name=A", "-c", "user.email=a@example.org", "commit", "--no-gpg-sign", "-m", name)
-
+@pytest.fixture
+def repository(tmp_path, monkeypatch):
     monkeypatch.setattr(suite, "ROOT", tmp_path)
     suite.git("init", "--initial-branch=main")
+
+
+def commit(name):
+    (suite.ROOT / name).write_text(name)
+    suite.git("add", name)
+    suite.git("-c", "user.name=A", "-c", "user.email=a@example.org", "commit", "--no-gpg-sign", "-m", name)
+
+
+@pytest.mark.slow
+def test_a_commit_is_counted_and_a_shallow_clone_takes_its_date(repository, tmp_path, monkeypatch):
+    for name, date in (("first", 1_800_000_000), ("second", 1_800_090_000)):
+        monkeypatch.setenv("GIT_COMMITTER_DATE", f"{date} +0000")
+        commit(name)
+    assert suite.number_of_commit() == 2
+    suite.git("clone", "--depth=1", tmp_path.as_uri(), "shallow")
+    monkeypatch.setattr(suite, "ROOT", tmp_path / "shallow")
+    assert suite.number_of_commit() == 1_800_090_000 // suite.SECONDS_PER_COMMIT
+    assert suite.recent_commits() == [[]]
+
+
+@pytest.mark.slow
+def test_the_gate_prints_its_share_and_a_command_that_repeats_its_choice(repository, monkeypatch, capsys):
+    def run_gate(*arguments):
+        chosen = []
+        monkeypatch.setattr(sys, "argv", list(arguments))
+        monkeypatch.setattr(suite, "run", lambda files, *_: chosen.extend(files))
+        suite.main()
+        return chosen, capsys.readouterr().out
+
+    commit("first")
+    chosen, printed = run_gate("suite.py", "gate", "--minutes", "7")
+    share = 100 * sum(map(SECONDS.get, chosen)) / sum(SECONDS.values())
+    assert printed.startswith(f"Chosen: {len(chosen)} of {len(SECONDS)} test files, with {share:.1f} % of the suite's")
+    commit("second")
+    assert run_gate("suite.py", "gate", "--minutes", "7")[0] != chosen
+    assert run_gate(*printed.rpartition(": python ")[2].split())[0] == chosen
+
+
+@pytest.mark.slow
+def test_changes_include_new_staged_and_deleted_files_but_not_those_of_another_branch(repository, tmp_path):
     commit("first")
     commit("on main")
     suite.git("checkout", "-b", "mine", "HEAD~")
@@ -93,7 +172,7 @@ def test_changes_include_new_staged_and_deleted_files_but_not_those_of_another_b
     (tmp_path / "new").touch()
     assert suite.changes_since("HEAD") == ["first", "moved", "new"]
     assert set(suite.changes_since("main")) == {"first", "moved", "new", "Übung 1"}
-    assert suite.recent_commits() == [["Übung 1"], ["first"]]
+    assert suite.recent_commits() == [["Übung 1"], []]
 
 
 @pytest.mark.slow
@@ -119,5 +198,6 @@ def test_a_failure_is_passed_on_and_the_end_names_what_did_not_fit(monkeypatch, 
     monkeypatch.setattr(suite, "run", lambda *_: 1)
     assert suite.main() == 1
     printed = capsys.readouterr().out
-    assert printed.startswith("Left out: 1 of 2 test files, 3 minutes.")
+    assert printed.startswith("Chosen: 1 of 2 test files, with 0.9 % of the suite's time.")
+    assert "Left out: the other 1, which take 3 minutes." in printed
     assert printed.endswith('-m "slow or not slow" tests/test_build.py\n')
