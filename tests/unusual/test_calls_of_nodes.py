@@ -150,6 +150,12 @@ CALLS = {
     "a shape as a size": lambda node: node.choose([4, 5, 6], (2,), "pair") == node.choose([4, 5, 6], 2, "pair"),
     "a number without compression": lambda node: node.decompress(node.compress(0.5), 1) == 0.5,
     "a list without compression": lambda node: len(node.decompress(node.compress([node.weights] * 2), 1)) == 2,
+    "a choice of NumPy": lambda node: len(node.choose(np.arange(3), np.int64(2), "pair", shares=np.ones(3) / 3)) == 2,
+    "single numbers to average": lambda node: node.average([torch.tensor(1.0), torch.tensor(2.0)]) == 1.5,
+    "a generator of weights": lambda node: node.average([torch.zeros(1), torch.ones(1)], iter([1, 3])) == 0.75,
+    "more weights than tensors": lambda node: node.average([node.weights], [1, 2]).shape == node.weights.shape,
+    "a model from the parameters": lambda node: node.weights_of(node.model(node.parameters)).equal(node.weights),
+    "a model from doubles": lambda node: node.weights_of(node.model(node.weights.double())).equal(node.weights),
 }
 
 
@@ -166,6 +172,32 @@ def calling(call):
 @pytest.mark.parametrize("name", CALLS)
 def test_a_call_that_works_is_not_refused(name, train):
     assert not train(strategy=calling(CALLS[name])()).warnings
+
+
+async def empty_message(node):
+    await node.send(to=1 - node.rank)
+    await node.receive(source=1 - node.rank)
+
+
+IDLE_CALLS = {
+    "no batches to train on": lambda node: node.train([]),
+    "a single number to reduce": lambda node: node.all_reduce(node.weights.sum()),
+    "nobody to broadcast to": lambda node: node.broadcast(iter(()), node.weights),
+    "an empty message": empty_message,
+}
+
+
+@pytest.mark.parametrize("name", IDLE_CALLS)
+def test_a_call_with_nothing_to_do_changes_nothing(name, train):
+    class Mine(mh.Strategy):
+        async def worker(self, node):
+            async for batch in node.batches():
+                node.step(await node.mean_gradient(batch))
+                await IDLE_CALLS[name](node)
+
+    run = train(strategy=Mine())
+    assert_same_weights(run, train(strategy="all-reduce"))
+    assert not run.warnings
 
 
 def test_a_compression_still_names_a_number(train):

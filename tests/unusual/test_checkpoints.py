@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.optim.lr_scheduler import MultiStepLR, OneCycleLR
 from torch.optim.swa_utils import AveragedModel
 from unusual_programs import X, network, task, weights_of
 
@@ -33,6 +34,10 @@ def adam():
     return optimizer.state_dict()
 
 
+def sgd():
+    return torch.optim.SGD(network().parameters(), 0.1)
+
+
 CHECKPOINTS = {
     "options": lambda: {"model": STATE, "args": argparse.Namespace(lr=0.1, data=Path("data"), steps=range(3))},
     "NumPy": lambda: {
@@ -49,6 +54,10 @@ CHECKPOINTS = {
     },
     "other tensors": lambda: {"model": STATE, "metrics": {"accuracy": torch.ones(())}, "rng": torch.get_rng_state()},
     "a version and a loss": lambda: {"model": STATE, "torch": torch.__version__, "loss": nn.CrossEntropyLoss()},
+    "a device and a type": lambda: {"model": STATE, "device": torch.device("cpu"), "dtype": torch.float16},
+    "milestones": lambda: {"state_dict": prefixed("module."), "scheduler": MultiStepLR(sgd(), [1, 2]).state_dict()},
+    "one cycle": lambda: {"net": STATE, "scheduler": OneCycleLR(sgd(), 0.1, 9).state_dict()},
+    "parameters": lambda: dict(MODEL.named_parameters()),
     "a list": lambda: [STATE, adam(), 3],
     "optimizer": lambda: {"optimizer": adam(), "state": {"net": STATE}},
     "two networks": lambda: {"critic": network(1).state_dict(), "actor": STATE},
@@ -63,6 +72,12 @@ CHECKPOINTS = {
 def test_the_entry_that_fits_is_taken(name, train, tmp_path):
     torch.save(CHECKPOINTS[name](), file := tmp_path / "checkpoint.pth")
     torch.testing.assert_close(weights_of(train(pretrained=file, lr=1e-20)), STATE)
+
+
+def test_weights_may_have_half_precision(train, tmp_path):
+    halves = {name: tensor.half() for name, tensor in STATE.items()}
+    torch.save(halves, file := tmp_path / "checkpoint.pth")
+    torch.testing.assert_close(weights_of(train(pretrained=file, lr=1e-20)), halves, check_dtype=False)
 
 
 def test_a_file_may_be_in_the_home_folder_and_lack_the_counter_of_batch_norm(train, tmp_path, monkeypatch):

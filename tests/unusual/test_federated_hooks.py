@@ -45,6 +45,25 @@ class ReturnedWeights(FedAvg):
         return node.parameters.add_(mean[0])
 
 
+class ReturnedNorm(FedAvg):
+    def update(self, node, mean, clients):
+        super().update(node, mean, clients)
+        return mean[0].norm()
+
+
+class CombinedTwice(FedAvg):
+    def combine(self, node, replies, clients):
+        return super().combine(node, [super().combine(node, replies[:1], clients[:1]), *replies[1:]], clients)
+
+
+class OwnDecoding(FedAvg):
+    def decode(self, node, reply):
+        return super().decode(node, reply)
+
+    def reply_sizes(self, node):
+        return [node.layout.trained_size]
+
+
 class PlainLoop(FedAvg):
     async def client(self, node, received):
         model = node.model(received[0])
@@ -69,9 +88,11 @@ class InLayers(FedAvg):
         super().update(node, (torch.cat(mean),), clients)
 
 
-@pytest.mark.parametrize(
-    "kind", [NamedReply, OwnEncoding, LongerMessage, ArrayOfClients, ReturnedWeights, PlainLoop, InLayers]
-)
+FORMS = [NamedReply, OwnEncoding, OwnDecoding, LongerMessage, ArrayOfClients]
+FORMS += [ReturnedWeights, ReturnedNorm, CombinedTwice, PlainLoop, InLayers]
+
+
+@pytest.mark.parametrize("kind", FORMS)
 def test_another_form_of_fedavg_has_its_weights(kind, train):
     run = train(strategy=kind(), lr=0.2)
     assert_same_weights(run, train(strategy="fedavg", lr=0.2))
@@ -88,3 +109,26 @@ def test_an_update_that_only_returns_the_weights_is_still_named(train):
 
 def test_a_layer_of_a_compressed_update_is_not_taken_for_a_count(train):
     assert not train(strategy=InLayers(compression="top-k:0.5")).warnings
+
+
+def test_a_round_may_have_no_clients(train):
+    class Late(FedAvg):
+        def choose_clients(self, node, number):
+            return [0, 1] if number else []
+
+    run = train(strategy=Late(), rounds=2)
+    assert_same_weights(run, train(strategy="fedavg", rounds=1))
+    assert not run.warnings
+
+
+def test_a_client_may_score_the_received_model_first(train):
+    class Looking(FedAvg):
+        async def client(self, node, received):
+            inputs, targets = await node.load(node.next_batch())
+            with torch.no_grad():
+                node.log(before=F.cross_entropy(node.model(received[0])(inputs), targets))
+            return await super().client(node, received)
+
+    run = train(strategy=Looking())
+    assert run.history[-1]["logged"]["before"] > 0
+    assert not run.warnings

@@ -166,6 +166,28 @@ def test_a_loop_gets_ddps_weights_and_no_alarm(name, hosts, tmp_path):
         assert rank[EDEN][0].dist(rank[None][0]) < 0.05 * rank[None][0].norm()
 
 
+def train_with_accelerate():
+    from manyhands.integrations.accelerate import Accelerator
+
+    model, said = new_model(), listening()
+    accelerator = Accelerator(strategy="all-reduce", steps=STEPS, cpu=True)
+    net, optimizer = accelerator.prepare(model, sgd(model))
+    torch.manual_seed(100 + own_rank())
+    fit(optimizer, lambda: noisy_pass(model, net))
+    accelerator.run.finish()
+    lines = said()
+    expected, _ = train("weight_noise_from_the_first_pass", None)
+    return nn.utils.parameters_to_vector(model.parameters()).detach(), expected, lines
+
+
+@pytest.mark.needs("accelerate")
+def test_so_does_weight_noise_with_accelerate(tmp_path):
+    for rank in on_hosts(tmp_path, train_with_accelerate, imported=["manyhands.integrations.accelerate"]):
+        weights, expected, said = rank.result
+        assert not [words for words in ALARMS if words in said], said
+        assert_close(weights, expected, rtol=0, atol=1e-6)
+
+
 def initialise_too_late():
     model, said = new_model(), listening()
     with manyhands.distribute(model, optimizer := sgd(model), "all-reduce", steps=STEPS) as run:

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 import torch
-from torch.optim.lr_scheduler import ExponentialLR
+from torch.optim.lr_scheduler import CosineAnnealingLR, ExponentialLR, LambdaLR, OneCycleLR, ReduceLROnPlateau
 from unusual_programs import assert_same_weights, task
 
 from manyhands.strategies import FedAvg, FedProx
@@ -36,6 +36,62 @@ def test_a_scheduler_of_torch_changes_the_rate(parent, optimizer, train):
     own = task(optimizer=optimizer)
     assert_same_weights(*(train(own, strategy=kind(), rounds=2, lr=0.2) for kind in (Scheduled, ByHand)))
     assert {0.2, 0.1, 0.05} <= set(rates)
+
+
+SCHEDULERS = {
+    "cosine": lambda optimizer: CosineAnnealingLR(optimizer, 3),
+    "a function": lambda optimizer: LambdaLR(optimizer, lambda step: 1 / (1 + step)),
+    "one cycle": lambda optimizer: OneCycleLR(optimizer, 0.3, total_steps=9, cycle_momentum=False),
+    "plateau": lambda optimizer: ReduceLROnPlateau(optimizer, patience=0),
+}
+
+
+@pytest.mark.parametrize("name", SCHEDULERS)
+def test_a_scheduler_treats_our_optimizer_as_one_of_torch(name, train):
+    class Scheduled(FedProx):
+        def local_step(self, model, optimizer, batch, local):
+            if not local.step:
+                optimizer.scheduler = SCHEDULERS[name](optimizer)
+            loss = super().local_step(model, optimizer, batch, local)
+            optimizer.scheduler.step(*([loss.item()] if name == "plateau" else []))
+            return loss
+
+    run = train(strategy=Scheduled(), rounds=1, optimizer="sgd:momentum=0.9", lr=0.2)
+    of_torch = task(optimizer=lambda model: torch.optim.SGD(model.parameters(), 0.2, momentum=0.9))
+    assert_same_weights(run, train(of_torch, strategy=Scheduled(), rounds=1, lr=0.2))
+    assert not run.warnings
+
+
+class Scaling(FedProx):
+    def local_step(self, model, optimizer, batch, local):
+        scaler = torch.amp.GradScaler("cpu")
+        model.zero_grad()
+        scaler.scale(loss := local.task_loss(model, batch)).backward()
+        scaler.step(optimizer)
+        return loss
+
+
+class Climbing(FedProx):
+    """Visits other weights for a pass, as SAM does, but steps with the gradient of the first ones."""
+
+    def local_step(self, model, optimizer, batch, local):
+        model.zero_grad()
+        local.task_loss(model, batch).backward()
+        offsets = {parameter: 0.05 * parameter.grad for parameter in model.parameters()}
+        for sign in (1, -1):
+            for parameter, offset in offsets.items():
+                parameter.detach().add_(offset, alpha=sign)
+            model.zero_grad()
+            (loss := local.task_loss(model, batch)).backward()
+        optimizer.step()
+        return loss
+
+
+@pytest.mark.parametrize("kind", [Scaling, Climbing])
+def test_a_detour_before_the_step_leaves_the_weights_of_the_strategy(kind, train):
+    run = train(strategy=kind(mu=1), lr=0.2)
+    assert_same_weights(run, train(strategy="fedprox:mu=1", lr=0.2))
+    assert not run.warnings
 
 
 class Subclass(torch.optim.SGD):

@@ -4,7 +4,7 @@ from dataclasses import make_dataclass
 
 import pytest
 import torch
-from unusual_programs import assert_same_weights, specify, task
+from unusual_programs import as_of_an_earlier_release, assert_same_weights, specify, task
 
 import manyhands as mh
 from manyhands.strategies import FedAvg, FedBN, FedPer, FedRep, Gossip, Moon
@@ -30,6 +30,21 @@ def test_momentum_by_hand_finishes_with_a_warning_that_the_report_shows(train, t
     assert_same_weights(run, train(strategy="all-reduce", **MOMENTUM))
     assert "heavy-ball seems to ignore --optimizer" in str(run.warnings)
     assert "heavy-ball seems to ignore --optimizer" in study.summary
+
+
+def test_such_a_run_of_an_earlier_release_can_be_resumed_and_can_grow(train, tmp_path):
+    def interrupt(row):
+        if row["completed"] == 2:
+            raise KeyboardInterrupt
+
+    folder, options = tmp_path / "stopped", {"strategy": HeavyBall(), **MOMENTUM}
+    with pytest.raises(KeyboardInterrupt):
+        mh.train(specify(epochs=3, **options), task=task(), out=folder, observer=interrupt, quiet=True)
+    (run,) = as_of_an_earlier_release([mh.RunView.read(folder)])
+    mh.resume(folder, task=task(), quiet=True)
+    assert_same_weights(run, train(strategy="all-reduce", epochs=3, **MOMENTUM))
+    mh.train(specify(epochs=4, **options), task=task(), out=folder, quiet=True)
+    assert_same_weights(run, train(strategy="all-reduce", epochs=4, **MOMENTUM))
 
 
 def test_the_advice_of_that_warning_ends_it(train):

@@ -32,6 +32,11 @@ def without_zeros(outputs, targets):
     return highest(outputs)[targets > 0], targets[targets > 0]
 
 
+def of_known_classes(outputs, targets):
+    is_known = (targets >= 0) & (targets < 3)
+    return highest(outputs)[is_known], targets[is_known]
+
+
 def decisions(outputs, says_yes):
     return (outputs > 0).flatten(), says_yes.flatten().bool()
 
@@ -47,6 +52,9 @@ SCORED = {  # outputs, targets, loss, and the predictions and classes that count
     "ignored, with a teacher": (3, Y, with_distillation, without_zeros),
     "ignored, for each sample": (3, Y, partial(F.cross_entropy, ignore_index=0, reduction="none"), without_zeros),
     "masked": (3, Y, lambda out, y: F.cross_entropy(out[y > 0], y[y > 0], reduction="sum") / len(y), without_zeros),
+    "-1 is ignored": (3, Y.where(X[:, 2] < 1, -1), nn.CrossEntropyLoss(ignore_index=-1), of_known_classes),
+    "255 is ignored": (3, Y.where(X[:, 2] < 1, 255), nn.CrossEntropyLoss(ignore_index=255), of_known_classes),
+    "a spare output": (4, Y, lambda out, y: F.cross_entropy(out[:, :3], y), lambda out, y: (highest(out[:, :3]), y)),
     "from 1": (3, Y + 1, lambda out, y: F.cross_entropy(out, y - 1), lambda out, y: (highest(out), y - 1)),
     "merged": (2, Y, lambda out, y: F.cross_entropy(out, y.clamp(max=1)), lambda out, y: (highest(out), y > 0)),
     "distances": (3, Y, lambda out, y: F.cross_entropy(-out, y), lambda out, y: (highest(-out), y)),
@@ -60,6 +68,8 @@ SCORED = {  # outputs, targets, loss, and the predictions and classes that count
     "signs": (1, 2 * YES - 1, lambda out, y: bce(out, (y + 1) / 2), lambda out, y: decisions(out, y == 1)),
     "reversed": (1, YES, lambda out, y: bce(out, 1 - y), lambda out, y: decisions(out, y == 0)),
     "weight of 0": (1, YES, lambda out, y: bce(out, y, weight=1 - y), lambda out, y: decisions(out[y == 0], y[y == 0])),
+    "whole numbers": (1, YES[:, 0].long(), lambda out, y: bce(out[:, 0], y.float()), decisions),
+    "heavier positives": (1, YES, nn.BCEWithLogitsLoss(pos_weight=torch.tensor(3.0)), decisions),
     "with a penalty": (1, YES, lambda out, y: bce(out, y) + 0.01 * out.square().mean(), decisions),
 }
 
@@ -110,12 +120,26 @@ def with_own_labels(outputs, targets):
     return F.cross_entropy(outputs, torch.where(outputs.softmax(1).amax(1) > 0.4, highest(outputs), targets))
 
 
+def focal(outputs, targets):
+    losses = F.cross_entropy(outputs, targets, reduction="none")
+    return ((1 - (-losses).exp()) ** 2 * losses).mean()
+
+
 TRICKS = {  # a loss, and the lowest class that counts
     "a margin": (with_margin, 0),
     "a margin and an ignored class": (partial(with_margin, ignore_index=0), 1),
     "a prior": (lambda out, y: F.cross_entropy(out + torch.tensor([0.8, 0.15, 0.05]).log(), y), 0),
     "the hardest samples": (of_the_hardest, 0),
     "its own labels": (with_own_labels, 0),
+    "only its own labels": (lambda out, y: F.cross_entropy(out, highest(out)), 0),
+    "a term with its own labels": (lambda out, y: F.cross_entropy(out, y) + F.cross_entropy(out, highest(out)) / 9, 0),
+    "smoothing": (nn.CrossEntropyLoss(label_smoothing=0.1), 0),
+    "smoothing by hand": (lambda out, y: F.cross_entropy(out, 0.9 * F.one_hot(y, 3) + 0.1 / 3), 0),
+    "a yes or no for each class": (lambda out, y: bce(out, F.one_hot(y, 3).float()), 0),
+    "a temperature": (lambda out, y: F.cross_entropy(out / 2, y), 0),
+    "logarithms": (lambda out, y: F.nll_loss(out.log_softmax(1), y), 0),
+    "a class of weight 0": (nn.CrossEntropyLoss(torch.tensor([0.0, 1, 1])), 0),
+    "focal": (focal, 0),
 }
 
 
@@ -126,6 +150,45 @@ def test_a_trick_for_training_leaves_the_accuracy_that_of_the_model(name, train)
     (model := network()).load_state_dict(weights_of(run))
     is_right = (highest(model(X[SPLIT:])) == Y[SPLIT:])[Y[SPLIT:] >= lowest]
     assert run.history[-1]["test_accuracy"] == pytest.approx(float(is_right.float().mean()))
+
+
+def test_mixup_leaves_the_accuracy_that_of_the_model(train):
+    def step(model, batch):
+        inputs, targets = batch
+        if not model.training:
+            return F.cross_entropy(model(inputs), targets)
+        others = torch.randperm(len(targets))
+        outputs = model(0.7 * inputs + 0.3 * inputs[others])
+        return 0.7 * F.cross_entropy(outputs, targets) + 0.3 * F.cross_entropy(outputs, targets[others])
+
+    run = train(task(step=step), lr=0.2)
+    (model := network()).load_state_dict(weights_of(run))
+    is_right = highest(model(X[SPLIT:])) == Y[SPLIT:]
+    assert run.history[-1]["test_accuracy"] == pytest.approx(float(is_right.float().mean()))
+
+
+KERAS = {  # outputs, their activation, targets, the loss, and the predictions and classes that count
+    "class numbers": (3, "softmax", Y, "sparse_categorical_crossentropy", of_known_classes),
+    "one-hot": (3, "softmax", F.one_hot(Y).float(), "categorical_crossentropy", lambda out, y: map(highest, (out, y))),
+    "yes or no": (1, "sigmoid", YES, "binary_crossentropy", lambda out, y: decisions(out - 0.5, y)),
+    "rates": (1, "sigmoid", RATES, "binary_crossentropy", None),
+}
+
+
+@pytest.mark.parametrize("name", KERAS)
+def test_a_compiled_model_of_keras_is_scored_in_the_same_way(name, train, monkeypatch):
+    monkeypatch.setenv("KERAS_BACKEND", "torch")
+    import keras
+
+    outputs, activation, targets, loss, counted = KERAS[name]
+    model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(outputs, activation)])
+    model.compile(optimizer="sgd", loss=loss)
+    run = train(task(model, targets))
+    if not counted:
+        assert run.history[-1]["test_accuracy"] is None
+        return
+    predicted, true = counted(keras.saving.load_model(run.folder / "model.keras")(X[SPLIT:]), targets[SPLIT:])
+    assert run.history[-1]["test_accuracy"] == pytest.approx(float((predicted == true).float().mean()))
 
 
 def negative_binomial(outputs, counts):
@@ -141,6 +204,8 @@ UNSCORED = {
     "rates": (1, RATES, nn.BCEWithLogitsLoss()),
     "rates that are mostly 0": (1, RARE_RATES, nn.BCEWithLogitsLoss()),
     "hundredths": (1, YES, lambda out, y: bce(out, y / 100)),
+    "smoothed answers": (1, YES, lambda out, y: bce(out, 0.9 * y + 0.05)),
+    "ordinal": (2, Y, lambda out, y: bce(out, (y[:, None] > torch.arange(2)).float())),
     "shares": (3, X[:, :3].softmax(1), nn.CrossEntropyLoss()),
     "counts": (2, YES.flatten(), negative_binomial),
     "Poisson": (1, YES, lambda out, y: (out.exp() - y * out).mean()),
@@ -189,6 +254,12 @@ def test_a_stored_study_keeps_the_classes_that_its_partition_needs(tmp_path):
     with pytest.raises(mh.UserError, match="give the task classes="):
         compare(task=own, out=tmp_path / "new")
     assert compare(task=replace(own, classes=2), out=tmp_path / "new").runs[0].headline == ACCURACY
+
+
+def test_a_contrastive_task_can_be_divided_by_its_labels(train):
+    run = train(task(loss=in_batch), strategy="fedavg", partition="dirichlet:1")
+    assert run.finished
+    assert run.headline == LOSS
 
 
 def test_the_advice_for_a_contrastive_loss_makes_its_evaluations_agree(train):

@@ -8,6 +8,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
+from torch.optim.lr_scheduler import StepLR
 from unusual_programs import as_of_an_earlier_release, assert_same_weights, specify, task, weights_of
 
 import manyhands as mh
@@ -47,11 +48,33 @@ def test_an_optimizer_finds_its_groups_by_their_prefix(prefix, train):
     WRAPPERS[prefix](model).load_state_dict(mh.load_model(run.folder, task=own).module.state_dict())
 
 
-@pytest.mark.parametrize("strategy", ["pipeline", "zero:stage=3", "tensor-parallel", "fedper"])
+@pytest.mark.parametrize("strategy", ["pipeline", "zero:stage=3", "tensor-parallel", "fedper", "moon"])
 def test_a_wrapped_model_with_own_code_can_be_divided(strategy, train):
     own = partial(task, optimizer=freezing("module."))
     runs = (train(own(model), strategy=strategy, optimizer="sgd") for model in (parallel_network, named_network))
     assert_same_weights(*runs)
+
+
+def test_a_scheduler_and_real_processes_keep_the_groups(train):
+    def own(model, prefix):
+        return task(model, optimizer=freezing(prefix), scheduler=partial(StepLR, step_size=1, gamma=0.5))
+
+    expected = train(own(named_network, ""))
+    assert_same_weights(train(own(parallel_network, "module.")), expected)
+    assert_same_weights(train(own(parallel_network, "module."), cluster="processes"), expected)
+
+
+def test_clients_keep_the_norm_layers_of_a_wrapped_model(train):
+    def normalised():
+        return nn.Sequential(nn.BatchNorm1d(6), named_network())
+
+    models = normalised, lambda: nn.DataParallel(normalised())
+    assert_same_weights(*(train(task(model, optimizer=freezing("")), strategy="fedbn") for model in models))
+
+
+def test_a_wrapper_may_be_inside_the_model(train):
+    run = train(task(lambda: nn.Sequential(parallel_network())))
+    assert run.history[-1]["test_loss"] == pytest.approx(train(task(named_network)).history[-1]["test_loss"])
 
 
 def test_a_step_can_follow_the_wrappers_to_their_end(train):
