@@ -56,10 +56,10 @@ def move(model, offsets, sign=1):
         parameter.add_(offset, alpha=sign)
 
 
-def noisy_pass(model, net):
+def noisy_pass(model, net, backward=torch.Tensor.backward):
     move(model, noise := [0.01 * torch.randn_like(parameter) for parameter in model.parameters()])
     loss = loss_of(net)
-    loss.backward()
+    backward(loss)
     move(model, noise, -1)
     return loss
 
@@ -173,7 +173,7 @@ def train_with_accelerate():
     accelerator = Accelerator(strategy="all-reduce", steps=STEPS, cpu=True)
     net, optimizer = accelerator.prepare(model, sgd(model))
     torch.manual_seed(100 + own_rank())
-    fit(optimizer, lambda: noisy_pass(model, net))
+    fit(optimizer, lambda: noisy_pass(model, net, accelerator.backward))
     accelerator.run.finish()
     lines = said()
     expected, _ = train("weight_noise_from_the_first_pass", None)
