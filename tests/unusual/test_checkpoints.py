@@ -1,7 +1,10 @@
-"""Checkpoints as people save them, for ``pretrained=``."""
+"""Checkpoints as people save them, for ``pretrained=`` and under ``launch``."""
 
 import argparse
 import datetime
+import json
+import shutil
+import subprocess
 from collections import defaultdict, deque
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +17,7 @@ from torch.optim.lr_scheduler import MultiStepLR, OneCycleLR
 from torch.optim.swa_utils import AveragedModel
 from unusual_programs import X, network, task, weights_of
 
+import forked
 import manyhands as mh
 
 pytestmark = pytest.mark.slow
@@ -122,3 +126,19 @@ def test_a_skipped_function_is_never_called(train, tmp_path):
     assert not (tmp_path / "written.npy").exists()
     assert set(torch.serialization.get_safe_globals()) >= set(before)
     assert "numpy.save" in torch.serialization.get_unsafe_globals_in_checkpoint(file)
+
+
+def outcomes_of(folder, *launcher):
+    folder.mkdir()
+    shutil.copy(Path(__file__).with_name("unusual_saves.py"), folder)
+    subprocess.run([*forked.python(), *launcher, "unusual_saves.py"], cwd=folder, check=True)
+    return json.loads((folder / "outcomes.json").read_text())
+
+
+@pytest.mark.unix
+def test_under_launch_an_unusual_save_leaves_the_same_files_or_raises_the_same_kind_of_error(tmp_path):
+    plain = outcomes_of(tmp_path / "plain")
+    assert sum("raises" in str(outcome) for outcome in plain.values()) < len(plain) / 3
+    for damaged in ("function.pt", "large.pt"):  # under launch, a save that fails leaves no file
+        plain["files"].remove(damaged)
+    assert outcomes_of(tmp_path / "launched", "-m", "manyhands", "launch", "--hosts", "1", "--per-host", "1") == plain
