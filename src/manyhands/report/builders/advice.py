@@ -245,8 +245,9 @@ def _trained(content: Json, options: list[Json]) -> Table:
     return Table(
         key="trained",
         title="What was trained",
-        words="Times are simulated means over the fresh seeds. Rows without such seeds have the time of their tuning, "
-        "which flatters them. A speedup compares the same seeds. The number after a strategy is its period.",
+        words="Times are simulated, and are means over seeds that the tuning has not used. Rows without such seeds "
+        "have the time from their tuning, which is optimistic. A speedup compares the same seeds. The number after a "
+        "strategy is its period.",
         header=[
             "Strategy",
             "Workers",
@@ -282,7 +283,7 @@ def _spans(found: Json) -> list[tuple[int, float, float]]:
 def _choices(by_bandwidth: Json) -> Table:
     words = ""
     if not all(row["finalist"] for row in by_bandwidth["settings"]):
-        words = "* marks an estimate for a setting that was no finalist. Ask again for that network."
+        words = "* marks an estimate from the tuning alone. For a surer answer, ask again with that network."
     return Table(
         key="by_bandwidth",
         title="The winner by bandwidth",

@@ -106,8 +106,8 @@ def memory_figures(series: Sequence[Series]) -> list[Figure]:
                 for part, size in memory_by_purpose(one.runs[0], most).items()
             ]
     caption = (
-        "The most that a worker needs at a time for each purpose, at the worker that needs most. Activations: what the "
-        "forward pass keeps for the backward pass."
+        "The peak memory for each purpose, at the worker that needs the most. Activations are what the forward pass "
+        "keeps for the backward pass."
     )
     if any(one.runs[0].is_script for one in series):
         caption += " A script needs more than is shown, because not all of its memory is counted."

@@ -30,7 +30,8 @@ from manyhands.utils.measures import Measure
 METHODS = (
     "Each strategy compared with the first. Paired by seed: the mean of the differences for each seed, "
     "± t(0.975; n − 1) · s / √n. Welch, if the seeds differ: ± t(0.975; ν) · √(s₁² / n₁ + s₂² / n₂). A difference is "
-    "significant if its 95 % interval does not include zero. This is not corrected for choosing the first afterwards."
+    "significant if its 95 % interval does not include zero. This does not allow for the fact that the first "
+    "strategy was chosen by these same results."
 )
 SPREAD = (
     "Means over the seeds; ± is half of their 95\u00a0% interval. Parentheses give the least and most speedup, or both "

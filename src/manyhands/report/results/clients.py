@@ -27,7 +27,7 @@ FAIRNESS = (
 )
 GAIN_WORDS = (
     "Personalisation gain: accuracy of the clients’ own weights after their local steps − accuracy of the run’s model, "
-    "on the same test samples. It includes the clients that trained last."
+    "on the same test samples. It counts only the clients that have trained most recently."
 )
 
 
@@ -174,7 +174,7 @@ def training_set_table(series: Sequence[Series]) -> Table | None:
     return Table(
         key="training_set",
         title="Accuracy and loss of each worker or client",
-        words="On the training samples of each, at the last evaluation of the first seed.",
+        words="Each is measured on its own training samples, at the last evaluation of the first seed.",
         header=["Strategy", *(f"Worker {rank}" for rank in range(width - 1))],
         rows=[row + [numbers.NONE] * (width - len(row)) for row in rows],
     )

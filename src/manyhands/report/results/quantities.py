@@ -33,17 +33,18 @@ SCREEN, OVERVIEW = Priority.SCREEN, Priority.OVERVIEW
 OWN = "*"
 OWN_WORDS = f"{OWN} Each client tests its own model on its own part of the test set."
 MEASURED = (
-    "A number lies between two evaluations that fix it to about 20\u00a0%. They follow in brackets if one is more "
-    "than 10\u00a0% away, and outside the ± interval. If they are further apart, the table has only these two."
+    "A run reaches the target between two evaluations, so a number is an estimate, with an error of at most about "
+    "20\u00a0%. Both evaluations follow in brackets if one is more than 10\u00a0% away, and outside the ± interval. "
+    "If they are too far apart for an estimate, the table has only these two."
 )
 _SENT = (
     "Workers receive as much, unless a column says otherwise. These are algorithmic bytes, without protocol headers "
     "and retransmission. 1 MB = 10⁶ bytes."
 )
 _SELECTS_NOTHING = (
-    "It is never the best of several evaluations: tests select nothing. With several seeds: mean ± 95 % interval, "
-    "t(0.975; n − 1) · s / √n for n seeds with standard deviation s. An interval that rounds to zero is not shown. "
-    f"With two seeds, both values follow the mean. {OWN_WORDS}"
+    "It is never the best of several evaluations, because that would flatter the model. With several seeds: mean ± "
+    "95 % interval, t(0.975; n − 1) · s / √n for n seeds with standard deviation s. An interval that rounds to zero "
+    f"is not shown. With two seeds, both values follow the mean. {OWN_WORDS}"
 )
 _METRICS = {
     ACCURACY: "Share of test samples that are classified correctly",
@@ -313,8 +314,9 @@ QUANTITIES = (
         heading="Time to {goal}",
         short="time to\n{goal}",
         unit="s",
-        meaning="Simulated or measured time until the test {metric} first reached {goal}; for a run that stops there "
-        f"and has validation data, on these. {MEASURED} Simulated times follow a model of devices and network.",
+        meaning="Simulated or measured time until the test {metric} first reached {goal}. If a run stops at the "
+        f"target and has validation data, these count instead of the test set. {MEASURED} Simulated times follow a "
+        "model of devices and network.",
         better="less",
         read=_to_target(crossing),
         tables={"target": SCREEN, "federated target": SCREEN},
