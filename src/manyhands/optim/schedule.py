@@ -68,7 +68,7 @@ class Step(Schedule):
 @SCHEDULES.register("linear")
 @dataclass(frozen=True)
 class Linear(Schedule):
-    """A straight line from 1 to 0."""
+    """Lower the learning rate to 0 in a straight line."""
 
     def factor(self, progress: float) -> float:
         return 1.0 - min(progress, 1.0)
@@ -77,7 +77,7 @@ class Linear(Schedule):
 @SCHEDULES.register("cosine")
 @dataclass(frozen=True)
 class Cosine(Schedule):
-    """Half a cosine from 1 to 0 (Loshchilov & Hutter 2017, https://arxiv.org/abs/1608.03983)."""
+    """Lower the learning rate to 0 along half a cosine (Loshchilov & Hutter 2017, https://arxiv.org/abs/1608.03983)."""
 
     def factor(self, progress: float) -> float:
         return _anneal(1.0, 0.0, progress)
@@ -86,10 +86,10 @@ class Cosine(Schedule):
 @SCHEDULES.register("one-cycle")
 @dataclass(frozen=True)
 class OneCycle(Schedule):
-    """Up from 1/25 to 1 when the progress is ``peak``, then down to 1/250,000.
+    """Raise the learning rate from 1/25 of its value to all of it at ``peak``, then lower it to 1/250,000.
 
-    Smith & Topin 2018 (https://arxiv.org/abs/1708.07120), with the cosine form and the end points of torch's
-    OneCycleLR. The momentum does not change.
+    This follows Smith & Topin 2018 (https://arxiv.org/abs/1708.07120), with the cosine form and the end points of
+    torch's OneCycleLR. The momentum does not change.
     """
 
     peak: Annotated[float, Bounds(above=0, below=1)] = 0.3

@@ -42,8 +42,8 @@ class DistributedDataParallel(TorchDataParallel):
     - ``"auto"`` prefers them in this order, chooses the bits or the period, and follows the link.
 
     A communication hook of your script takes the place of the strategy, and you get a message. So does ``join()``,
-    except with eden. Raises UserError if streaming-sgd has begun by then, for another strategy, or if the ranks have
-    different models.
+    except with eden. Raises UserError if you use either after streaming-sgd has begun, if the strategy is none of the
+    above, or if the ranks have different models.
     """
 
     launch_options: ClassVar[tuple[Strategy | str, str | None] | None] = None
