@@ -726,7 +726,7 @@ def test_a_launched_script_ends_with_a_line_and_a_run_folder(strategy, script, t
     first, second = on_hosts(tmp_path, launched, strategy, script, imported=IMPORTED)
     assert_same_bits(first.result, second.result)
     for rank in (first, second):
-        assert "in the place of PyTorch's" in rank.printed.splitlines()[0]
+        assert "instead of PyTorch's" in rank.printed.splitlines()[0]
         assert f"in {STEPS} steps, this host has sent" in rank.printed.splitlines()[-1]
         assert "warning" not in rank.printed
     if strategy == STREAMING:

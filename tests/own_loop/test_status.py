@@ -61,7 +61,7 @@ def test_the_line_and_the_folder_name_a_slow_host(tmp_path):
     assert (pace.speedup, pace.waiting, pace.samples_per_second) == pytest.approx((2 / 3, 2 / 3, 200))
     assert 0.5 * pace.speedup < pace.worth < 0.95 * pace.speedup
     assert pace.line(30) in fast.printed
-    assert fast.printed.count("keep its steps") == 1
+    assert fast.printed.count("the same total batch") == 1
     assert fast.printed.count("weight=0.75, weight=0.25") == 1
     assert "slows the others: it takes 3.0 times as long per step" in fast.printed
     assert all(line.startswith("manyhands: ") for line in fast.printed.splitlines() if "throughput" in line)

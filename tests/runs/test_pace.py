@@ -14,8 +14,8 @@ def test_a_slow_host_makes_the_pair_slower_than_the_fast_one():
     pace = pace_of([0.3, 0.1], [0.5, 0.5], 0.3, efficiency=0.75)
     assert pace.status() == (
         "the hosts take 300 ms, 100 ms per step; waiting 67 %; 200 samples/s, 0.67 times the throughput of the fastest "
-        "host alone at its present batch size; at equal loss, expect a speedup of at most 0.5, but only if the "
-        "hosts divide one host's batch and keep its steps"
+        "host alone at its present batch size; at equal loss, expect a speedup of at most 0.5, but only if you use "
+        "the same total batch and steps as on one host"
     )
     assert pace.imbalance().startswith("host 0 takes 3.0 times as long per step as host 1")
     assert "weight=0.25, weight=0.75" in pace.imbalance()
@@ -54,7 +54,7 @@ def test_hidden_waits_give_only_bounds():
 def test_without_a_known_efficiency_no_speedup_is_promised():
     pace = pace_of([0.3, 0.3], [0.5, 0.5], 0.3)
     assert pace.worth is None
-    assert pace.sentences()[1].startswith("At equal loss, the speedup may be much smaller, even if the hosts divide")
+    assert pace.sentences()[1].startswith("At equal loss, the speedup may be much smaller, even if you use the")
 
 
 def test_a_folder_need_not_have_a_pace(tmp_path):

@@ -301,7 +301,7 @@ def test_it_names_a_batch_that_pays_for_bert(may_stream):
 
 
 def test_an_expected_gain_comes_with_its_condition():
-    assert "a speedup of at most 1.8, and only if the workers divide one worker's batch" in str(chosen(10))
+    assert "a speedup of at most 1.8, and only if you use the same total batch" in str(chosen(10))
     assert "speedup" not in str(chosen(10, workers=1))
 
 

@@ -243,7 +243,8 @@ def _invite(options: Launch, settings: "HostSettings", command: ScriptCommand) -
     if settings.has_closed_store:
         options.say(f"the store is reached only through ssh; the ranks use {settings.address}, on {settings.interface}")
     else:
-        options.say(f"the store listens at {addresses.endpoint(*settings.store)}, on {settings.interface}")
+        endpoint = addresses.endpoint(*settings.store)
+        options.say(f"the hosts meet at the job's store, which listens at {endpoint} (interface {settings.interface})")
     others = [address for address in addresses.usable_addresses() if address != settings.address]
     if others and not (options.address or settings.supervision):
         options.say(f"if the others reach this machine at {' or '.join(others)}, give that as --address")

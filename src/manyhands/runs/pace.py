@@ -11,7 +11,7 @@ from manyhands.utils.errors import UserError
 SLOW = 1.25
 """a host counts as slow if its step takes so many times as long as the shortest one"""
 LINE = 100 - len("[host 0] manyhands: ")
-GIVE_SHARES = "give launch the option --balance, or give each its share as `weight`, and that share of the total batch"
+GIVE_SHARES = "run launch with --balance, or give each its share as `weight`, and that share of the total batch"
 
 
 class RunPace:
@@ -92,9 +92,8 @@ class RunPace:
 
     @property
     def condition(self) -> str:
-        """Of the `expectation`."""
-        unit = self._record["unit"]
-        return f"if the {unit}s divide one {unit}'s batch and keep its steps"
+        """The condition under which the `expectation` holds."""
+        return f"if you use the same total batch and steps as on one {self._record['unit']}"
 
     def expectation(self) -> str:
         if self.worth is None:

@@ -191,7 +191,7 @@ class StrategyChoice:
     def describe(self, *, with_condition: bool) -> str:
         offloading = " with offloading" if self.offload else ""
         message = f'auto chose "{self.strategy}"{offloading}: {self.reason}.'
-        condition = ", and only if the workers divide one worker's batch and keep its steps" if with_condition else ""
+        condition = ", and only if you use the same total batch and steps as on one worker" if with_condition else ""
         if self.worth < 1:
             share = min(self.worth, 0.99)  # so that it is not rounded to 1
             message += f" One machine alone would be faster: at equal loss, all are {share:.2g} times as fast."

@@ -27,7 +27,7 @@ def replace_ddp(strategy: str, out: str | None = None, use_file: str = "") -> No
     """
 
     def report_use() -> None:
-        inform_on_host(f"the script gets manyhands' DDP in the place of PyTorch's, with {strategy}")
+        inform_on_host(f"the script uses manyhands' DDP instead of PyTorch's, with the strategy {strategy}")
         if use_file:
             with suppress(OSError):  # the script's first process has ended
                 Path(use_file).touch()

@@ -43,7 +43,7 @@ from manyhands.utils.system.tensors import trainable
 TIMEOUT = 120.0
 HINTS = replace(
     OWN_LOOP,
-    give_shares="give launch the option --balance",
+    give_shares="run launch with --balance",
     use_mean="",
     accumulate="run all but the last pass of a step under no_sync()",
     calls={"distribute()": "DistributedDataParallel()", "run.finish()": ""},
