@@ -1,5 +1,7 @@
 """Unusual ways to write a federated method, near the checks of its hooks."""
 
+import runpy
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -132,3 +134,8 @@ def test_a_client_may_score_the_received_model_first(train):
     run = train(strategy=Looking())
     assert run.history[-1]["logged"]["before"] > 0
     assert not run.warnings
+
+
+def test_clients_that_keep_all_layers_but_share_prototypes_are_not_said_to_train_alone(train):
+    example = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "fedproto.py"))
+    assert not train(strategy=example["FedProto"]()).warnings

@@ -54,7 +54,8 @@ def _doubt_about_personal_layers(experiment: Experiment, strategy: Personal) -> 
         return f"{name} finds no norm layer of PyTorch in it, and so trains as fedavg does{advice}"
     if not own:
         return f"no layer is personal, so {name} trains as fedavg does{advice}"
-    if not layout.others(own):
+    may_share_other_values = overrides(type(strategy), "client")  # such as prototypes
+    if not layout.others(own) and not may_share_other_values:
         return f"all layers are personal, so the clients of {name} share nothing, and train alone{advice}"
 
     if not (has_option and isinstance(strategy, FedPer | FedRep)) or strategy.personal_layers:
