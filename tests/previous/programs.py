@@ -12,7 +12,7 @@ from shortening import shortened
 
 LEFT_OUT = {
     r"--budget|calibrate|machine\.json|bench (communication|batch-size)|--strategy auto": "it measures the machine",
-    r"/hf:|import pipeline|shakespeare_lora": "it downloads a pretrained model",
+    r"/hf:|import pipeline|shakespeare_lora|torch_mnist\.py:task": "it downloads a pretrained model or a dataset",
     r"mlflow|wandb|LunarLander": "it needs a library that the extra dev lacks",
     r"executor ray|--cluster processes .*--hosts": "it needs a Ray cluster, or root for emulated hosts",
     r"^jupyter lab": "it runs nothing of manyhands",
@@ -23,8 +23,9 @@ SMALL_SIZES = {
     "hospitals.py": "--rounds 5",
     "image_folder.py": "--epochs 1",
     "keras_mnist.py": "--data mnist-mini --epochs 1 --samples 256",
+    "own_environment.py": "--epochs 2",
 }
-"""options for the scripts that `shortened` does not know"""
+"""options for the examples that `shortened` does not suit"""
 GIVEN = {"reports.md": ["manyhands compare --out runs/compare"]}
 """by page: commands that its reader has run before, if the release's ``given.py`` lacks them"""
 COMMAND_IN_DOCSTRING = re.compile(r"(?:^ *|: )((?:manyhands|python) \S.*?)(?: \[\w+\])?$", re.MULTILINE)
@@ -49,8 +50,10 @@ class Program:
 
     def add_shortened(self, command: str) -> None:
         """Add a command with few samples, but two epochs or rounds, because many methods differ only in the second."""
-        short = re.sub(r"--(epochs|rounds) 1\b", r"--\1 2", shortened(command))
-        self.add(Block(language="bash", content=short, mark="", start=0, end=0))
+        self.add_command(re.sub(r"--(epochs|rounds) 1\b", r"--\1 2", shortened(command)))
+
+    def add_command(self, command: str) -> None:
+        self.add(Block(language="bash", content=command, mark="", start=0, end=0))
 
 
 def programs() -> dict[str, Program]:
@@ -85,5 +88,8 @@ def _of_page(page: Path) -> Program:
 def _of_example(file: Path) -> Program:
     program = Program(file)
     for command in COMMAND_IN_DOCSTRING.findall(ast.get_docstring(ast.parse(file.read_text()))):
-        program.add_shortened(f"{command} {SMALL_SIZES.get(file.name, '')}")
+        if file.name in SMALL_SIZES:
+            program.add_command(f"{command} {SMALL_SIZES[file.name]}")
+        else:
+            program.add_shortened(command)
     return program

@@ -31,10 +31,12 @@ PATIENCE = 600
 """seconds after which a program counts as hanging"""
 WARNING = re.compile(r"(?:manyhands: warning|(?:User|Runtime|Future)Warning): .*|DeprecationWarning: .*manyhands.*")
 DATE_OR_HASH = re.compile(r"\d{8}-\d{6}-|-[0-9a-f]{6}(?=/|$)")
-UNREPEATABLE = re.compile(
-    r"dp-sgd.* --cluster sites|--cluster sites .*dp-sgd|ad-psgd --cluster processes|--replay runs/resume/real"
-)
-"""commands with secret noise, or with messages in any order. Their trainings and warnings are only counted"""
+UNREPEATABLE = {
+    r"dp-sgd.* --cluster sites|--cluster sites .*dp-sgd": "its noise is secret",
+    r"ad-psgd --cluster processes|--replay runs/resume/real": "its messages arrive in any order",
+    r"strategy=Clipped\(period=2\)": "it sets no seed",
+}
+"""by a pattern in a step's commands: why its results differ each time. Its trainings and warnings still count"""
 
 
 class RecordingTerminals(Terminals):
@@ -58,11 +60,14 @@ class RecordingTerminals(Terminals):
             return
         commands = [program.command for program in self._started]
         runs = read_runs([file.parent for file in self._written("history.jsonl")], self.folder)
-        if UNREPEATABLE.search("\n".join(commands)):
+        reasons = [why for pattern, why in UNREPEATABLE.items() if re.search(pattern, "\n".join(commands))]
+        if reasons:
             runs = {name: run | {"history": {}, "weights": {}} for name, run in runs.items()}
         saved = {file.name: digest_of(torch.load(file)) for file in self._written("model.pt*")}
         warnings = [line for program in self._started for line in WARNING.findall(program.said())]
-        self._steps.append({"commands": commands, "runs": runs, "saved": saved, "warnings": warnings})
+        self._steps.append(
+            {"commands": commands, "runs": runs, "saved": saved, "warnings": warnings, "unrepeatable": reasons}
+        )
         self._started = []
 
     def _written(self, pattern: str) -> list[Path]:
@@ -108,7 +113,8 @@ def record(program: Program) -> dict:
         except (AssertionError, TimeoutError) as error:
             failure = str(error) or repr(error)
         signal.alarm(0)
-    return {"steps": steps, "failure": failure, "left_out": program.left_out}
+    uncompared = [f"only its results, because {why}" for step in steps for why in step["unrepeatable"]]
+    return {"steps": steps, "failure": failure, "left_out": program.left_out + uncompared}
 
 
 def _give_up(*_: object) -> None:
