@@ -18,8 +18,11 @@ PREVIOUS = "19b69ddb"
 """the tag or the commit of the previous release"""
 POOLED = "with --rounds, the run single makes as many passes over the data as the clients"
 CORRECTED = {
-    f"examples/{method}.py #1: runs/compare/single-x1-seed0: weights, *": POOLED
-    for method in ("feddf", "fedproto", "heterofl", "ifca", "oort", "power_of_choice")
+    f"{program} #1: runs/compare/single-x1-seed0: weights, *": POOLED
+    for program in (
+        *(f"examples/{name}.py" for name in ("feddf", "fedproto", "heterofl", "ifca", "oort", "power_of_choice")),
+        *("reference/strategies/federated", "reference/strategies/personalised"),
+    )
 }
 """by the name of a difference, in which * stands for anything: why today's result is the right one"""
 
