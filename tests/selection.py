@@ -23,10 +23,8 @@ PART_MINUTES = 25
 """of the tests in one part of a full run. That leaves time for the installation, and for slower machines"""
 LONGEST_FILE = 1.2
 """as a share of the time. It starts first, and runs faster once the others have ended"""
-TURNS = 56
-"""of the rotation. One takes over a quarter of the gate's time. If the number changes, the rotation jumps"""
-COMMITS_PER_TURN = 130
-"""A turn lasts so long that the gate skips none, although it does not run on every commit."""
+TURNS = 53
+"""of the rotation, one for each commit. It is prime, so a gate that runs only on every tenth commit, say, meets all"""
 
 CORE = (
     "tests/golden/test_histories.py",
@@ -123,21 +121,16 @@ def _divided(seconds: dict[str, float], count: int) -> list[list[str]]:
     return groups
 
 
-def turn_of(number: int) -> int:
-    """Return the turn of the commit with this number, from 0."""
-    return number // COMMITS_PER_TURN % TURNS
-
-
 def for_the_gate(affected: Sequence[str], seconds: dict[str, float], minutes: float, number: int) -> list[str]:
     """Choose the files for the commit with this number. The unusual programs and its turn run in any case.
 
-    The core gives way only to the most useful of the affected files. Time that the others leave goes to further turns,
-    which change with every commit.
+    The core gives way only to the most useful of the affected files. Time that the others leave goes to the turns on
+    the far side of the rotation, which the next commits will not run.
     """
     rotation = turns(seconds)
-    further = [file for step in range(TURNS) for file in rotation[(number + step) % TURNS]]
+    further = [file for step in range(TURNS) for file in rotation[(number + TURNS // 2 + step) % TURNS]]
     wanted = [*affected[:1], *CORE, *affected, *further]
-    return fitting(wanted, seconds, minutes, required=[*UNUSUAL, *rotation[turn_of(number)]])
+    return fitting(wanted, seconds, minutes, required=[*UNUSUAL, *rotation[number % TURNS]])
 
 
 def fitting(

@@ -24,8 +24,6 @@ MINUTES = 6
 """of the gate's twenty. Its other stages take ten, and the speed of a machine varies"""
 RECENT_COMMITS = 20
 """A clone cannot know which of its commits have passed the gate, so this many count as new."""
-SECONDS_PER_COMMIT = 15 * 60
-"""A shallow clone cannot count its commits, so it reads their dates. A turn then lasts longer than a day."""
 
 
 def main() -> int:
@@ -99,9 +97,9 @@ def recent_commits() -> list[list[str]]:
 
 
 def number_of_commit() -> int:
-    """Return a number that grows with each commit, and decides the turn of the rotation."""
+    """Return the number that decides the turn of the rotation. A shallow clone cannot count, and takes the date."""
     if git("rev-parse", "--is-shallow-repository").strip() == "true":
-        return int(git("log", "-1", "--format=%ct")) // SECONDS_PER_COMMIT
+        return int(git("log", "-1", "--format=%ct"))
     return int(git("rev-list", "--count", "HEAD"))
 
 
@@ -151,7 +149,7 @@ def how_to_repeat(number: int, options: argparse.Namespace) -> str:
         command += ["--since", options.since]
     if options.minutes != MINUTES:
         command += ["--minutes", f"{options.minutes:g}"]
-    turn = f"This was turn {selection.turn_of(number) + 1} of {selection.TURNS}."
+    turn = f"This was turn {number % selection.TURNS + 1} of {selection.TURNS}."
     return f"{turn} To repeat the choice at commit {git('rev-parse', '--short', 'HEAD').strip()}: {shlex.join(command)}"
 
 

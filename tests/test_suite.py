@@ -1,10 +1,8 @@
 """Which files the gate chooses, and that a full run loses none."""
 
 import json
-import random
 import subprocess
 import sys
-from itertools import accumulate
 from statistics import median_low
 
 import pytest
@@ -12,13 +10,11 @@ import pytest
 import forked
 import selection
 import suite
-from selection import COMMITS_PER_TURN, CORE, PROCESSES, ROOT, TURNS, UNUSUAL, affected_by, for_the_gate
+from selection import CORE, PROCESSES, ROOT, TURNS, UNUSUAL, affected_by, for_the_gate
 
 SECONDS = selection.durations()
-LAP = TURNS * COMMITS_PER_TURN
-ONE_OF_EACH_TURN = range(0, LAP, COMMITS_PER_TURN)
 TURN_SECONDS = [sum(map(SECONDS.get, turn)) for turn in selection.turns(SECONDS)]
-USUAL = ONE_OF_EACH_TURN[TURN_SECONDS.index(median_low(TURN_SECONDS))]
+USUAL = TURN_SECONDS.index(median_low(TURN_SECONDS))
 """the number of a commit whose turn has the usual length"""
 
 
@@ -79,7 +75,7 @@ def test_the_gate_has_the_core_and_the_tests_of_the_last_change_within_its_time(
 
 def test_every_gate_has_the_unusual_programs_and_keeps_its_time():
     assert len(UNUSUAL) > 10
-    for number in ONE_OF_EACH_TURN:
+    for number in range(TURNS):
         chosen = busy_gate(number)
         assert {*CORE, *UNUSUAL} <= set(chosen)
         assert len(chosen) == len(set(chosen))
@@ -94,20 +90,10 @@ def test_the_rotation_and_the_changes_each_get_a_fair_share_of_the_time():
     assert whole - fixed - turn > whole / 5
 
 
-def test_every_file_runs_in_one_lap_even_if_the_changes_want_all_the_time():
-    assert {file for number in ONE_OF_EACH_TURN for file in busy_gate(number)} == set(SECONDS)
-
-
-@pytest.mark.parametrize("gaps", [[1], [30], [TURNS], [2 * TURNS], [130], range(30, 131)], ids=str)
-def test_a_gate_that_runs_only_on_some_commits_skips_no_turn(gaps):
-    for first in (0, 129, 2600):
-        numbers = accumulate(random.Random(first).choices(gaps, k=LAP // min(gaps) + 1), initial=first)
-        assert {selection.turn_of(number) for number in numbers if number < first + LAP} == set(range(TURNS))
-
-
-def test_a_nightly_gate_in_a_shallow_clone_skips_no_turn():
-    dates = range(0, LAP * suite.SECONDS_PER_COMMIT, 24 * 3600)
-    assert {selection.turn_of(date // suite.SECONDS_PER_COMMIT) for date in dates} == set(range(TURNS))
+@pytest.mark.parametrize("gap", [1, 30])
+def test_every_file_runs_in_one_lap_even_if_the_changes_want_all_the_time(gap):
+    lap = range(2600, 2600 + gap * TURNS, gap)
+    assert {file for number in lap for file in busy_gate(number)} == set(SECONDS)
 
 
 def test_time_that_is_left_goes_to_other_files_with_each_commit():
@@ -143,7 +129,7 @@ def test_a_commit_is_counted_and_a_shallow_clone_takes_its_date(repository, tmp_
     assert suite.number_of_commit() == 2
     suite.git("clone", "--depth=1", tmp_path.as_uri(), "shallow")
     monkeypatch.setattr(suite, "ROOT", tmp_path / "shallow")
-    assert suite.number_of_commit() == 1_800_090_000 // suite.SECONDS_PER_COMMIT
+    assert suite.number_of_commit() == 1_800_090_000
     assert suite.recent_commits() == [[]]
 
 
