@@ -36,6 +36,7 @@ DILOCO = "diloco:period=2,compression=e3m0"
 IMPORTED = ("manyhands.advice.advisor", "manyhands.own_loop.run", "torch._dynamo", "torch.distributed.fsdp")
 SHORT_CHUNKS = {
     "advice.between_hosts": ("GPU_CHUNK",),
+    "clusters.processes.digests": ("PIECE",),
     "updates.chunks": ("CHUNK", "GPU_CHUNK"),
     "updates.exchange": ("LONGEST_PART", "PART_PER_WORKER"),
     "own_loop.steps.flat": ("PIECE", "GPU_PIECE"),

@@ -108,7 +108,8 @@ def test_a_learner_that_is_tested_meanwhile_learns_the_same(tmp_path: Path) -> N
 def test_a_resumed_run_is_uninterrupted(name: str, simulate: Callable[[str], Run], tmp_path: Path) -> None:
     with pytest.raises(KeyboardInterrupt):
         train(shared(name), walking(), tmp_path / "broken", observer=Interrupt(2))
-    assert next(RunFolder(tmp_path / "broken").read_checkpoints())[0]["completed"] == 1
+    completed = next(RunFolder(tmp_path / "broken").read_checkpoints())[0]["completed"]
+    assert completed in (1, 2)  # a run that has skipped a large checkpoint writes one as it stops
     assert Run(lab.resume(tmp_path / "broken", task=walking())).files() == simulate(name).files()
 
 

@@ -22,6 +22,7 @@ from manyhands._compat.revisions import IN_BLOCKS, REVISIONS
 from manyhands.learner.inspection import models
 from manyhands.learner.mesh import Mesh
 from manyhands.optim.optimizers import SGD, AdamW
+from manyhands.runs.folder import RunFolder
 from manyhands.trainer.placement import Architecture
 from manyhands.utils.errors import RunError, UserError
 
@@ -165,7 +166,9 @@ def test_a_run_that_began_with_one_block_goes_on_with_it(tmp_path: Path, monkeyp
         whole = train(specification, task, tmp_path / "whole")
         with pytest.raises(KeyboardInterrupt):
             train(specification, task, tmp_path / "broken", observer=Interrupt(1))
-    assert Run(lab.resume(tmp_path / "broken", task=task)).files() == whole.files()
+    stopped = RunFolder(tmp_path / "broken")
+    stopped.update_run(source=stopped.read_run()["source"] | {"other_revisions": []})  # that release knew no such fix
+    assert Run(lab.resume(stopped.path, task=task)).files() == whole.files()
 
 
 ACCOUNTS = ("bytes_sent", "messages_sent", "memory")
