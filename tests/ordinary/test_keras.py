@@ -409,7 +409,7 @@ def test_a_stored_run_that_has_divided_its_augmented_bytes_goes_on_like_that(ker
     with pytest.raises(KeyboardInterrupt):
         train(specify(), task=dividing, out=tmp_path / "old", observer=stop_after(1))
     source = (folder := RunFolder(tmp_path / "old")).read_run()["source"]
-    del source["files"]["scale_inputs"]
+    del source["files"]["scale_inputs"], source["behaviour"]  # the releases with that fault stored neither
     folder.update_run(source=source)
     assert_same(trained(specify(), task, folder.path), trained(specify(), dividing, tmp_path / "whole"), tolerance=0)
     assert "by 255" in str(RunView.read(folder.path).warnings)
