@@ -1,4 +1,6 @@
+import importlib
 import pickle
+import sys
 import threading
 from functools import cache, cached_property
 from multiprocessing import Pipe
@@ -6,6 +8,7 @@ from multiprocessing.reduction import ForkingPickler
 from types import SimpleNamespace
 from typing import Any
 
+import cloudpickle
 import pytest
 import torch
 from torch import nn
@@ -84,3 +87,15 @@ def test_helpers_of_a_simulation_get_what_pickle_cannot_send() -> None:
         helpers._send(near, (lambda x: 2 * x, torch.ones(2, dtype=torch.bfloat16)))
         function, tensor = helpers._receive(far)
     assert torch.equal(function(tensor), torch.full((2,), 2, dtype=torch.bfloat16))
+
+
+def test_a_module_that_another_folder_hides_arrives_itself(tmp_path, monkeypatch):
+    for folder in ("mine", "other"):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / "namesake.py").write_text(f"def whose():\n    return {folder!r}\n")
+    monkeypatch.syspath_prepend(tmp_path / "mine")
+    whose = importlib.import_module("namesake").whose
+    monkeypatch.syspath_prepend(tmp_path / "other")  # as loading a task from there does
+    payload = Payload.of(whose)
+    cloudpickle.unregister_pickle_by_value(sys.modules.pop("namesake"))  # a new process has not imported it
+    assert payload.open()() == "mine"

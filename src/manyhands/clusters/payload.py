@@ -19,7 +19,7 @@ from torch import UntypedStorage
 from torch.storage import TypedStorage
 
 from manyhands.tasks.shapes import hooks_on, with_hooks
-from manyhands.utils.config.loaded_source import is_edited
+from manyhands.utils.config.loaded_source import is_edited, own_file
 from manyhands.utils.config.own_code import is_yours
 from manyhands.utils.config.own_files import loaded_files
 from manyhands.utils.errors import UserError, brief
@@ -110,11 +110,18 @@ class _Packer(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 def _can_be_imported(name: str) -> bool:
-    """False for a module of yours that was loaded from outside ``sys.path``, as pytest can load its tests."""
+    """False for a module of yours that an import would not find, or in whose place it would find a namesake.
+
+    pytest can load its tests from outside ``sys.path``, and the folder of a task's file comes first there.
+    """
     if name == "__main__" or not getattr(sys.modules.get(name), "__file__", None) or not is_yours(name):
         return True
     package = name.partition(".")[0]
-    return any(finder.find_spec(package, None) for finder in sys.meta_path if hasattr(finder, "find_spec"))
+    specs = (finder.find_spec(package, None) for finder in sys.meta_path if hasattr(finder, "find_spec"))
+    if not (spec := next(filter(None, specs), None)):
+        return False
+    file = own_file(getattr(sys.modules.get(package), "__dict__", {}))
+    return not (file and spec.origin) or Path(spec.origin).resolve() == file
 
 
 def _mapping(array: np.memmap[Any, Any]) -> tuple[Any, ...] | None:
