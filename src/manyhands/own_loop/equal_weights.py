@@ -123,7 +123,7 @@ class ReplicaGuard:
         return _Replica(
             arithmetic=f"{kind} {torch.__version__}",
             sketches=sketches.cpu(),
-            is_updated=torch.tensor(is_updated, device="cpu"),
+            is_updated=torch.tensor(is_updated, dtype=torch.bool, device="cpu"),
             updates=self._updates,
             settings=_settings_of(list(self._optimizers)),
         )

@@ -15,14 +15,13 @@ from typing import Any
 
 from manyhands.clusters.launch.checkpoint_log import NOT_RESUMED, Action, CheckpointLog, FileUse, has_resumed
 from manyhands.clusters.launch.place import Place
+from manyhands.utils.system.files import is_of_system
 from manyhands.utils.system.import_hooks import after_import
 
 MOST_PATHS = 1000
 """that a process logs for each action"""
 OF_TOOLS = ("__pycache__", "site-packages", "wandb", "torchinductor_", "manyhands-")
 """how the names of folders begin that hold no checkpoints. Hidden ones hold none either."""
-OF_SYSTEM = re.compile("/proc/|/sys/|/dev/(?!shm/)")
-"""the paths that are no files. A script may keep its checkpoints in /dev/shm"""
 TEMPORARY = re.compile(r"tmp\w{8}")
 """a name from `tempfile`, as compilers use them"""
 
@@ -139,7 +138,7 @@ class OpenRecorder:
         """Return the `FileUse.path`; empty for a descriptor, a loader's data, or a file of a library or the system."""
         if not isinstance(file, str | os.PathLike) or not isinstance(name := os.fspath(file), str):
             return ""
-        if name.endswith((".py", ".pyc", ".so")) or name.startswith(self._foreign_folders) or OF_SYSTEM.match(name):
+        if name.endswith((".py", ".pyc", ".so")) or name.startswith(self._foreign_folders) or is_of_system(name):
             return ""
         if getattr(sys.modules.get("torch.utils.data"), "get_worker_info", lambda: None)():
             return ""

@@ -103,7 +103,7 @@ def _sketch(content: Any) -> Observation:
     real, rest = [], []
     for _, leaf in leaves(content):
         if isinstance(leaf, np.ndarray) and leaf.dtype.kind == "f":
-            real.append(torch.tensor(leaf))
+            real.append(torch.tensor(leaf, dtype=None, device="cpu"))
         elif isinstance(leaf, Tensor) and leaf.is_floating_point():
             real.append(leaf.detach().to_dense())
         else:

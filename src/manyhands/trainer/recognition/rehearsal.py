@@ -48,6 +48,7 @@ from manyhands.utils.system.cores import processor_name
 from manyhands.utils.system.defaults import exact_products, plain_modes
 from manyhands.utils.system.device import CPU, torch_threads
 from manyhands.utils.system.model_context import model_context
+from manyhands.utils.system.network import system_name
 from manyhands.utils.system.threads import ComputedTooLong, limited_to
 
 SIMULATE = "manyhands.clusters.simulated.unrecorded:simulate"
@@ -82,7 +83,7 @@ def _arithmetic() -> str:
         images, filters = (torch.randn(8, 8, side, side, dtype=torch.float32, device="cpu") for side in (16, 3))
         matrix = images.reshape(128, 128)
         bits = digest_of([torch.conv2d(images, filters), (matrix @ matrix).softmax(1), matrix.tanh().sum()])
-    names = __version__, max(REVISIONS), versions(), sys.platform, processor_name()
+    names = __version__, max(REVISIONS), versions(), system_name(), processor_name()
     settings = torch.backends.cpu.get_cpu_capability(), [os.environ.get(name) for name in _CHOOSE_KERNELS]
     return repr((bits, names, settings))
 
@@ -228,7 +229,7 @@ class _OutcomeCollector:
     def __init__(self) -> None:
         self.rows: list[Json] = []
         self._losses: list[float] = []
-        self._initial = torch.empty(0, device="cpu")
+        self._initial = torch.empty(0, dtype=torch.float32, device="cpu")
         self._tested: list[Tensor] = []
 
     def on_weights(self, initial: Tensor, tested: list[Tensor], losses: Sequence[float]) -> None:

@@ -6,6 +6,7 @@ The live page, a virus scanner or a backup opens our files at any time, but only
 
 import os
 import secrets
+import select
 import subprocess
 import sys
 import time
@@ -113,6 +114,16 @@ def read_tensors(file: Path) -> dict[str, "Tensor"]:
 
     mapped = load_file(file)
     return {name: tensor.clone() for name, tensor in mapped.items()} if sys.platform == "win32" else mapped
+
+
+def is_of_system(path: str) -> bool:
+    """Whether an absolute path is one of the system's devices or tables. ``/dev/shm`` holds ordinary files."""
+    return path.startswith(("/proc/", "/sys/", "/dev/")) and not path.startswith("/dev/shm/")
+
+
+def becomes_readable(descriptor: int, seconds: float) -> bool:
+    """Wait at most so long for a pipe to have bytes or to be closed; not for Windows."""
+    return bool(select.select([descriptor], [], [], seconds)[0])
 
 
 def is_on_local_disk(folder: Path) -> bool:

@@ -2,10 +2,11 @@
 
 import json
 import os
-import select
 import threading
 from contextlib import suppress
 from typing import Any, NamedTuple
+
+from manyhands.utils.system.files import becomes_readable
 
 MARK = b"manyhands-keeper "
 """comes before each message, because a login script may print too"""
@@ -73,7 +74,7 @@ class KeeperChannel:
 
     def _read(self, patience: float | None) -> None:
         """Only this waiting counts as silence. So no time counts in which this process was busy or suspended."""
-        if patience is not None and not select.select([self._incoming], [], [], patience)[0]:
+        if patience is not None and not becomes_readable(self._incoming, patience):
             raise TimeoutError
         if not (block := os.read(self._incoming, BLOCK)):
             raise EOFError
