@@ -11,8 +11,16 @@ from manyhands.runs.folder import RunFolder
 pytestmark = pytest.mark.slow
 
 FIRST_CELL = '''
-import os, time, torch
+import glob, time, torch
 import manyhands as mh
+
+def must_wait():
+    """The file "hold" has the number of earlier runs. A rehearsal comes before the next one, and must not wait."""
+    try:
+        with open("hold") as file:
+            return len(glob.glob("**/run.json", recursive=True)) > int(file.read())
+    except FileNotFoundError:
+        return False
 
 class Held(mh.Strategy):
     """Waits in its third epoch while the file "hold" exists."""
@@ -23,7 +31,7 @@ class Held(mh.Strategy):
         async for batch in node.batches():
             node.step(await node.mean_gradient(batch))
             steps += 1
-            while steps > 8 and os.path.exists("hold"):
+            while steps > 8 and must_wait():
                 time.sleep(0.01)
 
 x = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))
@@ -53,7 +61,7 @@ def interrupted(kernel: Kernel, cell: str) -> Output:
         saved = any(int(one.name) for run in runs for one in RunFolder(run.parent).checkpoints())
         return saved and "<progress value=" in output.html[-1]
 
-    (kernel.folder / "hold").touch()
+    (kernel.folder / "hold").write_text(str(len(before)))
     try:
         return kernel.run(cell, is_under_way)
     finally:

@@ -9,6 +9,7 @@ import runpy
 import subprocess
 import sys
 from contextlib import ExitStack
+from unittest.mock import patch
 
 import pytest
 
@@ -130,7 +131,8 @@ class Files:
             subprocess.run([sys.executable, "-B", "day_main.py"], check=True)
             return
         try:
-            runpy.run_path("day_main.py", run_name="__main__")
+            with patch("manyhands.studies.comparison.write_page"):  # to put back what the program replaces
+                runpy.run_path("day_main.py", run_name="__main__")
         finally:
             for name in parts:
                 sys.modules.pop(f"day_{name}", None)

@@ -8,7 +8,6 @@ import json
 import multiprocessing
 import os
 import random
-import resource
 import tempfile
 import zlib
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
@@ -125,6 +124,8 @@ def a_save_within_a_save():
 
 @use
 def a_limit_on_the_size_of_files():
+    import resource  # Windows lacks it
+
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     with contextlib.ExitStack() as restoring:
         restoring.callback(resource.setrlimit, resource.RLIMIT_FSIZE, limits)

@@ -104,6 +104,8 @@ def drawn(kind: Any) -> st.SearchStrategy[Any]:
         return st.one_of([members(member) for member in kind.family.values()])
     if get_origin(kind) is Literal:
         return st.sampled_from(get_args(kind))
+    if kind == tuple[str, ...]:  # names of layers
+        return st.lists(st.sampled_from(["head", "blocks.0.norm", "3"]), unique=True).map(tuple)
     if args := get_args(kind):
         return st.one_of([drawn(part) for part in args])
     if kind is str:  # a strategy's deadline
