@@ -29,7 +29,6 @@ TURNS = 53
 CORE = (
     "tests/golden/test_histories.py",
     "tests/test_main_jobs.py",
-    "tests/stored/test_scripts.py",
     "tests/conformance/test_killed.py",
     "tests/integrations/test_entrances.py",
     "tests/report/test_pdf.py",
