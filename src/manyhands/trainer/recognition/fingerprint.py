@@ -58,7 +58,7 @@ class Fingerprint:
     """The fingerprint of a run of today. Its costly parts are made when they are first needed.
 
     ``prepare_again`` makes the experiment anew, with a new profile. With it, a model that was loaded need not stay in
-    memory.
+    memory. A run that no later call will continue need not have its code ``rehearsed``.
     """
 
     def __init__(
@@ -66,6 +66,8 @@ class Fingerprint:
         experiment: Experiment,
         prepare_again: Callable[[], Experiment] | None = None,
         findings: Findings | None = None,
+        *,
+        rehearsed: bool = True,
     ) -> None:
         run, task, model = experiment.specification, experiment.task, experiment.architecture.meta_module
         self.specification, self.findings = run, findings or Findings()
@@ -76,7 +78,7 @@ class Fingerprint:
         self._experiment = None if prepare_again and is_made_once(task) else experiment
         self.task = replace(task, model=task.original_model)
         """without a model that was loaded"""
-        self.has_own_code, self._has_data = has_own_code(experiment), task.has_data
+        self.has_own_code, self._has_data = rehearsed and has_own_code(experiment), task.has_data
         self._of_data = run.samples, run.test_samples, run.validation, run.augment, run.cluster.clock, task.classes
 
         self.plain: Json = {
