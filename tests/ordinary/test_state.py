@@ -74,7 +74,7 @@ def test_a_counter_counts_the_steps_of_a_worker(strategy, tmp_path):
 @pytest.mark.slow
 def test_another_model_object_is_another_run(tmp_path):
     train(specify(), task=Task(model=mlp(), **DATA), out=tmp_path / "run")
-    with pytest.raises(UserError, match="the model changed"):
+    with pytest.raises(UserError, match="a difference in the initial weights"):
         train(specify(), task=Task(model=mlp(), **DATA), out=tmp_path / "run")
 
 

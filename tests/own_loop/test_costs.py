@@ -13,6 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from allocations import counting_allocations
 from hosts import on_hosts, own_rank
 from manyhands import RunView, distribute
+from manyhands.clusters.processes import digests
 from manyhands.own_loop.steps import flat, node
 from manyhands.updates import chunks, exchange
 
@@ -57,7 +58,7 @@ def memory_of(strategy, frozen=0):
 
 def measure_memory(ways):
     chunks.CHUNK = flat.PIECE = node.PIECE = exchange.LONGEST_PART = 2**12  # as negligible as in a large model
-    exchange.PART_PER_WORKER = 1
+    digests.PIECE, exchange.PART_PER_WORKER = chunks.CHUNK, 1
     dist.init_process_group("gloo")
     return [memory_of(*way) for way in ways]
 
