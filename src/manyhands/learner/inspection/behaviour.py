@@ -112,7 +112,8 @@ class BehaviourProbe:
         plain = _Trial(task, self._models.pop(), is_disturbed=False)
         disturbed = _Trial(task, self._models.pop(), is_disturbed=True)
         layers = map(type, plain.model.modules())
-        with keeping_state(*layers, task.loss, task.step, task.test_step, task.update, task.augmentation, task.scheduler):
+        functions = task.loss, task.step, task.test_step, task.update, task.augmentation, task.scheduler
+        with keeping_state(*layers, *functions):
             return observations | self._observe(task, plain, disturbed)
 
     def _observe(self, task: Task, plain: "_Trial", disturbed: "_Trial") -> Observations:
