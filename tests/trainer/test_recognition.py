@@ -22,6 +22,7 @@ from manyhands.tasks.partition import Partition
 from manyhands.trainer.recognition import data, fingerprint, miniature, rehearsal
 from manyhands.trainer.recognition.fingerprint import Fingerprint
 from manyhands.trainer.recognition.verdict import RunVerdict
+from manyhands.utils.system.time_limit import TimeLimitError
 from verdicts import verdict_on
 
 pytestmark = pytest.mark.slow
@@ -264,9 +265,26 @@ class Endless(FedAvg):
             pass
 
 
+class OutOfTime(FedAvg):
+    def update(self, node, mean, clients):
+        if node.samples_of(0) < 64:
+            raise TimeLimitError
+
+
+class Asleep(Endless):
+    def update(self, node, mean, clients):
+        while node.samples_of(0) < 64:
+            time.sleep(1)
+
+
 @pytest.mark.parametrize(
     ("strategy", "reason"),
-    [(Unseeded(), "another result in each rehearsal"), (Broken(), "AssertionError"), (Endless(), "takes more than")],
+    [
+        (Unseeded(), "another result in each rehearsal"),
+        (Broken(), "AssertionError"),
+        (Endless(), "takes more than"),
+        (Asleep(), "takes more than"),
+    ],
 )
 def test_a_doubt_keeps_the_run_and_says_so(strategy, reason, tmp_path, monkeypatch, capsys):
     if isinstance(strategy, Endless):
@@ -274,6 +292,11 @@ def test_a_doubt_keeps_the_run_and_says_so(strategy, reason, tmp_path, monkeypat
     run = replace(RUN, strategy=strategy)
     assert folders(tmp_path, run) == folders(tmp_path, run)
     assert reason in capsys.readouterr().err
+
+
+def test_a_rehearsal_does_not_swallow_the_error_of_an_outer_limit(tmp_path):
+    with pytest.raises(TimeLimitError):
+        folders(tmp_path, replace(RUN, strategy=OutOfTime()))
 
 
 def test_a_doubt_and_a_new_name_of_the_task_do_not_refuse_a_stopped_run(tmp_path):

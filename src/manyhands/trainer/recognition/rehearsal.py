@@ -49,13 +49,13 @@ from manyhands.utils.system.defaults import exact_products, plain_modes
 from manyhands.utils.system.device import CPU, torch_threads
 from manyhands.utils.system.model_context import model_context
 from manyhands.utils.system.network import system_name
-from manyhands.utils.system.threads import ComputedTooLong, limited_to
+from manyhands.utils.system.time_limit import TimeLimitError, limited_to
 
 SIMULATE = "manyhands.clusters.simulated.unrecorded:simulate"
 GENTLE = 1e-3
 """the factor on the learning rate in a gentle rehearsal"""
 MOST_SECONDS = 60
-"""of processor time. A method may wait for ever for more clients than a miniature has"""
+"""of computing or sleeping. A method may wait for ever for more clients than a miniature has"""
 LOSSES, MOVEMENT = 1e-5, 0.05
 """relative distances up to which another machine may have rounded, even if a disturbance shows no such effect"""
 TIME = 0.1
@@ -184,10 +184,14 @@ def unnoticed() -> Iterator[None]:
         yield
 
 
+class _EndlessRehearsalError(TimeLimitError):
+    """Ends only the rehearsal, unlike the limit of a check whose file starts a training."""
+
+
 def _observe(experiment: Experiment, size: MiniatureRecord, rate: float, disturbance: float) -> Outcome:
     collector = _OutcomeCollector()
     try:
-        with limited_to(MOST_SECONDS):
+        with limited_to(MOST_SECONDS, _EndlessRehearsalError):
             small = miniature(experiment, size, rate)
             task = small.task.with_model(partial(_disturbed, share=disturbance))
             resolve_name(SIMULATE)(
@@ -195,7 +199,7 @@ def _observe(experiment: Experiment, size: MiniatureRecord, rate: float, disturb
             )
     except DivergedError:
         return replace(collector.outcome(experiment), has_diverged=True)
-    except ComputedTooLong:
+    except _EndlessRehearsalError:
         return Outcome(problem=f"it takes more than {MOST_SECONDS} s")
     except Exception as error:  # your code may fail in any way
         return Outcome(problem=str(error) if isinstance(error, UserError | RunError) else in_one_line(error))

@@ -2,7 +2,6 @@
 
 import _thread
 import atexit
-import ctypes
 import signal
 import sys
 import threading
@@ -33,25 +32,6 @@ def alongside(work: Callable[[threading.Event], None]) -> Iterator[None]:
     finally:
         over.set()
         thread.join()
-
-
-class ComputedTooLong(BaseException):
-    """Ends the block of `limited_to`. Like an interrupt, it passes the handlers of usual errors."""
-
-
-@contextmanager
-def limited_to(seconds: float) -> Iterator[None]:
-    """Raise `ComputedTooLong` in this thread once the process has computed for so many seconds in the block."""
-    thread, deadline = ctypes.c_ulong(threading.get_ident()), time.process_time() + seconds
-
-    def watch(over: threading.Event) -> None:
-        while not over.wait(min(seconds, 1.0)):
-            if time.process_time() > deadline:
-                ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, ctypes.py_object(ComputedTooLong))
-                return
-
-    with alongside(watch):
-        yield
 
 
 def in_background(act: Callable[[], T]) -> Future[T]:
