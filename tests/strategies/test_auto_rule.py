@@ -300,6 +300,21 @@ def test_it_names_a_batch_that_pays_for_bert(may_stream):
     assert not choice(int(factor), {"streaming-sgd"}).remark  # a script that has streamed resumes with that batch
 
 
+def test_an_update_that_was_timed_longer_than_the_step_leaves_no_batch_that_pays():
+    conditions = TrainingConditions(
+        workers=2,
+        step_seconds=0.01,
+        update_seconds=0.04,
+        bandwidth=1e6,
+        weights=10**8,
+        gradient_bytes=4 * 10**8,
+        allowed=frozenset({"all-reduce"}),
+    )
+    choice = choose(conditions)
+    assert choice.worth < 1
+    assert not choice.remark
+
+
 def test_an_expected_gain_comes_with_its_condition():
     assert "a speedup of at most 1.8, and only if you use the same total batch" in str(chosen(10))
     assert "speedup" not in str(chosen(10, workers=1))

@@ -224,11 +224,10 @@ def _batch_that_pays(conditions: TrainingConditions) -> str:
 
     The larger batch is taken as accumulated, so its backward pass hides no more of the exchange.
     """
-    update = conditions.update_seconds
+    steps = conditions.step_seconds, _alone_seconds(conditions)
+    update = min(conditions.update_seconds, *steps)  # they are measured apart, so the part may exceed the whole
     for factor in BATCH_FACTORS:
-        step, alone = (
-            update + factor * (now - update) for now in (conditions.step_seconds, _alone_seconds(conditions))
-        )
+        step, alone = (update + factor * (now - update) for now in steps)
         worth = _synchronous_worth(replace(conditions, step_seconds=step, alone_seconds=alone))
         if worth >= sqrt(conditions.workers):
             return (
