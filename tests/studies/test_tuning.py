@@ -134,6 +134,17 @@ def test_a_losing_trial_keeps_no_state_of_its_clients_and_is_not_repeated(tmp_pa
     assert kept == {1e-6: [False, False], 0.1: [True, True]}
 
 
+@pytest.mark.slow
+def test_a_stored_trial_keeps_its_files_when_a_new_one_beats_it(tmp_path: Path) -> None:
+    run = Specification(task="mnist-mini/mlp", strategy="fedper", workers=2, samples=200, test_samples=50, rounds=1)
+    compare_runs([run], out=tmp_path, tune={"lr": [1e-6, 0.01]}, jobs=1, quiet=True)
+    stored = [*tmp_path.glob("tuning/*/checkpoints/*"), *tmp_path.glob("tuning/*/clients/*")]
+    compare_runs([run], out=tmp_path, tune={"lr": [1e-6, 0.01, 0.1]}, jobs=1, quiet=True)
+    assert [one.specification["lr"] for one in Contents.read([tmp_path]).runs] == [0.1]
+    assert stored
+    assert all(path.exists() for path in stored)
+
+
 def test_a_method_with_fewer_options_tries_more_rates() -> None:
     runs = [Specification(strategy=FedAvg()), Specification(strategy=FedProx())]
     (stage,) = search({"lr": [0.01, 0.16], "strategy.mu": [0.1, 1.0]}, runs).stages

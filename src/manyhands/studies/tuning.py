@@ -39,6 +39,7 @@ def tune(study: StudyPlan, out: Path, run: RunStudy, tell: Callable[[str], None]
     different numbers of trials from its stages, and RunError if all trials of a method fail.
 
     The folder keeps the target with which its tuning began, so a new one repeats no trial, and changes no winner.
+    Trials that lose give up their checkpoints and clients' models, unless they had finished before this call.
     """
     if not study.tuning:
         return study
@@ -48,6 +49,7 @@ def tune(study: StudyPlan, out: Path, run: RunStudy, tell: Callable[[str], None]
     seed = next(seed for seed in count(SEED) if all(one.seed != seed for one in study.specifications))
     methods = with_seeds(study.specifications, [seed])
     earlier = _earlier_trials(out / TUNING)
+    stored = {file.parent.name for file in out.glob(f"{TUNING}/*/run.json") if RunFolder(file.parent).is_finished()}
     tuning, target = study.tuning.after(earlier), _target_of_trials(study, earlier, tell)
     best = {method: _first_trial(method, tuning.task, target, prepare) for method in methods}
     if tuning.has_equal_budgets:
@@ -68,7 +70,8 @@ def tune(study: StudyPlan, out: Path, run: RunStudy, tell: Callable[[str], None]
         results = _results(trials, out / TUNING, run)
         best = {method: min(tried[method], key=lambda one: _cost(results[one])) for method in methods}
         for loser in results.keys() - best.values():
-            forget_clients(RunFolder(results[loser].folder))
+            if results[loser].folder.name not in stored:
+                forget_clients(RunFolder(results[loser].folder))
     records = []
     for method, name in zip(methods, _names(methods), strict=True):
         if not (result := results[best[method]]).finished:
