@@ -114,11 +114,11 @@ class Question:
     @cached_property
     def digest(self) -> str:
         """A digest of the code, the data and the options of one worker."""
-        return digest_of(self.alone)
+        return digest_of(Fingerprint(self.alone))
 
     def code_of(self, run: Specification) -> str:
         """A digest of what the classes of yours in a run of the task do; empty if it has none."""
-        return digest_of(Experiment(run.resolved(), self.alone.task)) if own_values(run) else ""
+        return digest_of(Fingerprint(Experiment(run.resolved(), self.alone.task))) if own_values(run) else ""
 
     def settings(self) -> list[Setting]:
         """All that may be recommended. One worker and DDP are always among them, and no worker is without a client."""
@@ -171,11 +171,10 @@ def usual_batch_size(task: Task, name: str, workers: int) -> int:
     return of_loader or Specification(task=name, workers=workers).batch_size
 
 
-def digest_of(experiment: Experiment) -> str:
+def digest_of(fingerprint: Fingerprint) -> str:
     """What two runs share if they have the same options, code and data, wherever their profile is."""
-    fingerprint = Fingerprint(experiment)
     source = fingerprint.plain
-    options = experiment.specification.to_json()
+    options = fingerprint.specification.to_json()
     del options["cluster"]["profile"]
     observed = source["behaviour"] | source["options"]
     if fingerprint.has_own_code:

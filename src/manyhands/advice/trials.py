@@ -1,7 +1,8 @@
 """Trains the runs of an advice. They are ordinary runs, which are stopped as soon as they have told enough."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from functools import partial
 from math import inf
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from manyhands.runs.targets import crossing
 from manyhands.tasks.names import plain_name
 from manyhands.trainer.callback import Callback, Row
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.recognition.fingerprint import Findings, Fingerprint
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.trainer import Trainer
 from manyhands.utils.config.json_files import Json
@@ -89,6 +91,8 @@ class Trials:
     """of one worker, and so the length of a schedule; default: those of the question"""
     eager: bool = False
     """whether PyTorch computes. Runs must then not begin by compiling for a length that they will never have."""
+    findings: Findings = field(default_factory=Findings, init=False)
+    """the rehearsals and the digests of data that the runs share, because making them takes from the budget"""
 
     def specification(self, trial: Trial) -> Specification:
         """More workers need more epochs. With as many times more as there are workers, they can no longer win."""
@@ -111,28 +115,30 @@ class Trials:
     def run(self, trial: Trial, deadline: float) -> TrialOutcome:
         """Raises OutOfTime if the outcome is still open when so many seconds of the budget are spent."""
         try:
-            experiment = self.question.preparations.prepare(self.specification(trial))
+            prepare = partial(self.question.preparations.prepare, self.specification(trial))
+            experiment = prepare()
         except UserError as error:
             return TrialOutcome(error=str(error))
         watch = _Watch(trial, self.question.metric, self.budget, deadline)
-        folder = self._folder(trial, experiment)
+        fingerprint = Fingerprint(experiment, prepare, self.findings)
+        folder = self._folder(trial, fingerprint)
         if not (folder.is_begun() and (outcome := watch.outcome(folder))):
             self.budget.check(deadline)
-            self._train(experiment, folder, watch)
+            self._train(experiment, fingerprint, folder, watch)
             if not (outcome := watch.outcome(folder)):
                 raise OutOfTime
         return outcome
 
-    def _folder(self, trial: Trial, experiment: Experiment) -> RunFolder:
+    def _folder(self, trial: Trial, fingerprint: Fingerprint) -> RunFolder:
         """The folder of a trial, whose name follows from the content of the run. A damaged folder stays as it is."""
-        run, digest = experiment.specification, digest_of(experiment)[:8] + self.device.profile.digest[:4]
+        run, digest = fingerprint.specification, digest_of(fingerprint)[:8] + self.device.profile.digest[:4]
         name = f"{plain_name(str(run.strategy))[:60]}-x{run.size}-seed{run.seed}-{digest}"
         return RunFolder(free_path((self.folder if trial.final else self.folder / TUNING) / name, _is_usable))
 
-    def _train(self, experiment: Experiment, folder: RunFolder, watch: "_Watch") -> None:
+    def _train(self, experiment: Experiment, fingerprint: Fingerprint, folder: RunFolder, watch: "_Watch") -> None:
         try:
             with terminal.silenced():  # a learning rate that is too large deserves no warning here
-                Trainer(folder.path, observer=watch).run(experiment)
+                Trainer(folder.path, observer=watch, fingerprint=fingerprint).run(experiment)
         except _Enough as reason:
             folder.update_run(status="stopped", error=f"advise stopped it {reason}")
         except OutOfTime:
