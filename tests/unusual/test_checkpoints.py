@@ -15,7 +15,7 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import MultiStepLR, OneCycleLR
 from torch.optim.swa_utils import AveragedModel
-from unusual_programs import X, network, task, weights_of
+from unusual_programs import X, assert_same_weights, network, task, weights_of
 
 import forked
 import manyhands as mh
@@ -70,6 +70,13 @@ CHECKPOINTS = {
     "averaged": lambda: AveragedModel(MODEL).state_dict(),
     "flat": lambda: STATE | {"epoch": 3, "step": torch.tensor(7)},
 }
+
+
+@pytest.mark.parametrize("other", [torch.get_rng_state(), torch.eye(100).to_sparse()], ids=["dense", "sparse"])
+def test_a_larger_tensor_beside_the_weights_changes_no_result(other, train, tmp_path):
+    torch.save(STATE, alone := tmp_path / "alone.pth")
+    torch.save({"model": STATE, "other": other}, beside := tmp_path / "beside.pth")
+    assert_same_weights(train(pretrained=beside), train(pretrained=alone))
 
 
 @pytest.mark.parametrize("name", CHECKPOINTS)

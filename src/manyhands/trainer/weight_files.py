@@ -40,8 +40,10 @@ def checksum_of_values(state: State) -> int:
 
 
 def read_weights(path: Path) -> State:
-    """Return the largest of the `read_entries`."""
-    return max(read_entries(path).values(), key=lambda state: sum(tensor.numel() for tensor in state.values()))
+    """Return the largest of the `read_entries` with a layer's weight. Another tensor may be larger than the model."""
+    entries = list(read_entries(path).values())
+    of_models = [state for state in entries if any("weight" in name.split(".") for name in state)]
+    return max(of_models or entries, key=lambda state: sum(tensor.numel() for tensor in state.values()))
 
 
 def read_entries(path: Path) -> dict[str, State]:
