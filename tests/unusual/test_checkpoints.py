@@ -19,6 +19,7 @@ from unusual_programs import X, assert_same_weights, network, task, weights_of
 
 import forked
 import manyhands as mh
+from manyhands.trainer.weight_files import checksum_of_weights
 
 pytestmark = pytest.mark.slow
 
@@ -77,6 +78,13 @@ def test_a_larger_tensor_beside_the_weights_changes_no_result(other, train, tmp_
     torch.save(STATE, alone := tmp_path / "alone.pth")
     torch.save({"model": STATE, "other": other}, beside := tmp_path / "beside.pth")
     assert_same_weights(train(pretrained=beside), train(pretrained=alone))
+
+
+def test_two_stages_beside_the_same_larger_teacher_draw_other_noise(tmp_path):
+    teacher = nn.Linear(100, 100).state_dict()
+    torch.save({"teacher": teacher, "student": STATE}, first := tmp_path / "first.pth")
+    torch.save({"teacher": teacher, "student": OTHER}, second := tmp_path / "second.pth")
+    assert checksum_of_weights(first) != checksum_of_weights(second)
 
 
 @pytest.mark.parametrize("name", CHECKPOINTS)
