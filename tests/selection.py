@@ -149,7 +149,8 @@ def affected_by(commits: Sequence[Sequence[str]], seconds: dict[str, float]) -> 
     """The files that test these changes, the most useful first. ``commits``: the paths of each, the newest first.
 
     Each commit divides its weight among its tests, so a broad one does not crowd out the others. The exponents are
-    those that most often chose the tests of this project's past fixes.
+    those that most often chose the tests of this project's past fixes. Tests that the newest commit has edited come
+    first, however long they take.
     """
     relevance = Counter()
     for age, paths in enumerate(commits, 1):
@@ -157,7 +158,8 @@ def affected_by(commits: Sequence[Sequence[str]], seconds: dict[str, float]) -> 
         total = weights.total()
         for file, weight in weights.items():
             relevance[file] = max(relevance[file], weight / total / age)
-    return sorted(relevance, key=lambda file: relevance[file] / sqrt(seconds[file]), reverse=True)
+    edited = commits[0] if commits else ()
+    return sorted(relevance, key=lambda file: (file in edited, relevance[file] / sqrt(seconds[file])), reverse=True)
 
 
 def closeness(changed: str, test: str) -> int:

@@ -73,6 +73,14 @@ def test_the_gate_has_the_core_and_the_tests_of_the_last_change_within_its_time(
     assert suite.MINUTES - 1 < minutes_of(chosen) <= suite.MINUTES * selection.LONGEST_FILE
 
 
+def test_a_long_file_that_the_last_commit_has_edited_comes_before_short_ones():
+    edited = "tests/ordinary/test_keras.py"
+    earlier = [[f"tests/{short}"] for short in ("test_packaging.py", "utils/config/test_units.py")]
+    affected = affected_by([[edited], *earlier], SECONDS)
+    assert affected[0] == edited
+    assert edited in gate(affected, USUAL)
+
+
 def test_every_gate_has_the_unusual_programs_and_keeps_its_time():
     assert len(UNUSUAL) > 10
     for number in range(TURNS):
