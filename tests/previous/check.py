@@ -37,6 +37,7 @@ ENVIRONMENT = {
 }
 NOT_COMPARED = """Not compared:
   wording, reports and measured times. Warnings are compared by their number
+  what a snippet prints, and the files of a run besides its history and its weights, such as evaluation.json
   the answers of commands that store no run, such as plan and evaluate. They must only succeed"""
 
 
