@@ -80,6 +80,16 @@ def test_parts_add_up_to_the_whole_and_travel_as_json() -> None:
     assert merged.loss == pytest.approx(whole.loss, rel=1e-6)
 
 
+def test_the_words_of_a_vocabulary_get_an_accuracy_without_a_matrix() -> None:
+    logits = torch.randn(25, 50_000)
+    targets = torch.cat([logits[:10].argmax(1), logits[10:].argmin(1)])
+    task = task_of(logits, targets, 50_000)
+    parts = [evaluate(nn.Identity(), task, part, FP32, first=0) for part in task.test.parts(10)]
+    merged = Evaluation.merge([Evaluation.from_state(json.loads(json.dumps(part.state()))) for part in parts])
+    loss = pytest.approx(nn.functional.cross_entropy(logits, targets).item(), rel=1e-5)
+    assert merged.to_json() == {"accuracy": 0.4, "loss": loss, "metrics": {}}
+
+
 def test_mistakes_are_known_by_their_places_whatever_the_parts() -> None:
     torch.manual_seed(1)
     logits, targets = torch.randn(40, 3), torch.randint(3, (40,))

@@ -32,6 +32,9 @@ if TYPE_CHECKING:
     from manyhands.learner.precision import Precision
     from manyhands.tasks.task import Task
 
+MOST_CLASSES = 10_000
+"""for scores by class. Each copy of their confusion matrix takes 800 MB, and that of a vocabulary would take 20 GB"""
+
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class ByClient:
@@ -123,7 +126,7 @@ class Evaluation:
     classes: tuple[str, ...] = ()
     confusion: np.ndarray = field(default_factory=lambda: np.zeros((0, 0), np.int64))
     """int64 [classes, classes]: number of samples by class (row) and predicted class (column). From sites that do not
-    share this, without `classes`: [[right, wrong]]"""
+    share this, and for over `MOST_CLASSES`, without `classes`: [[right, wrong]]"""
     by_client: ByClient | None = None
     """only if requested"""
     mistakes: np.ndarray | None = None
@@ -282,6 +285,8 @@ class Evaluation:
     @classmethod
     def from_state(cls, state: Mapping[str, Any]) -> Self:
         """Restore an evaluation from the plain values that ``state`` returns."""
+        is_pooled = state["confusion"] and not state["classes"]
+        shape = [1, 2] if is_pooled else 2 * [len(state["classes"])]
         return cls(
             samples=state["samples"],
             classes=tuple(state["classes"]),
@@ -289,7 +294,7 @@ class Evaluation:
             loss_weight=state.get("loss_weight"),
             validation=cls.from_state(state["validation"]) if state.get("validation") else None,
             sums=state["sums"],
-            confusion=np.array(state["confusion"], dtype=np.int64).reshape(2 * [len(state["classes"])]),
+            confusion=np.array(state["confusion"], dtype=np.int64).reshape(shape),
             by_client=ByClient.from_state(state["by_client"]) if state.get("by_client") else None,
             mistakes=None if state["mistakes"] is None else np.array(state["mistakes"], np.int64).reshape(-1, 3),
         )
@@ -472,10 +477,14 @@ class _Sums:
                 owners[places], losses, weights, np.stack([np.where(known, true, -1), guesses]), clients
             )
         wrong = known & (true != guesses)
+        if len(classes) > MOST_CLASSES:
+            classes, confusion = (), np.array([[known.sum() - wrong.sum(), wrong.sum()]], np.int64)
+        else:
+            pairs = np.bincount((true * len(classes) + guesses)[known], minlength=len(classes) ** 2)
+            confusion = pairs.reshape(len(classes), len(classes))
         mistakes = None
         if first is not None and classes:
             mistakes = np.stack([first + places, true, guesses], axis=1)[wrong & self._knows_places]
-        pairs = np.bincount((true * len(classes) + guesses)[known], minlength=len(classes) ** 2)
         return Evaluation(
             samples=count,
             metrics=self._task.metrics,
@@ -483,7 +492,7 @@ class _Sums:
             loss_weight=self._weight if self._losses and self._weight != count else None,
             sums=sums,
             classes=classes,
-            confusion=pairs.reshape(len(classes), len(classes)),
+            confusion=confusion,
             by_client=by_client,
             mistakes=mistakes,
         )

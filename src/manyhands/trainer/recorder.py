@@ -350,7 +350,7 @@ def _measured(evaluation: Evaluation) -> Row:
 
 def _on_training_set(evaluation: Evaluation) -> Row:
     row: Row = {"train_set_loss": _finite(evaluation.value(LOSS))}
-    return row | {"train_set_accuracy": evaluation.accuracy} if evaluation.classes else row
+    return row | {"train_set_accuracy": evaluation.accuracy} if evaluation.confusion.size else row
 
 
 def counted_by(nodes: Sequence[NodeAccount]) -> dict[str, float]:
