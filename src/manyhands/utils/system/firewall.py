@@ -61,7 +61,7 @@ def _own_program() -> str:
     """Return the file that runs. In a framework build or a virtual environment, ``sys.executable`` only starts it."""
     import psutil
 
-    with suppress(psutil.Error):
+    with suppress(psutil.Error, OSError):  # psutil passes on the errors of Windows that it does not know
         return str(psutil.Process().exe())
     return os.path.realpath(sys.executable)
 
