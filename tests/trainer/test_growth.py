@@ -362,10 +362,10 @@ def test_a_run_that_diverges_while_it_grows_points_to_its_shorter_results(tmp_pa
     train(run, 2, strategy=Exploding())
     with pytest.raises(mh.RunError, match="diverged"):
         train(run, 4, strategy=Exploding())
-    with pytest.raises(mh.UserError, match=r"its results after 2 rounds are in \S*shorter/2-rounds$"):
+    with pytest.raises(mh.UserError, match=r"its results after 2 rounds are in \S*shorter.2-rounds$"):
         train(run, 2, strategy=Exploding())
     with pytest.raises(mh.UserError, match=r"and has diverged: choose another --out$"):
         train(run, 3, strategy=Exploding())
-    with pytest.raises(mh.UserError, match=r"has diverged; train it again .* model in \S*shorter/2-rounds$"):
+    with pytest.raises(mh.UserError, match=r"has diverged; train it again .* model in \S*shorter.2-rounds$"):
         train(tmp_path / "next", 1, pretrained=run)
     assert train(tmp_path / "next", 1, pretrained=run / "shorter/2-rounds")[-1] == 1

@@ -210,7 +210,7 @@ def test_a_run_without_a_digest_is_told_where_its_weights_may_be(tmp_path: Path)
     record = RunFolder(run).read_run()
     del record["pretrained_digest"]
     (run / "run.json").write_text(json.dumps(record))
-    with pytest.raises(mh.UserError, match=r"repeat its command with --pretrained \S*a/shorter/3-rounds,"):
+    with pytest.raises(mh.UserError, match=r"repeat its command with --pretrained \S*a.shorter.3-rounds,"):
         train(run, pretrained=train(tmp_path / "a", rounds=4))
     train(run, pretrained=tmp_path / "a/shorter/3-rounds")
 
