@@ -44,7 +44,7 @@ def test_the_tutorial_runs_once_on_a_host_with_two_gpus(start):
     host = start(f"{command} launch --hosts 1 --strategy all-reduce train.py", tutorial(SPAWN))
     host.ends(0)
     assert host.output.count("manyhands has the mean 0.5") == 2
-    assert host.output.count("the script gets") == 1
+    assert host.output.count("the script uses manyhands' DDP") == 1
     assert "did nothing" not in host.output
 
 
