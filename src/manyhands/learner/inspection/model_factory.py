@@ -1,9 +1,7 @@
 """Makes sure that each call of a task's ``model`` gives a new, complete model in training mode."""
 
-import io
-import logging
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, redirect_stderr, suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import chain
@@ -28,6 +26,7 @@ from manyhands.utils import seeds
 from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.model_context import model_context
+from manyhands.utils.system.output import quietly
 from manyhands.utils.system.paging import paged
 from manyhands.utils.system.spill import release_pages
 from manyhands.utils.system.tensors import evaluation_mode, training_mode
@@ -136,18 +135,6 @@ class _Prototype:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._make, self._seed, True)
-
-
-@contextmanager
-def quietly() -> Iterator[None]:
-    """Hide what a library reports while it loads a model: the user has seen it the first time."""
-    before = logging.root.manager.disable
-    logging.disable(logging.WARNING)
-    try:
-        with redirect_stderr(io.StringIO()):
-            yield
-    finally:
-        logging.disable(before)
 
 
 def build(task: Task) -> nn.Module:

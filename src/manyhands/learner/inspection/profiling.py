@@ -19,7 +19,7 @@ from torch.nn.parameter import is_lazy
 from manyhands.learner.inspection import models
 from manyhands.learner.inspection.behaviour import BehaviourProbe, observe_items
 from manyhands.learner.inspection.measurement import measure_passes
-from manyhands.learner.inspection.model_factory import WAS_EVALUATING, ModelFactory, build, model_factory_of, quietly
+from manyhands.learner.inspection.model_factory import WAS_EVALUATING, ModelFactory, build, model_factory_of
 from manyhands.learner.inspection.outputs import check_numbers, check_outputs
 from manyhands.learner.inspection.probe import ModelProbe
 from manyhands.learner.inspection.reused_layers import ReusedLayers
@@ -40,6 +40,7 @@ from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.machine_memory import check_memory
 from manyhands.utils.system.model_context import model_context
+from manyhands.utils.system.output import quietly
 from manyhands.utils.system.paging import is_paging
 from manyhands.utils.system.tensors import count_parameters, trainable
 

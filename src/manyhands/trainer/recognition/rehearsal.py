@@ -6,13 +6,12 @@ there is a second, *gentle* rehearsal at a tiny learning rate, and disturbed one
 """
 
 import io
-import logging
 import os
 import sys
 import threading
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout, suppress
+from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
 from pkgutil import resolve_name
@@ -49,6 +48,7 @@ from manyhands.utils.system.defaults import exact_products, plain_modes
 from manyhands.utils.system.device import CPU, torch_threads
 from manyhands.utils.system.model_context import model_context
 from manyhands.utils.system.network import system_name
+from manyhands.utils.system.output import quietly
 from manyhands.utils.system.time_limit import TimeLimitError, limited_to
 
 SIMULATE = "manyhands.clusters.simulated.unrecorded:simulate"
@@ -175,9 +175,7 @@ _PROCESS_SETTINGS = threading.RLock()
 def unnoticed() -> Iterator[None]:
     """Fix the arithmetic, and hide all that is printed, logged or warned of."""
     with _PROCESS_SETTINGS, ExitStack() as contexts:
-        contexts.callback(logging.disable, logging.root.manager.disable)
-        logging.disable()
-        hidden = terminal.muted(), redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO())
+        hidden = terminal.muted(), redirect_stdout(io.StringIO()), quietly()
         fixed = plain_modes(), exact_products(), torch_threads(1), uncompiled(), model_context(CPU)
         for context in (*hidden, warnings.catch_warnings(action="ignore"), *fixed):
             contexts.enter_context(context)

@@ -1,23 +1,58 @@
-"""Lets a process go on when its terminal is gone, or the program that has read its output, such as ``tee``.
-
-In a shutdown, these end at once. Printing then raises an error, and would keep a process from saving its work.
-"""
+"""Drops output of the whole process: what would only repeat itself or mislead, and what nobody can read any more."""
 
 import errno
 import io
+import logging
 import os
 import sys
 import tempfile
+import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, redirect_stderr, suppress
 from typing import IO, Any
 
 NO_HOST_NAME = b"[c10d] The hostname of the client socket cannot be retrieved"
 
 
+class _Silence:
+    """Hides the logs and standard error from the start of the first block until the end of the last.
+
+    The blocks of threads overlap. If each restored what it had found, the later one would hide the output for good.
+    """
+
+    def __init__(self) -> None:
+        self._lock, self._blocks, self._undo = threading.Lock(), 0, ExitStack()
+
+    def __enter__(self) -> None:
+        with self._lock:
+            if not self._blocks:
+                self._undo.callback(logging.disable, logging.root.manager.disable)
+                logging.disable()
+                self._undo.enter_context(redirect_stderr(io.StringIO()))
+            self._blocks += 1
+
+    def __exit__(self, *_: object) -> None:
+        with self._lock:
+            self._blocks -= 1
+            if not self._blocks:
+                self._undo.close()
+
+
+_SILENCE = _Silence()
+
+
+def quietly() -> AbstractContextManager[None]:
+    """Hide the logs and standard error, such as what a library reports when it loads a model a second time."""
+    return _SILENCE
+
+
 @contextmanager
 def dropped_if_lost() -> Iterator[None]:
-    """In this block, standard output and standard error drop what nobody can read any more."""
+    """In this block, standard output and standard error drop what nobody can read any more.
+
+    In a shutdown, the terminal and programs such as ``tee`` end at once. Printing would then raise an error, and keep
+    the process from saving its work.
+    """
     with ExitStack() as guards:
         for stream in (sys.__stdout__, sys.__stderr__):
             if isinstance(stream, io.TextIOWrapper):

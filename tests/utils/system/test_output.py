@@ -1,0 +1,43 @@
+import logging
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from manyhands.clusters.processes.notices import notify
+from manyhands.trainer.recognition.rehearsal import unnoticed
+from manyhands.utils.system.output import quietly
+
+
+@pytest.mark.parametrize(("first", "second"), [(quietly, quietly), (quietly, unnoticed), (unnoticed, quietly)])
+def test_warnings_return_after_two_threads_have_hidden_them_in_turn(first, second, capsys):
+    """The thread that begins first also ends first, so the other one finds the output hidden already."""
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    def hide():
+        with second():
+            has_begun.set()
+            may_end.wait()
+            notify("hidden")
+
+    with ThreadPoolExecutor() as threads:
+        with first():
+            other = threads.submit(hide)
+            has_begun.wait()
+        may_end.set()
+        other.result()
+
+    notify("logged")
+    print("printed", file=sys.stderr)
+    assert capsys.readouterr().err == "manyhands: warning: logged\nprinted\n"
+
+
+def test_logs_that_the_program_has_switched_off_stay_off():
+    logging.disable(logging.ERROR)
+    try:
+        with quietly():
+            assert not logging.root.isEnabledFor(logging.ERROR)
+        assert logging.root.manager.disable == logging.ERROR
+    finally:
+        logging.disable(logging.NOTSET)
