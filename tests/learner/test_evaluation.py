@@ -5,7 +5,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from sklearn.metrics import accuracy_score, classification_report, confusion_matrix
+from sklearn.metrics import accuracy_score, classification_report, confusion_matrix, precision_recall_fscore_support
 from torch import Tensor, nn
 
 from manyhands.learner.evaluation import ByClient, Evaluation, evaluate
@@ -80,14 +80,19 @@ def test_parts_add_up_to_the_whole_and_travel_as_json() -> None:
     assert merged.loss == pytest.approx(whole.loss, rel=1e-6)
 
 
-def test_the_words_of_a_vocabulary_get_an_accuracy_without_a_matrix() -> None:
+def test_the_words_of_a_vocabulary_get_their_scores_without_a_matrix() -> None:
     logits = torch.randn(25, 50_000)
     targets = torch.cat([logits[:10].argmax(1), logits[10:].argmin(1)])
     task = task_of(logits, targets, 50_000)
     parts = [evaluate(nn.Identity(), task, part, FP32, first=0) for part in task.test.parts(10)]
     merged = Evaluation.merge([Evaluation.from_state(json.loads(json.dumps(part.state()))) for part in parts])
     loss = pytest.approx(nn.functional.cross_entropy(logits, targets).item(), rel=1e-5)
-    assert merged.to_json() == {"accuracy": 0.4, "loss": loss, "metrics": {}}
+    written = merged.to_json()
+    assert (written["accuracy"], written["loss"]) == (0.4, loss)
+    assert "confusion" not in written
+    theirs = precision_recall_fscore_support(targets, logits.argmax(1), labels=range(50_000), zero_division=0)
+    np.testing.assert_allclose(list(merged.scores().values()), theirs)
+    assert written["per_class_accuracy"] == theirs[1].tolist()
 
 
 def test_mistakes_are_known_by_their_places_whatever_the_parts() -> None:

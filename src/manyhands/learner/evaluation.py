@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import numpy as np
 import torch
@@ -33,7 +33,17 @@ if TYPE_CHECKING:
     from manyhands.tasks.task import Task
 
 MOST_CLASSES = 10_000
-"""for scores by class. Each copy of their confusion matrix takes 800 MB, and that of a vocabulary would take 20 GB"""
+"""of a confusion matrix. Each copy of it takes 800 MB, and that of a vocabulary would take 20 GB"""
+
+
+class ClassCounts(NamedTuple):
+    """The numbers of samples from which the scores of each class follow, each int64 [classes]."""
+
+    right: np.ndarray
+    support: np.ndarray
+    """samples that have the class"""
+    predicted: np.ndarray
+    """samples for which the model has chosen the class"""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -126,7 +136,9 @@ class Evaluation:
     classes: tuple[str, ...] = ()
     confusion: np.ndarray = field(default_factory=lambda: np.zeros((0, 0), np.int64))
     """int64 [classes, classes]: number of samples by class (row) and predicted class (column). From sites that do not
-    share this, and for over `MOST_CLASSES`, without `classes`: [[right, wrong]]"""
+    share this, and for over `MOST_CLASSES`, it is `pooled`"""
+    class_counts: np.ndarray | None = None
+    """int64 [3, classes]: `ClassCounts`; only for over `MOST_CLASSES`"""
     by_client: ByClient | None = None
     """only if requested"""
     mistakes: np.ndarray | None = None
@@ -142,6 +154,7 @@ class Evaluation:
         weighed = any(part.loss_weight is not None for part in parts)
         by_client = [part.by_client for part in parts if part.by_client]
         mistakes = [part.mistakes for part in parts if part.mistakes is not None]
+        class_counts = [part.class_counts for part in parts if part.class_counts is not None]
         return cls(
             metrics=parts[0].metrics,
             samples=sum(part.samples for part in parts),
@@ -151,6 +164,7 @@ class Evaluation:
             validation=cls.merge(validations) if validations else None,
             sums={name: sum(part.sums[name] for part in parts) for name in parts[0].sums},
             confusion=np.sum([part.confusion for part in parts], axis=0),
+            class_counts=np.sum(class_counts, axis=0) if class_counts else None,
             by_client=ByClient.merge(by_client) if by_client else None,
             mistakes=np.concatenate(mistakes) if len(mistakes) == len(parts) else None,
         )
@@ -193,6 +207,17 @@ class Evaluation:
         """Share of correctly classified samples, 0 to 1."""
         return self.right / max(1, int(self.confusion.sum()))
 
+    @property
+    def has_matrix(self) -> bool:
+        """Whether `confusion` has a row and a column for each class."""
+        return bool(self.classes) and self.class_counts is None
+
+    @property
+    def by_class(self) -> ClassCounts:
+        if self.class_counts is not None:
+            return ClassCounts(*self.class_counts)
+        return ClassCounts(self.confusion.diagonal(), self.confusion.sum(axis=1), self.confusion.sum(axis=0))
+
     def value(self, measure: Measure) -> float:
         """What the test found for one of the task's metrics; NaN if it had no samples."""
         if not self.samples:
@@ -206,8 +231,7 @@ class Evaluation:
 
     def scores(self) -> dict[str, np.ndarray]:
         """Precision, recall, f1 and support by class, float64 [classes]; 0 if there are no samples to divide by."""
-        right = self.confusion.diagonal()
-        support, predicted = self.confusion.sum(axis=1), self.confusion.sum(axis=0)
+        right, support, predicted = self.by_class
         return {
             "precision": right / np.maximum(predicted, 1),
             "recall": right / np.maximum(support, 1),
@@ -234,7 +258,9 @@ class Evaluation:
         return {name: row | {"support": int(row.get("support", support.sum()))} for name, row in rows.items()}
 
     def most_confused(self, pairs: int) -> list[tuple[int, int, int]]:
-        """The most frequent mistakes: class, predicted class and number of samples."""
+        """The most frequent mistakes: class, predicted class and number of samples. None without a matrix."""
+        if not self.has_matrix:
+            return []
         counts = self.confusion - np.diag(self.confusion.diagonal())
         order = np.argsort(-counts, axis=None, kind="stable")[:pairs]
         found = [(*divmod(int(place), len(self.classes)), int(counts.flat[place])) for place in order]
@@ -256,15 +282,15 @@ class Evaluation:
         own = {metric.name: self.value(metric) for metric in self.metrics if isinstance(metric, Metric)}
         measured = {name: value if math.isfinite(value) else None for name, value in own.items()}
         if not self.classes:
-            pooled = {"accuracy": self.accuracy} if self.confusion.size else {}
-            return pooled | {"loss": self.loss, "metrics": measured}
+            accuracy = {"accuracy": self.accuracy} if self.confusion.size else {}
+            return accuracy | {"loss": self.loss, "metrics": measured}
         return {
             "accuracy": self.accuracy,
             "loss": self.loss,
             "metrics": measured,
             "classes": list(self.classes),
             "per_class_accuracy": self.scores()["recall"].tolist(),
-            "confusion": self.confusion.tolist(),
+            **({"confusion": self.confusion.tolist()} if self.has_matrix else {}),
             "report": self.report(),
         }
 
@@ -278,6 +304,7 @@ class Evaluation:
             "validation": self.validation.state() if self.validation else None,
             "sums": dict(self.sums),
             "confusion": self.confusion.tolist(),
+            "class_counts": self.class_counts.tolist() if self.class_counts is not None else None,
             "by_client": self.by_client.state() if self.by_client else None,
             "mistakes": self.mistakes.tolist() if self.mistakes is not None else None,
         }
@@ -285,7 +312,8 @@ class Evaluation:
     @classmethod
     def from_state(cls, state: Mapping[str, Any]) -> Self:
         """Restore an evaluation from the plain values that ``state`` returns."""
-        is_pooled = state["confusion"] and not state["classes"]
+        class_counts = state.get("class_counts")
+        is_pooled = class_counts or (state["confusion"] and not state["classes"])
         shape = [1, 2] if is_pooled else 2 * [len(state["classes"])]
         return cls(
             samples=state["samples"],
@@ -295,9 +323,15 @@ class Evaluation:
             validation=cls.from_state(state["validation"]) if state.get("validation") else None,
             sums=state["sums"],
             confusion=np.array(state["confusion"], dtype=np.int64).reshape(shape),
+            class_counts=np.array(class_counts, np.int64) if class_counts else None,
             by_client=ByClient.from_state(state["by_client"]) if state.get("by_client") else None,
             mistakes=None if state["mistakes"] is None else np.array(state["mistakes"], np.int64).reshape(-1, 3),
         )
+
+
+def pooled(right: int, classified: int) -> np.ndarray:
+    """Return [[right, wrong]], which gives an `Evaluation` its accuracy in place of a confusion matrix."""
+    return np.array([[right, classified - right]], np.int64)
 
 
 def evaluate(
@@ -477,8 +511,11 @@ class _Sums:
                 owners[places], losses, weights, np.stack([np.where(known, true, -1), guesses]), clients
             )
         wrong = known & (true != guesses)
+        class_counts = None
         if len(classes) > MOST_CLASSES:
-            classes, confusion = (), np.array([[known.sum() - wrong.sum(), wrong.sum()]], np.int64)
+            right, support, predicted = true[known & ~wrong], true[known], guesses[known]
+            class_counts = np.stack([np.bincount(part, minlength=len(classes)) for part in (right, support, predicted)])
+            confusion = pooled(len(right), len(support))
         else:
             pairs = np.bincount((true * len(classes) + guesses)[known], minlength=len(classes) ** 2)
             confusion = pairs.reshape(len(classes), len(classes))
@@ -493,6 +530,7 @@ class _Sums:
             sums=sums,
             classes=classes,
             confusion=confusion,
+            class_counts=class_counts,
             by_client=by_client,
             mistakes=mistakes,
         )

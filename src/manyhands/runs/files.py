@@ -191,7 +191,7 @@ def check_partition(partition: Json) -> None:
 def check_evaluation(evaluation: Json) -> None:
     """Raise UserError if ``evaluation.json`` is damaged."""
     check_type(ClientMetricsRecord, evaluation)
-    if "classes" not in evaluation:
+    if "confusion" not in evaluation:  # reports show the classes only together with their matrix
         return
     check_type(EvaluationRecord, evaluation)
     classes = len(evaluation["classes"])

@@ -35,15 +35,15 @@ def beats_frequencies(cross_entropy: float | None, counts: np.ndarray) -> bool:
     return cross_entropy is not None and 0 <= cross_entropy < (1 - CLEARLY) * entropy(counts)
 
 
-def tells_classes_apart(confusion: np.ndarray) -> bool:
+def tells_classes_apart(right: np.ndarray, counts: np.ndarray, predicted: np.ndarray) -> bool:
     """Whether the mean recall of the classes is above chance, by at least 0.1 and three standard errors.
 
     Such a model has learned, even if class weights make it less accurate than always guessing the most frequent class.
+    The arguments count, for each class, the correct samples, all its samples, and those for which it was predicted.
     """
-    counts = confusion.sum(axis=1)
     if not (tested := np.flatnonzero(counts)).size:
         return False
-    recalls = confusion.diagonal()[tested] / counts[tested]
-    by_chance = confusion.sum(axis=0)[tested] / counts.sum()  # the recalls of a model that ignores its inputs
+    recalls = right[tested] / counts[tested]
+    by_chance = predicted[tested] / counts.sum()  # the recalls of a model that ignores its inputs
     standard_error = np.sqrt((by_chance * (1 - by_chance) / counts[tested]).sum()) / len(tested)
     return bool((recalls - by_chance).mean() > max(0.1, 3 * standard_error))

@@ -116,7 +116,7 @@ class RunView:
             early=read_optional_rows(folder / EARLY, history_row, problems),
             ledger=read_part(folder / "ledger.json", check_ledger, problems),
             partition=read_part(folder / "partition.json", check_partition, of_task, "partition"),
-            evaluation=evaluation if evaluation and "classes" in evaluation else None,
+            evaluation=evaluation if evaluation and "confusion" in evaluation else None,
             client_metrics=(evaluation or {}).get("by_client", {}),
             sites=read_part(folder / SITES, check_sites, problems) if (folder / SITES).exists() else None,
             problems=tuple(problems),
@@ -487,7 +487,8 @@ def _knows_rare_class(run: RunView) -> bool:
     counts = confusion.sum(axis=1)
     if not has_rare_class(counts) or any(warning.startswith(POOR_RESULT) for warning in run.warnings):
         return False
-    return tells_classes_apart(confusion) or beats_frequencies(final(run, "test_loss"), counts)
+    knows_classes = tells_classes_apart(confusion.diagonal(), counts, confusion.sum(axis=0))
+    return knows_classes or beats_frequencies(final(run, "test_loss"), counts)
 
 
 def node_accounts(run: RunView) -> list[Json]:

@@ -79,9 +79,9 @@ class _Comparison:
     def __init__(self, final: Evaluation, metric: Measure, tester: Learner, weights: Tensor) -> None:
         self._final, self._metric, self._tester, self._weights = final, metric, tester, weights
         self._task = tester.task
-        self._counts = final.confusion.sum(axis=1)
+        self._counts = final.by_class.support
         """the test samples of each class"""
-        self._knows_classes = bool(final.classes) and (tells_classes_apart(final.confusion) or self._knows_risks())
+        self._knows_classes = bool(final.classes) and (tells_classes_apart(*final.by_class) or self._knows_risks())
 
     def _knows_risks(self) -> bool:
         """Whether the model's probabilities beat the frequencies. A good model may never predict a rare class."""

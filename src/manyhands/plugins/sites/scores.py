@@ -7,7 +7,7 @@ from math import isfinite, nan
 
 import numpy as np
 
-from manyhands.learner.evaluation import Evaluation
+from manyhands.learner.evaluation import Evaluation, pooled
 from manyhands.plugins.sites.messages import BadMessageError, Packet, Scores
 from manyhands.runs.format import SiteTestRecord
 from manyhands.tasks.task import Metric
@@ -100,10 +100,9 @@ def record_of(evaluation: Evaluation, sent: Scores, completed: int) -> SiteTestR
 
 def evaluation_of(scores: Scores, has_classes: bool) -> Evaluation:
     """An evaluation that knows how many samples were right and wrong, but not their classes."""
-    pooled = [[scores["right"], scores["classified"] - scores["right"]]]
     return Evaluation(
         samples=scores["samples"],
         loss_sum=None if scores["loss_weight"] == 0 else scores["loss_sum"],
         loss_weight=scores["loss_weight"],
-        confusion=np.array(pooled, np.int64) if has_classes else np.zeros((0, 0), np.int64),
+        confusion=pooled(scores["right"], scores["classified"]) if has_classes else np.zeros((0, 0), np.int64),
     )

@@ -165,7 +165,7 @@ class SiteWorker:
             found["own"] = self._learner.evaluate(self._node.weights, samples, measured=False)
         if not all(isfinite(one.loss_sum or 0.0) for one in found.values()):
             raise DivergedError("the test loss at this site is not finite: check its data, or the training diverged")
-        confusion = (torch.from_numpy(test.confusion),) if self._shared == "confusion" and test.classes else ()
+        confusion = (torch.from_numpy(test.confusion),) if self._shared == "confusion" and test.has_matrix else ()
         return Packet(Tested, head | {part: scores_of(one) for part, one in found.items()}, confusion), test
 
     def finish(self, order: Packet) -> Packet:
