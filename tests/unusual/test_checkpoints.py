@@ -19,7 +19,6 @@ from unusual_programs import X, assert_same_weights, network, task, weights_of
 
 import forked
 import manyhands as mh
-from manyhands.trainer.weight_files import checksum_of_weights
 
 pytestmark = pytest.mark.slow
 
@@ -80,11 +79,29 @@ def test_a_larger_tensor_beside_the_weights_changes_no_result(other, train, tmp_
     assert_same_weights(train(pretrained=beside), train(pretrained=alone))
 
 
-def test_two_stages_beside_the_same_larger_teacher_draw_other_noise(tmp_path):
-    teacher = nn.Linear(100, 100).state_dict()
-    torch.save({"teacher": teacher, "student": STATE}, first := tmp_path / "first.pth")
-    torch.save({"teacher": teacher, "student": OTHER}, second := tmp_path / "second.pth")
-    assert checksum_of_weights(first) != checksum_of_weights(second)
+class Scale(nn.Module):
+    """Has no tensor that is called weight."""
+
+    def __init__(self, factor=1.0):
+        super().__init__()
+        self.factors = nn.Parameter(torch.full((X.shape[1], MODEL(X).shape[1]), factor))
+
+    def forward(self, inputs):
+        return inputs @ self.factors
+
+
+def test_two_stages_beside_the_same_larger_teacher_draw_other_noise(train, tmp_path):
+    teacher, generations = nn.Linear(100, 100).state_dict(), set()
+    for stage in (1.0, 2.0):
+        torch.save({"teacher": teacher, "student": Scale(stage).state_dict()}, file := tmp_path / f"{stage}.pth")
+        generations.add(train(task(model=Scale), pretrained=file).record["generation"])
+    assert len(generations - {0}) == 2
+
+
+def test_another_network_beside_the_weights_changes_no_result(train, tmp_path):
+    torch.save(STATE, alone := tmp_path / "alone.pth")
+    torch.save({"model": STATE, "teacher": nn.Linear(9, 9).state_dict()}, beside := tmp_path / "beside.pth")
+    assert_same_weights(train(pretrained=beside), train(pretrained=alone))
 
 
 @pytest.mark.parametrize("name", CHECKPOINTS)

@@ -161,6 +161,8 @@ class Task:
     """false for a stored run in which only plain class numbers were labels"""
     scores_pairs: bool = field(default=True, repr=False)
     """false for a stored run that scores the labels in the data, whatever its loss gets and however soft they are"""
+    pretrained_checksum: int = field(default=0, repr=False)
+    """a number that identifies the weights of ``--pretrained``, once the model loads them"""
     study_target: float | None = field(default=None, repr=False)
     """the target of the study that trains the task, which may decide its default metric"""
     syncs_norms: bool = field(default=True, repr=False)

@@ -16,7 +16,6 @@ from manyhands.trainer.earlier_privacy import client_privacy, clients_of
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.split import split_data
-from manyhands.trainer.weight_files import checksum_of_weights
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
 
@@ -67,7 +66,7 @@ def generation_of(specification: Specification, task: Task) -> int:
         return 0
     if all("task" in run for run in runs):
         return len(runs)
-    return checksum_of_weights(Path(specification.pretrained))
+    return task.pretrained_checksum
 
 
 def may_have_had_the_data(run: EarlierRunRecord, task: Task) -> bool:

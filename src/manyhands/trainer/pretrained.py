@@ -1,5 +1,6 @@
 """The weights of ``--pretrained``: those of a finished run, or those in a file."""
 
+import zlib
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
@@ -7,6 +8,7 @@ from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
+import torch
 from torch.nn import Module, Parameter
 from torch.nn.parameter import is_lazy
 
@@ -34,6 +36,7 @@ def with_pretrained_weights(factory: ModelFactory, path: Path) -> Task:
 
     stored, names = _fitting_entry(path, expected, task.name)
     state: State = {name: stored[own] for name, own in names.items()}
+    task = replace(task, pretrained_checksum=_checksum(state))
     if is_paging() and is_safetensors(weights_file(path)):  # each process reads it
         state = TensorFile(weights_file(path).resolve()).under(names)
     return task.with_model(partial(_load, state=state))
@@ -53,6 +56,15 @@ def check_pretrained(run: Path, task: Task) -> None:
         raise UserError(
             f"--pretrained {run} has other columns, categories or scaling: give the task schema={run / SCHEMA}"
         )
+
+
+def _checksum(state: State) -> int:
+    """Return a positive number that depends on the values, and not on their names, their order or the kind of file."""
+    checksums = set()  # tied weights count once
+    for tensor in state.values():
+        values = tensor.float() if tensor.is_floating_point() else tensor
+        checksums.add(zlib.crc32(values.detach().contiguous().view(-1).view(torch.uint8).numpy().data))
+    return 1 + sum(checksums) % 2**30
 
 
 def _load(model: Module, state: State) -> Module:

@@ -3,10 +3,8 @@
 import pickle
 import re
 import zipfile
-import zlib
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
-from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -29,22 +27,6 @@ _BESIDE_THE_WEIGHTS = re.compile(
 """the classes of the options, scores, paths and losses that people save in a checkpoint. Their objects are skipped"""
 
 State = Mapping[str, Tensor]
-
-
-def checksum_of_weights(path: Path) -> int:
-    """Return a positive number that depends on the values, and not on their names, their order or the kind of file."""
-    checksums = set()  # some kinds of files store tied weights twice
-    for tensor in chain.from_iterable(state.values() for state in _models_in(path)):
-        values = tensor.float() if tensor.is_floating_point() else tensor
-        checksums.add(zlib.crc32(values.detach().contiguous().view(-1).view(torch.uint8).numpy().data))
-    return 1 + sum(checksums) % 2**30
-
-
-def _models_in(path: Path) -> list[State]:
-    """Return all `read_entries` with a layer's weight, since any of them may be loaded; otherwise the largest entry."""
-    entries = list(read_entries(path).values())
-    models = [state for state in entries if any("weight" in name.split(".") for name in state)]
-    return models or [max(entries, key=lambda state: sum(tensor.numel() for tensor in state.values()))]
 
 
 def read_entries(path: Path) -> dict[str, State]:
