@@ -478,6 +478,12 @@ def test_pytorch_computes_if_the_kernels_are_not_compiled() -> None:
     assert choice(odd) == Kernels(name="torch", why="auto: they are missing")
 
 
+@pytest.mark.fails_a_trial
+def test_an_error_of_the_kernels_does_not_read_as_one_of_the_training(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(kernels, "library", None)
+    assert choice(odd).why.startswith("auto: faster kernels have failed their trial: TypeError")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["single", "data-parallel", "fedavg"])
 def test_a_smaller_sample_never_reaches_the_kernels(strategy, tmp_path):

@@ -105,7 +105,7 @@ def _automatic(trial: "_Trial", may_compile: bool) -> Kernels:
     except torch.OutOfMemoryError:
         return Kernels(name="torch", why="auto: there is too little memory to try faster kernels")
     except Unsupported as reason:
-        eager = Kernels(name="torch", why=f"auto: {reason}")
+        eager = Kernels(name="torch", why=_why_not_faster(reason))
     steps = gradients_in(trial.experiment)
     if not may_compile or steps < FEWEST_STEPS or trial.experiment.layout.parameters > MOST_COMPILED_WEIGHTS:
         return eager
@@ -118,6 +118,13 @@ def _automatic(trial: "_Trial", may_compile: bool) -> Kernels:
     if learner.compiled.pays_in(steps):
         return trial.compile(learner, f"auto: compiling pays in a run of {steps:,} gradients")
     return eager
+
+
+def _why_not_faster(reason: Unsupported) -> str:
+    """Return the reason for a run's summary, where a bare error would look as if the training had failed."""
+    if isinstance(reason, TrialFailed):
+        return f"auto: faster kernels have failed their trial: {reason}"
+    return f"auto: {reason}"
 
 
 def _compiled(trial: "_Trial") -> Kernels:
@@ -182,7 +189,7 @@ class _Trial:
                 return kernels
             return self._timed(kernels)
         except Unsupported as reason:
-            return replace(self.channels_last(), why=f"auto: {reason}")
+            return replace(self.channels_last(), why=_why_not_faster(reason))
 
     def _timed(self, winograd: Kernels) -> Kernels:
         """These kernels, unless PyTorch is clearly faster. In a close race, each run would choose differently."""
