@@ -19,6 +19,8 @@ from manyhands.utils.system.call_stack import StackCall
 LAUNCHER = """
 import math, os, sys
 from manyhands.cli.main import main
+from manyhands.cli.launch import _import_torch_quietly
+_import_torch_quietly()  # as launch would, before the next lines import it
 from manyhands.clusters.launch.stalls import judge, watch
 
 def look(self, states, seconds, usual=judge.StallJudge.look):

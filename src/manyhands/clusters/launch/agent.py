@@ -141,7 +141,9 @@ class HostAgent(LocalElasticAgent):
         )
         if settings.has_closed_store:
             spec.master_addr, spec.master_port = settings.store
-        super().__init__(spec, DefaultLogsSpecs(log_dir=str(folder)))
+        # No agent needs to wait at the end, because the store stays until the last host has signed off.
+        # It must still reach the barrier, where a host that runs plain torchrun waits for it.
+        super().__init__(spec, DefaultLogsSpecs(log_dir=str(folder)), exit_barrier_timeout=0.1)
         self._lock = threading.RLock()
         """for the script's processes"""
         self._members: list[tuple[str, int]] = []
@@ -192,9 +194,6 @@ class HostAgent(LocalElasticAgent):
             for rank in ranks:
                 with suppress(OSError):
                     rank.close(death_sig)  # for the processes that it has left behind
-
-    def _exit_barrier(self) -> None:
-        """No agent needs to wait at the end, because the store stays until the last host has signed off."""
 
     def check_for_refusal(self) -> None:
         """Raise RunError if the script has found that this host does not fit the job."""
