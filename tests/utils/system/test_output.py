@@ -41,3 +41,12 @@ def test_logs_that_the_program_has_switched_off_stay_off():
         assert logging.root.manager.disable == logging.ERROR
     finally:
         logging.disable(logging.NOTSET)
+
+
+def test_errors_reach_the_log_of_the_program_while_a_model_loads(caplog):
+    with quietly():
+        with unnoticed():
+            logging.getLogger("mine").error("of a rehearsal")
+        logging.getLogger("mine").warning("of the library")
+        logging.getLogger("mine").error("the disk is full")
+    assert caplog.messages == ["the disk is full"]

@@ -6,6 +6,7 @@ there is a second, *gentle* rehearsal at a tiny learning rate, and disturbed one
 """
 
 import io
+import logging
 import os
 import sys
 import threading
@@ -175,7 +176,7 @@ _PROCESS_SETTINGS = threading.RLock()
 def unnoticed() -> Iterator[None]:
     """Fix the arithmetic, and hide all that is printed, logged or warned of."""
     with _PROCESS_SETTINGS, ExitStack() as contexts:
-        hidden = terminal.muted(), redirect_stdout(io.StringIO()), quietly()
+        hidden = terminal.muted(), redirect_stdout(io.StringIO()), quietly(logging.CRITICAL)
         fixed = plain_modes(), exact_products(), torch_threads(1), uncompiled(), model_context(CPU)
         for context in (*hidden, warnings.catch_warnings(action="ignore"), *fixed):
             contexts.enter_context(context)

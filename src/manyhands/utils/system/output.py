@@ -8,42 +8,54 @@ import sys
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, redirect_stderr, suppress
+from contextlib import ExitStack, contextmanager, redirect_stderr, suppress
 from typing import IO, Any
 
 NO_HOST_NAME = b"[c10d] The hostname of the client socket cannot be retrieved"
 
 
 class _Silence:
-    """Hides the logs and standard error from the start of the first block until the end of the last.
+    """Hides logs and standard error from the start of the first block until the end of the last.
 
     The blocks of threads overlap. If each restored what it had found, the later one would hide the output for good.
     """
 
     def __init__(self) -> None:
-        self._lock, self._blocks, self._undo = threading.Lock(), 0, ExitStack()
+        self._lock, self._redirection = threading.Lock(), ExitStack()
+        self._levels: list[int] = []
+        """up to which each open block hides the logs"""
+        self._level_of_program = logging.NOTSET
 
-    def __enter__(self) -> None:
+    def begin(self, level: int) -> None:
         with self._lock:
-            if not self._blocks:
-                self._undo.callback(logging.disable, logging.root.manager.disable)
-                logging.disable()
-                self._undo.enter_context(redirect_stderr(io.StringIO()))
-            self._blocks += 1
+            if not self._levels:
+                self._level_of_program = logging.root.manager.disable
+                self._redirection.enter_context(redirect_stderr(io.StringIO()))
+            self._levels.append(level)
+            self._disable_logs()
 
-    def __exit__(self, *_: object) -> None:
+    def end(self, level: int) -> None:
         with self._lock:
-            self._blocks -= 1
-            if not self._blocks:
-                self._undo.close()
+            self._levels.remove(level)
+            self._disable_logs()
+            if not self._levels:
+                self._redirection.close()
+
+    def _disable_logs(self) -> None:
+        logging.disable(max([self._level_of_program, *self._levels]))
 
 
 _SILENCE = _Silence()
 
 
-def quietly() -> AbstractContextManager[None]:
-    """Hide the logs and standard error, such as what a library reports when it loads a model a second time."""
-    return _SILENCE
+@contextmanager
+def quietly(level: int = logging.WARNING) -> Iterator[None]:
+    """Hide standard error and the logs up to a level, such as what a library reports when it loads a model again."""
+    _SILENCE.begin(level)
+    try:
+        yield
+    finally:
+        _SILENCE.end(level)
 
 
 @contextmanager
