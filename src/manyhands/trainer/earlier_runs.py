@@ -66,6 +66,7 @@ def generation_of(specification: Specification, task: Task) -> int:
         return 0
     if all("task" in run for run in runs):
         return len(runs)
+    assert task.pretrained_checksum, "without it, the run would repeat the noise of the earlier ones"
     return task.pretrained_checksum
 
 
