@@ -1,5 +1,6 @@
 """Losses that convert, ignore or soften their labels. The accuracy is that of a plain computation, or there is none."""
 
+import json
 from dataclasses import replace
 from functools import partial
 
@@ -12,6 +13,7 @@ from unusual_programs import SPLIT, X, Y, as_of_an_earlier_release, network, spe
 
 import manyhands as mh
 from manyhands import lab
+from manyhands.cli.main import main
 from manyhands.report.contents import Contents
 from manyhands.utils.measures import ACCURACY, LOSS
 
@@ -267,3 +269,19 @@ def test_the_advice_for_a_contrastive_loss_makes_its_evaluations_agree(train):
     run = train(own := task(loss=in_batch, test_batch_size=16), strategy="fedavg")
     assert not run.warnings
     assert lab.evaluate(run.folder, task=own).loss == pytest.approx(run.history[-1]["test_loss"])
+
+
+def test_more_classes_than_a_matrix_can_hold_keep_their_scores(train):
+    classes = 10_575
+    run = train(task(partial(network, classes), classes=tuple(map(str, range(classes)))), lr=1.0)
+    assert not run.problems
+    model = network(classes)
+    model.load_state_dict(weights_of(run))
+    is_right = model(X[SPLIT:]).argmax(1) == Y[SPLIT:]
+    recalls = [is_right[Y[SPLIT:] == label].float().mean().item() for label in range(3)]
+    assert any(recalls)
+
+    assert main(["report", str(run.folder), "--tables"]) == 0
+    (exported,) = json.loads((run.folder / "tables/test_summary.json").read_text(encoding="utf-8"))["runs"]
+    assert exported["samples"] == len(is_right)
+    assert list(exported["per_class_accuracy"].values()) == pytest.approx(recalls + [0] * (classes - 3))

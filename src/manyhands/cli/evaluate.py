@@ -120,7 +120,7 @@ def _show(evaluation: "Evaluation", subject: str) -> None:
     found |= {} if evaluation.loss is None else {"loss": f"{evaluation.loss:.4f}"}
     told = ", ".join(f"{name} {value}" for name, value in found.items())
     print(f"{subject} {told}")
-    if evaluation.classes:
+    if evaluation.has_matrix:
         terminal.console().print(_table(evaluation))
 
 

@@ -24,16 +24,13 @@ from manyhands.tasks.sources import Samples, Source
 from manyhands.utils import seeds
 from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.measures import ACCURACY, LOSS, Measure
+from manyhands.utils.measures import ACCURACY, LOSS, MOST_CLASSES, Measure
 from manyhands.utils.system.model_context import model_context
 from manyhands.utils.system.tensors import evaluation_mode, to_float64
 
 if TYPE_CHECKING:
     from manyhands.learner.precision import Precision
     from manyhands.tasks.task import Task
-
-MOST_CLASSES = 10_000
-"""of a confusion matrix. Each copy of it takes 800 MB, and that of a vocabulary would take 20 GB"""
 
 
 class ClassCounts(NamedTuple):
@@ -137,8 +134,8 @@ class Evaluation:
     confusion: np.ndarray = field(default_factory=lambda: np.zeros((0, 0), np.int64))
     """int64 [classes, classes]: number of samples by class (row) and predicted class (column). From sites that do not
     share this, and for over `MOST_CLASSES`, it is `pooled`"""
-    class_counts: np.ndarray | None = None
-    """int64 [3, classes]: `ClassCounts`; only for over `MOST_CLASSES`"""
+    labels: np.ndarray | None = None
+    """int64 [2, n]: the true and the predicted class of each sample; only for over `MOST_CLASSES`"""
     by_client: ByClient | None = None
     """only if requested"""
     mistakes: np.ndarray | None = None
@@ -154,7 +151,7 @@ class Evaluation:
         weighed = any(part.loss_weight is not None for part in parts)
         by_client = [part.by_client for part in parts if part.by_client]
         mistakes = [part.mistakes for part in parts if part.mistakes is not None]
-        class_counts = [part.class_counts for part in parts if part.class_counts is not None]
+        labels = [part.labels for part in parts if part.labels is not None]
         return cls(
             metrics=parts[0].metrics,
             samples=sum(part.samples for part in parts),
@@ -164,7 +161,7 @@ class Evaluation:
             validation=cls.merge(validations) if validations else None,
             sums={name: sum(part.sums[name] for part in parts) for name in parts[0].sums},
             confusion=np.sum([part.confusion for part in parts], axis=0),
-            class_counts=np.sum(class_counts, axis=0) if class_counts else None,
+            labels=np.concatenate(labels, axis=1) if labels else None,
             by_client=ByClient.merge(by_client) if by_client else None,
             mistakes=np.concatenate(mistakes) if len(mistakes) == len(parts) else None,
         )
@@ -210,13 +207,16 @@ class Evaluation:
     @property
     def has_matrix(self) -> bool:
         """Whether `confusion` has a row and a column for each class."""
-        return bool(self.classes) and self.class_counts is None
+        return bool(self.classes) and self.labels is None
 
     @property
     def by_class(self) -> ClassCounts:
-        if self.class_counts is not None:
-            return ClassCounts(*self.class_counts)
-        return ClassCounts(self.confusion.diagonal(), self.confusion.sum(axis=1), self.confusion.sum(axis=0))
+        """The counts of each of the `classes`."""
+        if self.labels is None:
+            return ClassCounts(self.confusion.diagonal(), self.confusion.sum(axis=1), self.confusion.sum(axis=0))
+        true, predicted = self.labels
+        count = partial(np.bincount, minlength=len(self.classes))
+        return ClassCounts(count(true[true == predicted]), count(true), count(predicted))
 
     def value(self, measure: Measure) -> float:
         """What the test found for one of the task's metrics; NaN if it had no samples."""
@@ -258,7 +258,7 @@ class Evaluation:
         return {name: row | {"support": int(row.get("support", support.sum()))} for name, row in rows.items()}
 
     def most_confused(self, pairs: int) -> list[tuple[int, int, int]]:
-        """The most frequent mistakes: class, predicted class and number of samples. None without a matrix."""
+        """The most frequent mistakes: class, predicted class and number of samples. Empty without a matrix."""
         if not self.has_matrix:
             return []
         counts = self.confusion - np.diag(self.confusion.diagonal())
@@ -304,7 +304,7 @@ class Evaluation:
             "validation": self.validation.state() if self.validation else None,
             "sums": dict(self.sums),
             "confusion": self.confusion.tolist(),
-            "class_counts": self.class_counts.tolist() if self.class_counts is not None else None,
+            "labels": self.labels.tolist() if self.labels is not None else None,
             "by_client": self.by_client.state() if self.by_client else None,
             "mistakes": self.mistakes.tolist() if self.mistakes is not None else None,
         }
@@ -312,8 +312,8 @@ class Evaluation:
     @classmethod
     def from_state(cls, state: Mapping[str, Any]) -> Self:
         """Restore an evaluation from the plain values that ``state`` returns."""
-        class_counts = state.get("class_counts")
-        is_pooled = class_counts or (state["confusion"] and not state["classes"])
+        labels = state.get("labels")
+        is_pooled = labels or (state["confusion"] and not state["classes"])
         shape = [1, 2] if is_pooled else 2 * [len(state["classes"])]
         return cls(
             samples=state["samples"],
@@ -323,7 +323,7 @@ class Evaluation:
             validation=cls.from_state(state["validation"]) if state.get("validation") else None,
             sums=state["sums"],
             confusion=np.array(state["confusion"], dtype=np.int64).reshape(shape),
-            class_counts=np.array(class_counts, np.int64) if class_counts else None,
+            labels=np.array(labels, np.int64) if labels else None,
             by_client=ByClient.from_state(state["by_client"]) if state.get("by_client") else None,
             mistakes=None if state["mistakes"] is None else np.array(state["mistakes"], np.int64).reshape(-1, 3),
         )
@@ -511,11 +511,10 @@ class _Sums:
                 owners[places], losses, weights, np.stack([np.where(known, true, -1), guesses]), clients
             )
         wrong = known & (true != guesses)
-        class_counts = None
+        labels = None
         if len(classes) > MOST_CLASSES:
-            right, support, predicted = true[known & ~wrong], true[known], guesses[known]
-            class_counts = np.stack([np.bincount(part, minlength=len(classes)) for part in (right, support, predicted)])
-            confusion = pooled(len(right), len(support))
+            labels = np.stack([true[known], guesses[known]])
+            confusion = pooled(int((known & ~wrong).sum()), int(known.sum()))
         else:
             pairs = np.bincount((true * len(classes) + guesses)[known], minlength=len(classes) ** 2)
             confusion = pairs.reshape(len(classes), len(classes))
@@ -530,7 +529,7 @@ class _Sums:
             sums=sums,
             classes=classes,
             confusion=confusion,
-            class_counts=class_counts,
+            labels=labels,
             by_client=by_client,
             mistakes=mistakes,
         )

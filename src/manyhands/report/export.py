@@ -77,7 +77,7 @@ def summary(contents: Contents) -> dict[str, Any]:
 def _run(run: RunView) -> dict[str, Any]:
     """A run that can go on has the numbers of its last evaluation, which programs read beside its ``status``."""
     measured = run if run.status == "failed" else replace(run, record=run.record | {"status": "finished"})
-    evaluation = run.evaluation or {}
+    evaluation = run.evaluation or run.scores_without_matrix or {}
     macro = evaluation.get("report", {}).get("macro", {})
     classes = zip(evaluation.get("classes", ()), evaluation.get("per_class_accuracy", ()), strict=False)
     return {
@@ -92,7 +92,7 @@ def _run(run: RunView) -> dict[str, Any]:
         **{key: BY_KEY[key].of_run(measured) for key in ("seconds", "bytes_per_worker", "bytes_received_per_worker")},
         run.headline.name: SCORE.of_run(measured),
         "loss": finite(evaluation.get("loss", BY_KEY["loss"].of_run(measured))),
-        "samples": sum(map(sum, evaluation.get("confusion", ()))) or None,
+        "samples": sum(map(sum, evaluation.get("confusion", ()))) or macro.get("support") or None,
         "macro_precision": macro.get("precision"),
         "macro_recall": macro.get("recall"),
         "macro_f1": macro.get("f1"),

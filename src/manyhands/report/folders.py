@@ -31,7 +31,7 @@ _OF_SERIES = ("specification", "source", "corrections", "metrics", "clock")
 def read_run(folder: Path) -> RunView:
     """A run as reports need it, see `with_later_options`. Only a finished one has a final evaluation."""
     run = with_later_options(RunView.read(folder))
-    return run if run.finished else replace(run, evaluation=None)
+    return run if run.finished else replace(run, evaluation=None, scores_without_matrix=None)
 
 
 def with_later_options(run: RunView) -> RunView:

@@ -28,6 +28,7 @@ from manyhands.utils.bounds import Bounds
 from manyhands.utils.config.json_files import Json, check_type, parse_json, read_json
 from manyhands.utils.config.svg import is_picture
 from manyhands.utils.errors import UserError
+from manyhands.utils.measures import MOST_CLASSES
 from manyhands.utils.system.capacity import check_rows
 
 _BASE64 = re.compile("[A-Za-z0-9+/]+=*")
@@ -191,11 +192,13 @@ def check_partition(partition: Json) -> None:
 def check_evaluation(evaluation: Json) -> None:
     """Raise UserError if ``evaluation.json`` is damaged."""
     check_type(ClientMetricsRecord, evaluation)
-    if "confusion" not in evaluation:  # reports show the classes only together with their matrix
+    if "classes" not in evaluation:
         return
     check_type(EvaluationRecord, evaluation)
     classes = len(evaluation["classes"])
-    _need_table([evaluation["per_class_accuracy"], *evaluation["confusion"]], classes + 1, classes)
+    _need(len(evaluation["per_class_accuracy"]) == classes)
+    if classes <= MOST_CLASSES or "confusion" in evaluation:
+        _need_table(evaluation.get("confusion", []), classes, classes)
     for pair in evaluation.get("confused", ()):
         _need(max(pair["true"], pair["predicted"]) < classes and all(map(_BASE64.fullmatch, pair["images"])))
 

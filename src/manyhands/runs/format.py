@@ -730,7 +730,7 @@ class EvaluationRecord(TypedDict):
     accuracy: Finite
     classes: list[str | int]
     per_class_accuracy: list[Finite | None]
-    confusion: list[list[Whole]]
+    confusion: NotRequired[list[list[Whole]]]
     confused: NotRequired[list[Confused]]
     report: NotRequired[dict[str, dict[str, Finite]]]
 

@@ -89,13 +89,15 @@ class RunView:
     partition: Json | None
     """the content of ``partition.json``: each worker's samples by class"""
     evaluation: Json | None
-    """the content of ``evaluation.json``: the final model's results by class; None if the task has no classes"""
+    """the content of ``evaluation.json``: the final model's results by class; None without a confusion matrix"""
     problems: tuple[str, ...]
     """a description of each file that is missing or damaged"""
     early: list[Json] = field(default_factory=list)
     """the rows of evaluations within epochs"""
     sites: Json | None = None
     """``sites.json`` of a run at sites"""
+    scores_without_matrix: Json | None = None
+    """the content of ``evaluation.json`` if the task has too many classes for a confusion matrix"""
     client_metrics: Json = field(default_factory=dict)
     """by the name of a task's own metric: its value for the saved model at each client, or None"""
 
@@ -107,6 +109,7 @@ class RunView:
         problems: list[str] = []
         of_task = [] if "script" in record else problems  # a script keeps its data and its evaluation to itself
         evaluation = read_part(folder / "evaluation.json", check_evaluation, of_task)
+        by_class = evaluation if evaluation and "classes" in evaluation else {}
         return cls(
             folder=folder,
             record=record,
@@ -116,7 +119,8 @@ class RunView:
             early=read_optional_rows(folder / EARLY, history_row, problems),
             ledger=read_part(folder / "ledger.json", check_ledger, problems),
             partition=read_part(folder / "partition.json", check_partition, of_task, "partition"),
-            evaluation=evaluation if evaluation and "confusion" in evaluation else None,
+            evaluation=by_class if "confusion" in by_class else None,
+            scores_without_matrix=by_class if by_class and "confusion" not in by_class else None,
             client_metrics=(evaluation or {}).get("by_client", {}),
             sites=read_part(folder / SITES, check_sites, problems) if (folder / SITES).exists() else None,
             problems=tuple(problems),

@@ -5,6 +5,9 @@ from dataclasses import dataclass
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
 
+MOST_CLASSES = 10_000
+"""of a confusion matrix. Each copy of it takes 800 MB, and that of a vocabulary would take 20 GB"""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Measure:

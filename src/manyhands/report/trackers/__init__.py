@@ -68,7 +68,7 @@ class Content:
     @classmethod
     def of(cls, run: "RunView") -> "Content":
         started = timestamp(run.record.get("created"), 0.0)
-        evaluation = run.evaluation or {"classes": (), "per_class_accuracy": ()}
+        evaluation = run.evaluation or run.scores_without_matrix or {"classes": (), "per_class_accuracy": ()}
         accuracies = zip(evaluation["classes"], evaluation["per_class_accuracy"], strict=True)
         points = [
             Scalars(
