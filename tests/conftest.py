@@ -14,8 +14,10 @@ import sys
 from collections.abc import Generator, Iterator
 from contextlib import suppress
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
+import cloudpickle
 import pytest
 import torch
 from hypothesis import settings
@@ -25,6 +27,8 @@ from manyhands.optim.optimizers import OPTIMIZERS
 from manyhands.plugins.zoo.datasets.catalogue import CARDS, TEXTS
 from manyhands.strategies import STRATEGIES
 from manyhands.trainer.cluster import CLUSTERS
+from manyhands.utils.config import own_files
+from manyhands.utils.config.loaded_source import is_edited
 from manyhands.utils.system import terminal
 
 os.environ["MANYHANDS_STATUS"] = "0"  # whether a script prints a status line depends on the machine's speed
@@ -87,6 +91,19 @@ def survivors_stay() -> Iterator[None]:
     yield
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def edits_are_forgotten() -> Iterator[None]:
+    """While a file that a test has run and edited stays loaded, all our helpers travel to other processes by value."""
+    by_value = cloudpickle.list_registry_pickle_by_value()
+    yield
+    for modules in (sys.modules, *own_files._waiting.values()):
+        for name, module in list(modules.items()):
+            if is_edited(getattr(module, "__dict__", {})):
+                del modules[name]
+    for name in cloudpickle.list_registry_pickle_by_value() - by_value:
+        cloudpickle.unregister_pickle_by_value(ModuleType(name))
 
 
 @pytest.hookimpl(tryfirst=True)
