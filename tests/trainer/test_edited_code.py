@@ -10,6 +10,7 @@ import pytest
 import torch
 
 import manyhands as mh
+from manyhands.clusters.payload import Payload
 from manyhands.utils.config import own_files
 
 pytestmark = pytest.mark.slow
@@ -82,6 +83,15 @@ def test_the_loaded_code_runs_with_a_warning_until_it_is_reloaded(part, capsys):
     importlib.reload(net)
     assert loss(task_of(net), "old code") == loss(task_of(net), "fresh") != before
     assert "warning" not in capsys.readouterr().err
+
+
+def test_code_that_cannot_be_sent_since_an_edit_names_the_edit(folder):
+    (folder / "locked.py").write_text("import threading\nLOCK = threading.Lock()\ndef act(): LOCK.acquire()\n")
+    act = importlib.import_module("locked").act
+    assert Payload.of(act).open() is act
+    edit("acquire", "release", "locked.py")
+    with pytest.raises(mh.UserError, match=r"LOCK of act .* A restart may be enough: .* locked\.py has changed"):
+        Payload.of(act)
 
 
 def test_an_object_from_before_a_reload_runs_with_a_warning(capsys):

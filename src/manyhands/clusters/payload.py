@@ -70,9 +70,9 @@ class _Packer(cloudpickle.Pickler):  # type: ignore[misc]
         self.storages: dict[int, tuple[int, UntypedStorage]] = {}
 
     @cached_property
-    def _has_edited_files(self) -> bool:
-        """Whether another process would import other code than this one runs."""
-        return any(is_edited(vars(module)) for module in loaded_files().values())
+    def edited_file(self) -> Path | None:
+        """A file from which another process would import other code than this one runs."""
+        return next((file for file, module in loaded_files().items() if is_edited(vars(module))), None)
 
     def pack(self, value: Any) -> Payload:
         self.dump(value)
@@ -103,7 +103,7 @@ class _Packer(cloudpickle.Pickler):  # type: ignore[misc]
             if isinstance(value, _Cached) and (named.__module__ == "__main__" or local):
                 return _cached, (named.__wrapped__, named.cache_parameters())
             is_imported = named.__module__ != "__main__" and named.__module__ in sys.modules
-            is_outdated = is_imported and is_yours(named.__module__) and self._has_edited_files
+            is_outdated = is_imported and is_yours(named.__module__) and self.edited_file
             if is_outdated or not _can_be_imported(named.__module__):
                 cloudpickle.register_pickle_by_value(sys.modules[named.__module__])
         return super().reducer_override(value)
@@ -186,10 +186,11 @@ def check_sendable(value: Any, known: Collection[str] = ()) -> None:
     except UserError:  # an object has said itself what to do
         raise
     except Exception as error:
-        raise UserError(
-            f"{_name_of_last(watcher.seen)} cannot be sent to other processes ({brief(error)}): create it where it is "
-            "used, or use a simulated cluster on this machine"
-        ) from None
+        problem = f"{_name_of_last(watcher.seen)} cannot be sent to other processes ({brief(error)})"
+        advice = "create it where it is used, or use a simulated cluster on this machine"
+        if edited := watcher.edited_file:
+            advice += f". A restart may be enough: your loaded code is sent because {edited.name} has changed"
+        raise UserError(f"{problem}: {advice}") from None
 
 
 def _name_of_last(seen: Sequence[Any]) -> str:
