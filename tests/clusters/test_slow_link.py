@@ -3,7 +3,7 @@
 import socket
 import threading
 from contextlib import suppress
-from itertools import chain, repeat
+from itertools import count
 
 import pytest
 
@@ -33,13 +33,17 @@ def hints(monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(slow_link, "SHORTEST_PAUSE", 0)
 
     def hints(busy_looks, members=("10.0.0.1", "10.0.0.2"), uses_manyhands=False):
-        queues, has_looked = chain(repeat(10**6, busy_looks), repeat(0)), threading.Semaphore(0)
+        numbers, has_looked = count(), threading.Semaphore(0)
 
         def watch(peers, on_slow):
-            return slow_link.SlowLinkWatch(lambda: has_looked.release() or peers(), on_slow)
+            def peers_at_first():  # any number of further looks could push the busy ones out of the watch's memory
+                has_looked.release()
+                return peers() if next(numbers) < busy_looks else set()
+
+            return slow_link.SlowLinkWatch(peers_at_first, on_slow)
 
         monkeypatch.setattr(host, "SlowLinkWatch", watch)
-        monkeypatch.setattr(network, "bytes_under_way", lambda addresses: next(queues))
+        monkeypatch.setattr(network, "bytes_under_way", lambda addresses: 10**6)
         settings = HostSettings(
             script="train.py",
             command=["train.py"],
