@@ -126,7 +126,13 @@ def test_a_reader_that_leaves_early_is_no_error() -> None:
     assert done.stderr == ""
 
 
-def test_the_help_begins_with_four_commands_and_their_questions(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_help_groups_the_commands_by_reader(capsys: pytest.CaptureFixture[str]) -> None:
     main(["--help"])
-    first = re.findall(r"^  (\w+) .*(.)$", capsys.readouterr().out, re.MULTILINE)[:4]
-    assert first == [(name, "?") for name in ("compare", "advise", "train", "plan")]
+    first_commands = re.findall(r"^for ([\w ]+):.*\n  (\w+) ", capsys.readouterr().out, re.MULTILINE)
+    assert first_commands == [
+        ("students", "compare"),
+        ("teachers", "strategies"),
+        ("federated researchers", "reproduce"),
+        ("engineers", "advise"),
+        ("everyone", "doctor"),
+    ]

@@ -10,43 +10,39 @@ from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system import output, signals, terminal
 
 GROUPS = {
-    "start here": {
+    "for students: train, compare and hand in": {
         "compare": "How do the strategies differ in time, accuracy and traffic?",
-        "advise": "Which strategy is fastest for my model on my network?",
         "train": "What does my model learn with one strategy, and how fast?",
-        "plan": "How do I fit a large model on my GPUs, and how many do I need?",
+        "bench": "measure communication, batch sizes, scaling and large batches",
+        "report": "write a page or a PDF about runs and studies",
     },
-    "train on several machines": {
-        "launch": "run your script on several processes or machines",
+    "for teachers: explain and grade": {
+        "strategies": "list the strategies and their options, or check a solution",
+        "schedule": "draw when each worker of a pipeline computes",
+        "retime": "How long would a finished run take on another network or device?",
     },
-    "train at sites that keep their data": {
+    "for federated researchers: go from 'compare' to real sites": {
+        "reproduce": "repeat published numbers, and say how close ours are",
         "invite": "write the invitations with which sites join a server",
         "join": "take part in a server's run, with data that stay here",
         "nvflare": "write an NVFlare job that repeats a run at real sites",
     },
-    "look at results": {
-        "report": "write one HTML page about runs and studies",
+    "for engineers: choose a way, and train on several machines": {
+        "advise": "Which strategy is fastest for my model on my network?",
+        "plan": "How do I fit a large model on my GPUs, and how many do I need?",
+        "predict": "How long would an epoch take with each of these strategies?",
+        "launch": "run your script on several processes or machines",
+        "calibrate": "measure this machine, or under torchrun your network",
+        "validate": "compare predictions with real runs on emulated hosts",
+    },
+    "for everyone: set up, and use the results": {
+        "doctor": "show what this machine has and what is missing",
+        "examples": "copy the examples that the guides use into this folder",
+        "data": "list, download, check and show datasets",
         "ui": "watch, compare and start runs on a local page",
         "evaluate": "evaluate the final model of a run again",
         "generate": "write text with the language model of a run",
         "export": "write runs for TensorBoard, MLflow or W&B, or as .pth",
-    },
-    "predict times": {
-        "predict": "predict the time and bytes of an epoch, without training",
-        "retime": "compute the times of a run on another network or device",
-        "schedule": "draw when each worker of a pipeline computes",
-    },
-    "measure and check": {
-        "bench": "measure communication, batch sizes, scaling and large batches",
-        "calibrate": "measure this machine, or under torchrun your network",
-        "validate": "compare predictions with real runs on emulated hosts",
-        "reproduce": "repeat published numbers, and say how close ours are",
-    },
-    "see what there is": {
-        "strategies": "list the strategies and their options, or check your own",
-        "data": "list, download, check and show datasets",
-        "examples": "copy the examples that the guides use into this folder",
-        "doctor": "show what this machine has and what is missing",
     },
 }
 COMMANDS = {name: about for group in GROUPS.values() for name, about in group.items()}
