@@ -10,6 +10,7 @@ import pytest
 from manyhands.cli.main import main
 from manyhands.strategies import STRATEGIES, Strategy, parse_strategy
 from manyhands.strategies.formula import SYMBOLS
+from manyhands.utils.errors import UserError
 
 
 def options_of(strategy: type[Strategy]) -> list[str]:
@@ -47,10 +48,37 @@ def test_json_tells_defaults_that_can_be_read_back(capsys: pytest.CaptureFixture
     for facts in content["strategies"]:
         assert facts["sends"] == STRATEGIES[facts["name"]]().sends
         options = {option["name"]: option["default"] for option in facts["options"]}
-        assert sorted(options) == sorted(options_of(STRATEGIES[facts["name"]]))
+        refused = {refusal["option"] for refusal in facts["refuses"] if refusal["values"] == "all"}
+        assert sorted([*options, *refused]) == sorted(options_of(STRATEGIES[facts["name"]]))
         assert all(option["about"] and option["takes"] for option in facts["options"])
         text = ",".join(f"{name}={value}" for name, value in options.items() if value)
         assert parse_strategy(f"{facts['name']}:{text}") == STRATEGIES[facts["name"]]()
+
+
+@pytest.mark.parametrize(
+    ("name", "offered"),
+    [
+        ("single", []),
+        ("zero", ["stage", "overlap"]),
+        ("streaming-sgd", ["period", "overlap", "outer_lr", "ramp", "reduce"]),
+    ],
+)
+def test_json_offers_no_option_that_is_always_refused(
+    name: str, offered: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(UserError, match="cannot use"):
+        parse_strategy(f"{name}:compression=bf16")
+    assert main(["strategies", name, "--json"]) == 0
+    (facts,) = json.loads(capsys.readouterr().out)["strategies"]
+    assert [option["name"] for option in facts["options"]] == offered
+    assert [(refusal["option"], refusal["values"]) for refusal in facts["refuses"]] == [("compression", "all")]
+
+
+def test_json_offers_an_option_of_which_only_some_values_are_refused(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["strategies", "fednova", "--json"]) == 0
+    (facts,) = json.loads(capsys.readouterr().out)["strategies"]
+    assert "privacy" in [option["name"] for option in facts["options"]]
+    assert "privacy" in [refusal["option"] for refusal in facts["refuses"]]
 
 
 @pytest.mark.slow

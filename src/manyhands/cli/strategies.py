@@ -101,8 +101,9 @@ def _default(option: Option) -> str:
 
 
 def _options(strategy: type[Strategy]) -> list[Option]:
-    """Return the options of a strategy, with those of all strategies last."""
-    return sorted(options_of(strategy, "strategy."), key=lambda option: option.field.name in COMMON)
+    """Return the options that a strategy can use, with those of all strategies last."""
+    offered = [option for option in options_of(strategy, "strategy.") if option.is_offered]
+    return sorted(offered, key=lambda option: option.field.name in COMMON)
 
 
 def _listing(strategies: Sequence[type[Strategy]]) -> str:
@@ -121,9 +122,8 @@ def _details(strategy: type[Strategy]) -> str:
     if facts.get("sends"):
         lines += _traffic(facts["sends"])
     for option in _options(strategy):
-        if option.is_offered:
-            usage = option.flag if option.kind is bool else f"{option.flag} {option.takes}"
-            lines += ["", f"  {usage}", wrapped(explanation(option), "      ")]
+        usage = option.flag if option.kind is bool else f"{option.flag} {option.takes}"
+        lines += ["", f"  {usage}", wrapped(explanation(option), "      ")]
     return "\n".join(lines)
 
 
