@@ -55,8 +55,9 @@ class Picture(NamedTuple):
 
 
 def example(page: Path) -> tuple[str, ...]:
-    """The commands of a page."""
-    blocks = re.findall(r"^```bash\n(.*?)^```", page.read_text(encoding="utf-8"), flags=re.MULTILINE | re.DOTALL)
+    """The commands of a page, before its first section."""
+    introduction = page.read_text(encoding="utf-8").partition("\n## ")[0]
+    blocks = re.findall(r"^```bash\n(.*?)^```", introduction, flags=re.MULTILINE | re.DOTALL)
     return tuple("".join(blocks).replace("\\\n", " ").splitlines())
 
 

@@ -34,7 +34,7 @@ GUIDES = {
     "export": "../how-to/reports.md#tensorboard-mlflow-and-wb",
     "predict": "../how-to/advise.md#predict-without-training",
     "retime": "cli.md#retime-a-run",
-    "schedule": "../how-to/large-models.md#pipeline-schedules",
+    "schedule": "strategies/model-parallel.md#pipeline-schedules",
     "bench": "../how-to/bench.md",
     "calibrate": "../how-to/multi-node.md#measure-your-network",
     "validate": "../evidence/predictions.md#step-times-on-cpus",

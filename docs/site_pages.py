@@ -69,7 +69,8 @@ def menus() -> dict[Path, str]:
                 children[parents[-1]].append(page)
             else:
                 parents.append(page)
-        home += toctree(parents, caption=section.splitlines()[0])
+        if parents:  # a reader's path is a numbered list, whose pages have their place in the menu further down
+            home += toctree(parents, caption=section.splitlines()[0])
     children[STRATEGIES] = sorted(set(STRATEGIES.parent.glob("*.md")) - {STRATEGIES})
     return {HOME: home} | {parent: toctree(pages) for parent, pages in children.items()}
 

@@ -44,7 +44,6 @@ PAGES = [
     DOCS / "reference/cli.md",
     DOCS / "reference/commands.md",
     DOCS / "reference/values.md",
-    DOCS / "how-to/large-models.md",
     DOCS / "how-to/own-loop.md",
     DOCS / "evidence/method.md",
     DOCS / "evidence/reproductions.md",

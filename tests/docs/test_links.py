@@ -50,6 +50,14 @@ def test_the_contents_call_each_page_by_its_title() -> None:
     assert labels == {link: title.removeprefix("# ") for link, title in titles.items()}
 
 
+def test_the_contents_begin_with_a_short_path_for_each_of_four_readers() -> None:
+    sections = (ROOT / "docs/index.md").read_text(encoding="utf-8").split("\n## ")[1:]
+    for reader, section in zip(("student", "teach", "federated", "engineer"), sections[:4], strict=True):
+        assert reader in section.splitlines()[0]
+        pages = {target.partition("#")[0] for target in LINK.findall(section)}
+        assert 1 <= len(pages) <= 5
+
+
 @pytest.mark.slow
 def test_every_picture_is_shown_and_small() -> None:
     assert PICTURES

@@ -4,7 +4,7 @@ import pytest
 from page_checks import cases, check_page
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("as_a_reader")]
-PAGES = ["how-to/advise", "how-to/bench", "how-to/large-models"]
+PAGES = ["how-to/advise", "how-to/bench", "how-to/large-models", "reference/strategies/model-parallel"]
 
 
 @pytest.mark.parametrize(("page", "chosen"), list(cases(PAGES)))
