@@ -111,7 +111,7 @@ def _(mo, runs):
 @app.cell
 def _(mo):
     mo.md("""
-    Faster epochs help only if the model learns as much in each. So manyhands also compares the time to an accuracy:
+    Faster epochs help only if the model learns as much in each. So read the speedup together with the final accuracy:
     """)
 
 

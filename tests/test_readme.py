@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 from manyhands import RunView
+from manyhands.studies.reproduction import last_results, reproductions
+from manyhands.studies.reproduction_tables import summary
 
 README = Path(__file__).parents[1] / "README.md"
 
@@ -42,6 +44,12 @@ def test_the_first_command_compares_three_strategies_with_one_worker(tmp_path: P
         assert all(now > best - 0.15 for now, best in zip(accuracies, accumulate(accuracies, max), strict=True))
     for strategy in ("single", "all-reduce", "local-sgd", "fedavg"):
         assert strategy in done.stdout
+
+
+def test_the_count_of_published_numbers_is_that_of_the_stored_results() -> None:
+    counted = summary(reproductions(), last_results()).partition(". ")[0]
+    without_links = re.sub(r"\[(.*?)\]\(.*?\)", r"\1", README.read_text(encoding="utf-8"))
+    assert counted in " ".join(without_links.split())
 
 
 def test_the_workflow_runs_them_on_other_systems() -> None:

@@ -56,7 +56,7 @@ def test_numbers_that_cannot_be_compared_are_shown_and_counted() -> None:
         vars(known[name].module)["PUBLISHED"] = published
     assert summary(known, dict.fromkeys(known, result)) == (
         "Of 9 published numbers, manyhands reproduces 1, comes close to 0 and misses 1. Of the reproduced numbers, 0 "
-        "needed training; the others are formulas or counts. Another 3 numbers are from studies that we have not run. "
+        "needed training; the others are formulas or counts. We have no result for another 3 numbers. "
         "The rest cannot be compared fairly: 2 depend on unpublished settings, 2 need a larger scale, and 0 a longer "
         "training. Our results differ from 2 of the numbers in these three groups."
     )

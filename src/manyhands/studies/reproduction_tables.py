@@ -70,7 +70,7 @@ def summary(known: Mapping[str, Reproduction], results: Mapping[str, Reproduced]
     return (
         f"Of {counts.total()} published numbers, manyhands reproduces {counts['reproduced']}, comes close to "
         f"{counts['close']} and misses {counts['missed']}. Of the reproduced numbers, {trained} needed training; the "
-        f"others are formulas or counts. Another {counts['not run']} numbers are from studies that we have not run. "
+        f"others are formulas or counts. We have no result for another {counts['not run']} numbers. "
         f"The rest cannot be compared fairly: {unknown} depend on unpublished settings, {scale} need a larger scale, "
         f"and {shorter} a longer training. Our results differ from {differing} of the numbers in these three groups."
     )
