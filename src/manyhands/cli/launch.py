@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import fields, replace
 from ipaddress import ip_address
@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING
 
 from manyhands.cli.clusters import network_options
 from manyhands.cli.flags import parse
+from manyhands.cli.launch_flags import flags_of_variables, take_flags
 from manyhands.cli.launch_options import Launch, check_options, check_script, read_counts, shared_options
+from manyhands.cli.launch_torchrun import count_processes, in_users_words, translate
 from manyhands.cli.reader import HELP_FLAGS, with_hyphens
 from manyhands.cli.script_command import ScriptCommand, is_in_file, read_shares, split_at_script, with_absolute_file
 from manyhands.cli.script_process import reach_children
@@ -34,18 +36,26 @@ machine with --hosts prints a command for the others, and runs the store, a smal
 each other. The machines test their connections and compare their scripts. torchrun's agent then starts one process for
 each GPU.
 
-Put the options before the script, and the script's own arguments after it.
+Put the options before the script, and the script's own arguments after it. launch also takes torchrun's flags.
 
 With --strategy, a script that uses DDP runs on a slow link without a change: manyhands takes the place of PyTorch's
 class DistributedDataParallel. With --balance, its DataLoader gives a slower machine less of each batch.
 
 Ctrl-C and SIGTERM reach the script as SIGTERM, so that it can save. A second Ctrl-C kills it."""
+NO_HOSTS = "before the script, give --hosts N on the first machine and --join ADDRESS on the others, or --ssh HOSTS"
 TRUST = "PyTorch neither authenticates nor encrypts its connections: use a trusted network, or a VPN"
 OWN_STORE = "a script that calls init_process_group listens at all addresses: if the firewall asks, deny access"
 
 
 def run(argv: Sequence[str]) -> int:
-    options, command = _read(argv)
+    options, flags, arguments = _read(argv)
+    try:
+        return _run(*_make_command(options, flags, arguments), argv)
+    except UserError as error:
+        raise in_users_words(error, flags) from error.__cause__
+
+
+def _run(options: Launch, command: ScriptCommand, argv: Sequence[str]) -> int:
     signals.ignore_repeated_termination()
     with output.dropped_if_lost():
         if options.ssh:
@@ -67,6 +77,10 @@ def _run_here(options: Launch, command: ScriptCommand, supervision: Supervision 
         command = replace(command, strategy=_read_strategy(options.strategy))
     if options.emulate:
         return _emulate(options, command)
+    if kind := command.agent.flags.get("--nproc-per-node"):
+        flags = {flag: value for flag, value in command.agent.flags.items() if flag != "--nproc-per-node"}
+        command = replace(command, agent=replace(command.agent, flags=flags))
+        options = replace(options, per_host=count_processes(kind))
     if options.print:
         _print_torchrun(options, command)
     elif options.join:
@@ -94,19 +108,32 @@ def _run_supervised(options: Launch, command: ScriptCommand, supervision: Superv
 # ---- options
 
 
-def _read(argv: Sequence[str]) -> tuple[Launch, ScriptCommand]:
-    switches = HELP_FLAGS | {with_hyphens(f"--{option.name}") for option in fields(Launch) if option.type is bool}
-    own, arguments = split_at_script(argv, switches)
+def _read(argv: Sequence[str]) -> tuple[Launch, dict[str, str], list[str]]:
+    """Return our own options, torchrun's flags, and the script's arguments."""
+    types = {with_hyphens(f"--{option.name}"): option.type for option in fields(Launch)}
+    switches = HELP_FLAGS | {name for name, kind in types.items() if kind is bool}
+    flags, words = take_flags(argv, types, switches)
+    own, arguments = split_at_script(words, switches)
     if any(word.startswith("--strategy.") for word in own):
         raise UserError("write the options of a strategy after its name, as in --strategy streaming-sgd:period=4")
     if "--restart-with" in own[:-1]:  # its value usually begins with a hyphen, which only this form allows
         index = own.index("--restart-with")
         own[index : index + 2] = ["=".join(own[index : index + 2])]
     options = parse(Launch, own, "manyhands launch", DESCRIPTION)
+    if not (options.hosts or options.join or options.ssh):
+        flags = flags_of_variables() | flags
+        is_misplaced = any(word.partition("=")[0] in ("--hosts", "--join", "--ssh") for word in arguments)
+        if not flags and (is_misplaced or options.store_only or options.emulate):
+            raise UserError(NO_HOSTS)
+    return options, flags, arguments
+
+
+def _make_command(options: Launch, flags: Mapping[str, str], arguments: list[str]) -> tuple[Launch, ScriptCommand]:
     if options.balance or options.shares:
         options = replace(options, balance=True, strategy=options.strategy or "all-reduce")
+    options, agent = translate(options, flags)
     check_options(options)
-    check_script(options)
+    check_script(options, is_program=agent.is_program)
     if options.balance and wants_plain():
         options.say(f"all ranks get equal shares, because {IS_PLAIN}")
         options = replace(options, balance=False, shares="")
@@ -118,6 +145,7 @@ def _read(argv: Sequence[str]) -> tuple[Launch, ScriptCommand]:
         balance=options.balance,
         shares=read_shares(options.shares),
         with_local_rank=options.with_local_rank,
+        agent=agent,
     )
 
 
@@ -176,6 +204,7 @@ def _settings(
         has_store=not joined,
         grace=options.grace,
         supervision=supervision,
+        agent=command.agent,
     )
     if not options.address and address != joined:
         addresses.check_reachable(address, settings.interface)
@@ -207,12 +236,18 @@ def _check_ranks(settings: "HostSettings") -> None:
 def _begin(options: Launch, command: ScriptCommand, supervision: Supervision | None) -> None:
     from manyhands.clusters.launch.checks import HostChecks
     from manyhands.clusters.launch.host import JobHost
-    from manyhands.clusters.launch.store import JobStore, serve
+    from manyhands.clusters.launch.store import JobStore, PortInUse, serve
     from manyhands.utils.system import device
 
     settings = _settings(options, command, read_counts(options.hosts), supervision)
     needs_no_known_port = settings.is_alone and options.port == Launch.port  # so that several such jobs can run
-    server = serve(settings.store[0], 0 if needs_no_known_port else options.port)
+    try:
+        server = serve(settings.store[0], 0 if needs_no_known_port else options.port)
+    except PortInUse:
+        if not command.agent.may_join:
+            raise
+        _join(replace(options, join=settings.address), command, supervision)
+        return
     settings = replace(settings, store=(settings.store[0], server.port))
     store = JobStore(*settings.store)
     checks = None
@@ -223,7 +258,7 @@ def _begin(options: Launch, command: ScriptCommand, supervision: Supervision | N
         options.say(OWN_STORE)
     if not settings.is_alone:
         _invite(options, settings, command)
-    store.announce(settings.hosts)
+    store.announce(settings.hosts, command.agent.run_id)
     if supervision:
         supervision.tell_store(settings.address, server.port)
     reach_children(os.environ)
@@ -251,7 +286,7 @@ def _invite(options: Launch, settings: "HostSettings", command: ScriptCommand) -
     options.say(TRUST)
     if settings.address != network.LOOPBACK and (rule := firewall.rule_of_active_firewall(settings.address)):
         options.say(f"if this machine's firewall keeps a host out, run: {rule.replace(settings.address, 'ADDRESS')}")
-    if not (options.quiet or settings.supervision):
+    if not (options.quiet or settings.supervision or command.agent.has_endpoint):
         options.say("on each other machine, run:")
         print(_command_for_others(options, settings, command), flush=True)
 
@@ -278,7 +313,7 @@ def _join(options: Launch, command: ScriptCommand, supervision: Supervision | No
         hosts = request.read_hosts(tries_network=not (options.skip_checks or request.has_tunnel))
         if options.hosts and read_counts(options.hosts) != hosts:
             raise UserError(
-                f"the job at {store.where} was not started with --hosts {options.hosts}: remove that option"
+                f"the job at {store.where} was not started with --hosts {options.hosts}: give the same on all hosts"
             )
         settings = _settings(options, command, hosts, supervision)
         checks = request.enter(settings, _fingerprint(command, settings), tries_network=not options.skip_checks)

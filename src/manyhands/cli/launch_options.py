@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 from dataclasses import dataclass, field
 from typing import Annotated
 
@@ -22,6 +23,7 @@ class Launch:
     first = "--ssh --copy --python --hosts --join --strategy --balance --module --out --address --per-host --emulate"
     examples = (
         "manyhands launch --hosts 1 --per-host 2 train.py",
+        "manyhands launch --standalone --nproc-per-node 2 train.py",
         "manyhands launch --ssh lab1,me@lab2 --strategy auto train.py",
         "manyhands launch --ssh hosts.txt --hosts 6 --restart-with=--resume train.py",
         "manyhands launch --hosts 2 train.py --lr 0.001",
@@ -101,10 +103,6 @@ class Launch:
 
 
 def check_options(options: Launch) -> None:
-    if not (options.hosts or options.join or options.ssh):
-        raise UserError(
-            "before the script, give --hosts N on the first machine and --join ADDRESS on the others, or --ssh HOSTS"
-        )
     if options.hosts:
         check_shares(options, read_counts(options.hosts))
     conflicts = {
@@ -140,7 +138,7 @@ def check_shares(options: Launch, hosts: range) -> None:
         raise UserError(f"--shares has {count} numbers for {hosts[0]} hosts: give one for each host, or each rank")
 
 
-def check_script(options: Launch) -> None:
+def check_script(options: Launch, *, is_program: bool) -> None:
     if options.store_only:
         if name := options.module or options.script:
             raise UserError(f"--store-only runs no script: remove it, or '{name}'")
@@ -148,6 +146,9 @@ def check_script(options: Launch) -> None:
         _check_module(options)
     elif not options.script:
         raise UserError("name your script after the options, as in: manyhands launch --hosts 2 train.py")
+    elif is_program:
+        if not (options.print or shutil.which(options.script)):
+            raise UserError(f"there is no program '{options.script}': give its path, and make it executable")
     elif options.script in ("python", "python3"):
         raise UserError(f"name your script without '{options.script}', as in: manyhands launch --hosts 2 train.py")
     elif not options.print and not os.path.isfile(options.script):

@@ -47,7 +47,9 @@ class _SshArguments:
         return [*words, *self._shared(host)]
 
     def _shared(self, host: SshHost) -> list[str]:
-        options = replace(self.options, per_host=self.options.per_host or host.slots)
+        options = self.options
+        if not (options.per_host or "--nproc-per-node" in self.command.agent.flags):
+            options = replace(options, per_host=host.slots)
         command = self.command if host == self.here else self.command_of_others
         return [*shared_options(options), *command.words()]
 

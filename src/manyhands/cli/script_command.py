@@ -3,9 +3,10 @@
 import os
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from math import inf
 
+from manyhands.clusters.launch.agent_options import AgentOptions
 from manyhands.utils.config.own_code import file_of, split_name
 from manyhands.utils.errors import UserError
 
@@ -28,6 +29,7 @@ class ScriptCommand:
     shares: Sequence[float] = ()
     """of the hosts or ranks in each batch, if the user has stated them"""
     with_local_rank: bool = False
+    agent: AgentOptions = field(default_factory=AgentOptions)
 
     @property
     def method(self) -> list[str]:
@@ -38,7 +40,7 @@ class ScriptCommand:
 
     def words(self) -> list[str]:
         """The command as ``manyhands launch`` takes it."""
-        words: list[str] = []
+        words = self.agent.words()
         if self.strategy:
             words += ["--strategy", *self.method]
         if self.out:
@@ -54,7 +56,8 @@ class ScriptCommand:
         if self.with_local_rank:
             arguments = ["--local_rank=${local_rank}", *self.arguments]
             return replace(self, with_local_rank=False, arguments=arguments).python_words()
-        return ["-m", RUNNER, *self.words()] if self.strategy else self.words()
+        words = replace(self, agent=AgentOptions()).words()
+        return ["-m", RUNNER, *words] if self.strategy else words
 
 
 def is_in_file(strategy: str) -> bool:

@@ -33,6 +33,12 @@ def resolve(name: str, flag: str) -> str:
         raise UserError(f"{flag} '{name}' is neither a known name nor an IP address: {advice}") from None
 
 
+def is_own(address: str) -> bool:
+    """Whether a connection to this IP address stays on this machine."""
+    parsed = ip_address(address)
+    return parsed.is_loopback or parsed.is_unspecified or bool(network.interface_with(address))
+
+
 def usable_addresses() -> list[str]:
     """The addresses at which other machines may reach this one, best first; with GLOO_SOCKET_IFNAME, only its own.
 

@@ -20,7 +20,7 @@ from torch._C._distributed_c10d import Store
 from torch.distributed import DistStoreError
 from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, WorkerSpec
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
-from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, SubprocessContext
+from torch.distributed.elastic.multiprocessing import SubprocessContext
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousInfo
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import (
     DynamicRendezvousHandler,
@@ -68,16 +68,23 @@ class _Rounds(DynamicRendezvousHandler):
     current: RendezvousInfo | None = None
     serves_ranks = True
     """whether the first host serves a store of its own for the ranks"""
+    port_of_ranks = 0
+    """that store's port; 0 for any free one"""
+    restarts = False
+    _store_of_ranks: Store | None = None
 
     @classmethod
     def of_host(cls, host: HostSettings, store: Store, backend: LocalTimeBackend) -> "_Rounds":
         node = cls._node_desc_generator.generate(host.address)
-        if host.supervision:
-            node = PlacedNode(node.addr, node.pid, node.local_id, host.supervision.role.place)
+        place = host.supervision.role.place if host.supervision else host.agent.node_rank
+        if place is not None:
+            node = PlacedNode(node.addr, node.pid, node.local_id, place)
         timeout = RendezvousTimeout(join=timedelta(seconds=JOIN_TIMEOUT), last_call=timedelta(seconds=LAST_CALL))
-        settings = RendezvousSettings(JOB, host.hosts[0], host.hosts[-1], timeout, HEARTBEAT_LIFE / 3, 3)
+        run_id = host.agent.run_id or JOB
+        settings = RendezvousSettings(run_id, host.hosts[0], host.hosts[-1], timeout, HEARTBEAT_LIFE / 3, 3)
         rounds = cls(node, settings, backend.name, store, _BackendRendezvousStateHolder(backend, settings))
         rounds.serves_ranks = not host.has_closed_store
+        rounds.port_of_ranks, rounds.restarts = host.agent.port_of_ranks, host.restarts
         return rounds
 
     @property
@@ -100,13 +107,15 @@ class _Rounds(DynamicRendezvousHandler):
         master = info.bootstrap_store_info
         assert master
         if info.rank == 0 and self.use_agent_store and self.serves_ranks:
-            self._store_of_ranks = serve(master.master_addr, master.master_port)
+            if self.port_of_ranks:
+                self._store_of_ranks = None  # the previous start's store must give up the port first
+            self._store_of_ranks = serve(master.master_addr, self.port_of_ranks or master.master_port)
         return info
 
     def num_nodes_waiting(self) -> int:
         """Above 0 if the script must restart. It may be waiting for a host that has left before it could connect."""
         assert self.current
-        if self.settings.min_nodes == self.settings.max_nodes:
+        if not self.restarts:
             return 0
         changes = super().num_nodes_waiting() + self.current.store.add("departures", 0)
         if changes and self.is_closed():  # another host has finished, so this one's script is about to
@@ -129,21 +138,25 @@ class HostAgent(LocalElasticAgent):
         store = connect(*settings.store)
         self._backend = _StoppableBackend(store, job.clock_lead)
         self.rounds = _Rounds.of_host(settings, store, self._backend)
+        options = settings.agent
+        program, *arguments = settings.command if options.is_program else [sys.executable, "-u", *settings.command]
+        usual_restarts = 10**6 if settings.is_elastic else 0
         spec = WorkerSpec(
-            role="default",
             local_world_size=settings.processes,
-            entrypoint=sys.executable,
-            args=("-u", *(word.replace("$$", "$$$$") for word in settings.command)),  # torchrun reads $$ as $
+            entrypoint=program,
+            args=tuple(word.replace("$$", "$$$$") for word in arguments),  # torchrun reads $$ as $
             rdzv_handler=self.rounds,
-            max_restarts=10**6 if settings.is_elastic else 0,
-            monitor_interval=0.5,
+            max_restarts=usual_restarts if options.max_restarts is None else options.max_restarts,
             local_addr=settings.address,
+            **options.for_worker_spec(),
         )
         if settings.has_closed_store:
             spec.master_addr, spec.master_port = settings.store
+        elif options.port_of_ranks:
+            spec.master_addr, spec.master_port = settings.address, options.port_of_ranks
         # No agent needs to wait at the end, because the store stays until the last host has signed off.
         # It must still reach the barrier, where a host that runs plain torchrun waits for it.
-        super().__init__(spec, DefaultLogsSpecs(log_dir=str(folder)), exit_barrier_timeout=0.1)
+        super().__init__(spec, options.logs(folder), exit_barrier_timeout=0.1)
         self._lock = threading.RLock()
         """for the script's processes"""
         self._members: list[tuple[str, int]] = []
@@ -259,11 +272,14 @@ class HostAgent(LocalElasticAgent):
         failure = f"{self._settings.script} has stopped at rank {rank} ({cause_of_end(result.failures[rank].exitcode)})"
         cause = f": {words.line}" if words.line else ""
         self._job.failures.post([self._settings.address, os.getpid(), failure, cause])
-        if not self._settings.is_elastic or self.rounds.is_closed():
+        if not self._remaining_restarts or self.rounds.is_closed():
             if result.failures[rank].exitcode < 0:
                 moment = words.moment if words.line else 0.0  # the others' errors follow from a sudden death
                 raise ScriptFailure(f"{failure}{cause}", moment, Cause.KILLED)
             raise ScriptFailure(f"{failure}{cause}", words.moment)
+        if most := self._settings.agent.max_restarts:
+            self._say(terminal.one_line(f"restart {most - self._remaining_restarts + 1} of {most}: {failure}{cause}"))
+            return
         self._failures += 1
         if self._failures >= self._attempts:
             raise ScriptFailure(f"{failure}, {self._failures} times in a row{cause}", words.moment)

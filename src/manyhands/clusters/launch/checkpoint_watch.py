@@ -25,7 +25,7 @@ class CheckpointWatch:
         """Only the host with rank 0 is guarded, because a script may load there for all."""
         if supervision := self._settings.supervision:
             self._log.protect(supervision.role.protected)
-        elif self._settings.is_elastic:
+        elif self._settings.restarts:
             self.look()
             self._progress.begin_attempt()
             is_guarded = is_first_host and SKIPS_CHECKS not in os.environ

@@ -152,7 +152,7 @@ class JobHost:
     def _watch(self) -> None:
         roster = Roster()
         while not wait([self._script], PERIOD if roster.is_running else SHORT_PERIOD).done:
-            news = in_background(partial(self._look, is_open=self._settings.is_elastic or not roster.is_running))
+            news = in_background(partial(self._look, is_open=self._settings.restarts or not roster.is_running))
             events: list[Future[Any]] = [news, self._script]
             if self._script in wait(events, self._timeout, FIRST_COMPLETED).done:
                 break
@@ -183,7 +183,7 @@ class JobHost:
             if self._checks:
                 self._checks.answer_newcomers()
             self._read_messages()
-        if self._settings.is_elastic:
+        if self._settings.restarts:
             self._show_other_failures()
         return roster, self._store.why_ended()
 

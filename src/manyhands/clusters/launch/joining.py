@@ -100,6 +100,7 @@ class JoinRequest:
 
     def _admit(self, settings: HostSettings) -> HostChecks:
         store = self.store
+        store.check_run_id(settings.agent.run_id)
         store.compare_clocks()
         if store.roster().is_running and not settings.is_elastic:
             raise UserError(

@@ -2,10 +2,11 @@
 
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from ipaddress import ip_address
 
 from manyhands.clusters.launch.addresses import endpoint
+from manyhands.clusters.launch.agent_options import AgentOptions
 from manyhands.clusters.launch.store import JOB
 from manyhands.clusters.launch.supervision import Supervision
 from manyhands.utils.system import device, network
@@ -36,6 +37,7 @@ class HostSettings:
     """seconds from SIGTERM until the script is killed"""
     supervision: Supervision | None = None
     """if ``--ssh`` has started this host"""
+    agent: AgentOptions = field(default_factory=AgentOptions)
 
     @property
     def name(self) -> str:
@@ -54,6 +56,11 @@ class HostSettings:
     @property
     def is_elastic(self) -> bool:
         return len(self.hosts) > 1
+
+    @property
+    def restarts(self) -> bool:
+        """Whether the agent may start the script more than once."""
+        return self.is_elastic or bool(self.agent.max_restarts)
 
     @property
     def is_alone(self) -> bool:
@@ -116,5 +123,5 @@ class HostSettings:
     def torchrun_command(self) -> list[str]:
         """The `command` for torchrun. Without ``--``, it would read a script's ``--log`` as one of its own options."""
         if self.command[0] == "-m":
-            return ["-m", "--", *self.command[1:]]
-        return ["--", *self.command]
+            return [*self.agent.words(), "-m", "--", *self.command[1:]]
+        return [*self.agent.words(), "--", *self.command]

@@ -1,5 +1,6 @@
 """The key-value store in which the hosts of a job meet."""
 
+import errno
 import json
 import os
 import pickle
@@ -33,14 +34,17 @@ NAP = 0.02
 """seconds between two looks for a value"""
 
 
+class PortInUse(UserError):
+    """Another program listens at the port of a store."""
+
+
 def serve(address: str, port: int) -> TCPStore:
     """A store that listens at this address alone. By itself, torch would listen at all addresses."""
     try:
         listener = network.listen(port, address)
     except OSError as error:
-        raise UserError(
-            f"cannot listen at {endpoint(address, port)} ({error.strerror}): choose another --port"
-        ) from None
+        kind = PortInUse if error.errno == errno.EADDRINUSE else UserError
+        raise kind(f"cannot listen at {endpoint(address, port)} ({error.strerror}): choose another --port") from None
     return TCPStore(
         address,
         listener.getsockname()[1],
@@ -201,8 +205,9 @@ class JobStore:
 
     # ---- the job and its hosts
 
-    def announce(self, hosts: range) -> None:
+    def announce(self, hosts: range, run_id: str = "") -> None:
         """Open the job for so many hosts, which need the versions that this one has."""
+        self.write("run-id", run_id)
         self.write("job", {"hosts": [hosts.start, hosts.stop], "versions": VERSIONS, "address": self.address})
 
     def is_at_own_address(self) -> bool:
@@ -219,6 +224,14 @@ class JobStore:
                     "install the same on all hosts"
                 )
         return range(*job["hosts"])
+
+    def check_run_id(self, run_id: str) -> None:
+        """Raise UserError if this is another job at the same port, as on a machine that a scheduler has divided."""
+        if run_id and (usual := self.read("run-id")) and usual != run_id:
+            raise UserError(
+                f"the job at {self.where} has --rdzv-id {usual}, not {run_id}: give the same on all hosts of a job, "
+                "and another --port to each job"
+            )
 
     def admit(self, strategy: str, *, has_gpus: bool) -> int:
         """Returns this host's place in the order of arrival.
