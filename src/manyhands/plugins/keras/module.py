@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from manyhands.plugins.keras import archive, parts
+from manyhands.plugins.keras.direct import DirectCalls
 from manyhands.plugins.keras.scope import computing_with, deriving_anew
 from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.keras_models import AdaptedModel
@@ -81,14 +82,15 @@ class LayerWeights(nn.Module):
 class KerasModule(AdaptedModel):
     """Its tensors have names such as ``dense_0.kernel``, which are the same each time that the model is built.
 
-    ``inputs``: a batch for the model, or None.
+    ``inputs`` and ``targets``: a batch for the model, or None.
     ``is_given``: whether the weights are the user's, and do not follow from the run's seed.
     """
 
-    def __init__(self, model: Any, inputs: Any, *, is_given: bool) -> None:
+    def __init__(self, model: Any, inputs: Any, targets: Any, *, is_given: bool) -> None:
         super().__init__()
         self._model, self._is_given = _Uncopied(model), is_given
         self._deriving, self._inputs = _Uncopied(parts.deriving_layers(model)), _Uncopied(inputs)
+        self._direct = _Uncopied(DirectCalls.of(model, inputs, targets))
         trained, taken, counts = set(map(id, model.trainable_weights)), set[int](), Counter[str]()
         places = {id(weight): place for place, weight in enumerate(model.weights)}
         layers = filter(parts.own_weights, parts.layers_of(model))
@@ -123,9 +125,16 @@ class KerasModule(AdaptedModel):
 
     def outputs_and_loss(self, inputs: Any, targets: Any) -> tuple[Any, Tensor]:
         """What ``fit`` computes for a batch; in evaluation mode, what ``evaluate`` does."""
+        direct, loss = self._direct.value, None
         with self.computing():
-            outputs = parts.call(self.model, inputs, training=self.training)
-            return outputs, parts.compiled_loss(self.model, inputs, targets, outputs, training=self.training)
+            if direct and direct.takes(inputs):
+                outputs = direct.outputs(inputs, training=self.training)
+                loss = direct.loss(targets, outputs)
+            else:
+                outputs = parts.call(self.model, inputs, training=self.training)
+            if loss is None:
+                loss = parts.compiled_loss(self.model, inputs, targets, outputs, training=self.training)
+            return outputs, loss
 
     @property
     def has_constraints(self) -> bool:

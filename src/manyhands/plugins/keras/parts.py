@@ -5,6 +5,7 @@ from types import FunctionType
 from typing import Any
 
 import keras
+from keras.src.models import Functional
 from keras.src.utils.naming import to_snake_case
 from torch import Tensor
 
@@ -58,15 +59,46 @@ def ignored_class(loss: Any) -> int | None:
     return ignored
 
 
+def graph_of(model: Any) -> Any:
+    """The functional model that computes for a model; None if it has none, or a class of its own."""
+    graph = model._functional if type(model) is keras.Sequential else model
+    return graph if type(graph) is Functional else None
+
+
+def nodes_of(graph: Any) -> list[Any]:
+    """The calls of the operations in a functional model, in the order in which Keras makes them."""
+    levels = [graph._nodes_by_depth[depth] for depth in sorted(graph._nodes_by_depth, reverse=True)]
+    return [node for level in levels for node in level if not node.is_input]
+
+
+def has_hooks(layer: Any) -> bool:
+    return bool(layer._forward_pre_hooks or layer._forward_hooks or layer._backward_pre_hooks or layer._backward_hooks)
+
+
+def takes_training(layer: Any) -> bool:
+    """Whether a layer's ``call`` has the argument ``training``."""
+    return bool(layer._call_has_training_arg)
+
+
 def call(model: Any, inputs: Any, *, training: bool) -> Any:
     """Call a model as ``fit`` and ``evaluate`` do."""
-    return model(inputs, training=training) if model._call_has_training_arg else model(inputs)
+    return model(inputs, training=training) if takes_training(model) else model(inputs)
 
 
 def compiled_loss(model: Any, inputs: Any, targets: Any, outputs: Any, *, training: bool) -> Tensor:
     """The loss of the last call, with its regularisers."""
     loss: Tensor = model._compute_loss(x=inputs, y=targets, y_pred=outputs, training=training)
     return loss
+
+
+def plain_mean_loss(model: Any) -> Any:
+    """The loss of a model that has computed one; None unless it is just one unweighted mean, and of Keras itself."""
+    (_, loss, weight, _), *others = model._compile_loss._flat_losses
+    has_more_terms = others or any(variable.regularizer for variable in model.weights)
+    if has_more_terms or weight is not None or ignored_class(loss) is not None:
+        return None
+    is_of_library = not is_own(loss) and not is_own(getattr(loss, "fn", loss))
+    return loss if is_of_library and loss.reduction == "sum_over_batch_size" else None
 
 
 def new_metrics(model: Any) -> Any:

@@ -37,7 +37,7 @@ def adapt(task: Task, model: Any) -> tuple[Task, KerasModule]:
     if not has_own_step:
         refusals.check_methods(model)
         refusals.check_inputs(model, inputs)
-    factory = _ModuleFactory(task, inputs)
+    factory = _ModuleFactory(task, inputs, targets)
     with taking(task, batch), seeds.seeded(0), torch.no_grad():
         module = factory.module_of(model)
         with module.computing():
@@ -91,8 +91,8 @@ def _blank_batch(model: Any) -> Any:
 class _ModuleFactory:
     """Makes the task's models alike in all threads and processes, each of which has its own settings of Keras."""
 
-    def __init__(self, task: Task, inputs: Any) -> None:
-        self._make, self._inputs = task.model, inputs
+    def __init__(self, task: Task, inputs: Any, targets: Any) -> None:
+        self._make, self._inputs, self._targets = task.model, inputs, targets
         self._has_own_step = bool(task.step or task.update)
         self._is_given = isinstance(task.original_model, GivenModel)
         self._policy, self._data_format = keras.config.dtype_policy().name, keras.config.image_data_format()
@@ -115,7 +115,7 @@ class _ModuleFactory:
                 parts.call(model, self._inputs, training=False)
         if not model.weights:
             raise UserError("the Keras model has no weights: begin it with a keras.Input, or call it on a batch")
-        return KerasModule(model, None if self._has_own_step else self._inputs, is_given=self._is_given)
+        return KerasModule(model, None if self._has_own_step else self._inputs, self._targets, is_given=self._is_given)
 
 
 @dataclass(frozen=True)
