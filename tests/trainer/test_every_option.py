@@ -25,6 +25,7 @@ CHANGES = {
     "workers": (3, {}),
     "mesh": ("pipeline=2", {}),
     "batch_size": (4, {}),
+    "total_batch": (7, {"batch_size": Specification.__dataclass_fields__["batch_size"].default}),
     "lora": ("rank=1", {}),
     "partition": ("dirichlet:1", {}),
     "seed": (1, {}),

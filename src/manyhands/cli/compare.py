@@ -40,11 +40,11 @@ from manyhands.studies.search import is_tunable, search
 from manyhands.tasks.partition import Dirichlet, Partition
 from manyhands.tasks.recipes import recipe_of
 from manyhands.trainer.cluster import CLUSTERS, Cluster, Processes, Simulated
-from manyhands.trainer.specification import Specification, Training, usual_optimizer
+from manyhands.trainer.specification import BOTH_BATCHES, Specification, Training, usual_optimizer
 from manyhands.utils.bounds import Count, Finite, Positive, Whole
 from manyhands.utils.config.lists import Lists, changed, check_combinations, combinations, names_of
 from manyhands.utils.config.own_code import split_name
-from manyhands.utils.config.unstated import unstated
+from manyhands.utils.config.unstated import is_unstated, unstated
 from manyhands.utils.config.values import Component
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal
@@ -113,6 +113,9 @@ class Compared:
     one_at_a_time: bool = False
     """vary --partition and --slow one at a time instead of in all combinations; the other keeps its first value"""
     batch_size: BatchSizes = (unstated(FIRST.batch_size),)
+    total_batch: tuple[Count, ...] = ()
+    """samples of all workers together in a step, instead of --batch-size. The workers divide the batches that one
+    worker would draw"""
     seed: tuple[Whole, ...] = ()
     """seeds of all random numbers; several give means with 95 % intervals; default: 0, or 0 1 2 if you leave task,
     strategies and length of the training as they are"""
@@ -254,6 +257,8 @@ def check(options: Compare) -> None:
     """Raise UserError for flags that exclude each other, and for too many runs."""
     varied = [getattr(options, part.name) for part in fields(Compared)]
     check_combinations(*(values for values in varied if isinstance(values, tuple)), *options.lists.values())
+    if options.total_batch and not is_unstated(options.batch_size[0]):
+        raise UserError(BOTH_BATCHES)
     if options.alpha and options.partition:
         raise UserError("use --alpha or --partition, not both")
     if (flags := _simulated_only(options)) and "processes" in [split_name(text)[0] for text in options.cluster]:
@@ -337,7 +342,7 @@ def _check_known(lists: Lists, runs: Sequence[Specification]) -> None:
 
 def _searched(options: Compare) -> Lists:
     """The lists among whose values ``--tune`` chooses."""
-    lists = {**options.lists, "batch-size": options.batch_size}
+    lists = {**options.lists, "batch-size": options.batch_size, "total-batch": options.total_batch}
     several = {name: values for name, values in lists.items() if len(values) > 1}
     named = [name.replace("_", "-") for name in options.tune]
     if named == ["all"]:
@@ -351,7 +356,9 @@ def _searched(options: Compare) -> Lists:
 def _without(options: Compare, searched: Lists) -> Compare:
     """The options with only the first value of each list that is searched."""
     lists = {name: values[:1] if name in searched else values for name, values in options.lists.items()}
-    return replace(options, lists=lists, batch_size=options.batch_size[: 1 if "batch-size" in searched else None])
+    sizes = options.batch_size[: 1 if "batch-size" in searched else None]
+    totals = options.total_batch[: 1 if "total-batch" in searched else None]
+    return replace(options, lists=lists, batch_size=sizes, total_batch=totals)
 
 
 def _of_file(study: StudyPlan, options: Compare, given: set[str]) -> Sequence[Specification]:
@@ -405,6 +412,7 @@ def _specifications(options: Compare) -> list[Specification]:
         stragglers=tuple(dict.fromkeys(map(resolve_stragglers, options.slow))),
         one_at_a_time=options.one_at_a_time,
         batch_sizes=options.batch_size,
+        total_batches=options.total_batch,
         seeds=options.seed or (0,),
         faults=options.faults,
     )

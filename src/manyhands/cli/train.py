@@ -16,7 +16,13 @@ from manyhands.runs.format import LedgerRecord, RunRecord, SitesRecord, clock_of
 from manyhands.runs.run_summary import RunSummary
 from manyhands.strategies import STRATEGIES, Strategy
 from manyhands.trainer.cluster import Simulated, Sites
-from manyhands.trainer.specification import Specification, own_code, read_specification, usual_optimizer
+from manyhands.trainer.specification import (
+    Specification,
+    own_code,
+    read_specification,
+    usual_optimizer,
+    without_batch_size,
+)
 from manyhands.utils.bounds import NotNegative
 from manyhands.utils.config.json_files import read_json
 from manyhands.utils.config.own_code import split_name
@@ -76,6 +82,10 @@ def parse_specification(argv: Sequence[str], prog: str, description: str, start:
     optimizer = (start and start.optimizer) or usual_optimizer(value_of(argv, "--task"), strategy)
     if start and split_name(value_of(argv, "--optimizer", optimizer.name))[0] != optimizer.name:
         start = replace(start, lr=None)  # another optimizer needs another learning rate
+    if start and value_of(argv, "--batch-size", ""):
+        start = replace(start, total_batch=None)
+    elif start and (start.total_batch or value_of(argv, "--total-batch", "")):
+        start = without_batch_size(start)
     default = Train(specification=start) if start else None
     return parse(Train, argv, prog, description, default=default, usual={"optimizer": optimizer})
 

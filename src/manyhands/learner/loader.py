@@ -53,7 +53,7 @@ class BatchLoader:
             return self._assembled(batch.tensors)
         if batch.is_trial:
             return self._unpacked(self.task.train.trial_batch(batch.indices), batch, None)
-        generator = self._generator(rank, "augmentation", batch) if self.task.augmentation else None
+        generator = batch.generator(self.seed, rank) if self.task.augmentation else None
         if not isinstance(self.task.train, Samples) or self.task.step:
             data = (self.reader or self.task.train).read(batch.indices, batch.seed(self.seed, rank, "data"))
             return self._unpacked(data, batch, generator)
@@ -113,9 +113,6 @@ class BatchLoader:
         extra = [each.index_select(0, indices) for each in train.extra]
         return *map(self.precision.layout, (inputs, *extra)), train.targets.index_select(0, indices)
 
-    def _generator(self, rank: int, purpose: str, batch: Batch) -> torch.Generator:
-        return torch.Generator().manual_seed(batch.seed(self.seed, rank, purpose))
-
     def micro_batches(self, batch: Batch) -> list[Batch]:
         """The batch in parts of at most ``micro_batch`` samples, each with its own random numbers."""
         batch = self.with_data(batch)
@@ -125,8 +122,7 @@ class BatchLoader:
         if batch.tensors is not None:
             parts = zip(*(torch.split(tensor, sizes) for tensor in batch.tensors), strict=True)
             return [replace(batch, tensors=tensors, part=part) for part, tensors in enumerate(parts)]
-        pieces = np.split(batch.indices, np.cumsum(sizes)[:-1])
-        return [replace(batch, indices=indices, part=part) for part, indices in enumerate(pieces)]
+        return batch.in_pieces(np.split(batch.indices, np.cumsum(sizes)[:-1]))
 
     def with_data(self, batch: Batch) -> Batch:
         """The batch with its data if the worker makes them by acting; otherwise the batch itself."""

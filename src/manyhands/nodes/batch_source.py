@@ -8,7 +8,7 @@ import numpy as np
 from torch import Tensor
 
 from manyhands.nodes.timeline import Timeline
-from manyhands.tasks.sampler import Batch, Sampler
+from manyhands.tasks.sampler import Batch, BatchShare, Sampler
 
 
 @dataclass(eq=False, kw_only=True)
@@ -20,6 +20,8 @@ class BatchSource:
     """the order of the node's samples; None if it has none"""
     reads_ahead: int = 0
     """how many of the following batches each batch names, so that a Dataset can be read in the meantime"""
+    share: BatchShare | None = None
+    """the node's part of each batch, if all workers draw the same total batches"""
 
     def next_batch(self, step: int | None) -> Batch:
         assert self.sampler is not None, "servers hold no samples"
@@ -36,7 +38,11 @@ class BatchSource:
         place = step % places
         ends_epoch = (step + 1) % plan.steps_per_epoch == 0
         indices = sampler.next_batch(plan.last_batch if ends_epoch else None)
-        return Batch(indices, number, step, ends_epoch, actor=sampler.actor, epoch=epoch, place=place, places=places)
+        batch = Batch(indices, number, step, ends_epoch, actor=sampler.actor, epoch=epoch, place=place, places=places)
+        return self._own_part(batch)
+
+    def _own_part(self, batch: Batch) -> Batch:
+        return self.share.of(batch) if self.share else batch
 
     def passes(self, epochs: int) -> list[Batch]:
         assert self.sampler is not None, "servers hold no samples"
@@ -45,7 +51,7 @@ class BatchSource:
         for _ in range(epochs):
             first = self.sampler.drawn
             passed = enumerate(self.sampler.one_pass(), first)
-            batches += [Batch(indices, number, actor=actor, epoch=epoch) for number, indices in passed]
+            batches += [self._own_part(Batch(indices, number, actor=actor, epoch=epoch)) for number, indices in passed]
         batches = numbered(batches)
         if self.reads_ahead:
             return [replace(one, upcoming=batches[one.place + 1 : one.place + 1 + self.reads_ahead]) for one in batches]
@@ -54,7 +60,7 @@ class BatchSource:
     def whole_batch(self) -> Batch:
         assert self.sampler is not None, "servers hold no samples"
         number, indices = self.sampler.whole()
-        return Batch(indices, number, actor=self.sampler.actor, epoch=self.timeline.round_number)
+        return self._own_part(Batch(indices, number, actor=self.sampler.actor, epoch=self.timeline.round_number))
 
     def batch_of(self, tensors: Sequence[Tensor], number: int) -> Batch:
         """Make a batch of the ``tensors`` that another node has loaded and sent. ``number`` is the sender's count."""

@@ -41,6 +41,8 @@ class WorkMeter:
     """whether a client has computed several gradients of one batch, each of which counts its samples"""
     loaded: LoadedBatches | None = None
     """the batches of a strategy of your own; None for a built-in strategy, which needs no watching"""
+    uncounted: int = -1
+    """the number of the last batch that has only kept the worker in step with the others; see `Batch.factor`"""
     _unweighed: Mapping[int, Batch] = field(default_factory=dict)
 
     # ---- Arithmetic. The simulation turns these amounts into time, and then resets them
@@ -123,6 +125,8 @@ class WorkMeter:
         together: after some dozens of steps, and by `read_losses` at the end of an epoch or round.
         """
         self.note_use("data", "precision")
+        if step == self.uncounted:
+            return
         self.account.samples += samples
         weight: float = samples
         if self.weigh_batch and (batch := self._unweighed.get(step)):

@@ -154,9 +154,9 @@ class ModelPart:
         outcome, gradient = self._compare(part, outputs, targets)
         notes = self.rank == self.groups["tensor"][0]  # all that share the layers have the same loss
         if outcome is None:  # in a dry run
-            self.meter.account.samples += len(part) * notes
+            self.meter.account.samples += len(part) if notes and whole.factor else 0
             return gradient(1.0)
-        scale = scaler.scale if (scaler := self.storage.scaler) else 1.0
+        scale = whole.factor * (scaler.scale if (scaler := self.storage.scaler) else 1.0)
         if self.weighing is None:
             if notes:
                 loss = outcome.loss.detach()

@@ -248,7 +248,10 @@ class Node(ClusterCalls):
 
         ``step`` counts from the start of the run. By default, it is the number of batches that this worker has drawn.
         """
-        return self.batch_source.next_batch(step)
+        batch = self.batch_source.next_batch(step)
+        if not batch.factor:
+            self.meter.uncounted = batch.number
+        return batch
 
     def local_batches(self, epochs: int, steps: int = 0) -> list[Batch]:
         """Draw the batches of ``epochs`` passes over this worker's samples. Or set their number with ``steps``."""
@@ -291,7 +294,8 @@ class Node(ClusterCalls):
     async def gradient(self, batch: Batch) -> Tensor:
         """Compute the gradient of the loss on a ``batch`` at the node's weights, float32 [T].
 
-        If it overflows in fp16, it is zero, and `step` skips it.
+        If it overflows in fp16, it is zero, and `step` skips it. If the workers have unequal parts of a total batch, it
+        is scaled so that the plain mean of all workers is the gradient of that batch.
         """
         await self._begin_gradient(batch)
         gradient = await self._raw_gradient(batch)
@@ -307,7 +311,7 @@ class Node(ClusterCalls):
         With the default ``collective``, and with ``eden`` or no compression, communication can overlap with the
         backward pass, as in DDP. Otherwise it starts after that pass.
         """
-        can_overlap = self._can_overlap(collective)
+        can_overlap = self._can_overlap(collective) and batch.factor == 1  # then it is 1 for all workers
         if not (can_overlap or self.compressor.is_exact or self.setup.groups):  # error feedback must see no overflow
             return await self.mean(await self.weighted(await self.gradient(batch), batch), collective)
         await self._begin_gradient(batch, "wire")
@@ -781,7 +785,8 @@ class Node(ClusterCalls):
             return await self.model_part.gradient(batch)
         self.storage.note_memory()
         if not (synced := self.setup.synced):
-            return await self._gradient(batch)
+            gradient = await self._gradient(batch)
+            return gradient if batch.factor == 1 else gradient * batch.factor
 
         async def add_up(tensor: Tensor) -> Tensor:
             return await self.all_reduce(tensor) * len(self.workers)

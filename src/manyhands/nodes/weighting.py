@@ -45,7 +45,8 @@ class Weighting:
     def loss_weight(self, batch: Batch) -> Tensor:
         """Return what the loss of a computed ``batch`` is a mean over, such as its tokens, float32 [1]."""
         self.storage.meter.note_use("loss_mean")
-        return self.storage.initial_weights.new_full((1,), len(batch) if batch.weight is None else batch.weight)
+        weight = len(batch) if batch.weight is None else batch.weight
+        return self.storage.initial_weights.new_full((1,), weight * batch.factor)
 
     def by_weight(self, gradients: Sequence[Tensor], weights: Sequence[Tensor]) -> list[Tensor]:
         """Scale all workers' ``gradients`` by the ``weights`` of their losses, for a mean over all samples."""

@@ -105,8 +105,9 @@ def _scaling(rows: Sequence[Row]) -> list[Figure]:
     if sweep:
         *_, option = sweep.options
         figures += sweep.final_score(option)
-        if "batch_size" in sweep.options:
-            figures += sweep.epoch_time("batch_size")
+        for batch in ("batch_size", "total_batch"):
+            if batch in sweep.options:
+                figures += sweep.epoch_time(batch)
         if not in_rounds([row.series for row in rows]):
             figures += sweep.bandwidth
     elif _has_rivals(rows) and not rows[0].target_leads:

@@ -7,7 +7,20 @@ PLACES = ("seconds", "completed", "round", "step", "epoch", "samples", "environm
 """the fields of a row that say how far the run is"""
 _PREFIXES = {"logged": "logged_", "figures": "counted_"}
 _RESULTS = ("accuracy", "loss", "return", "target", "status", "folder", "bytes_per_worker", "seconds_to_target")
-_OPTIONS = ("strategy", "workers", "seed", "task", "lr", "batch_size", "epochs", "rounds", "partition", "run", "label")
+_OPTIONS = (
+    "strategy",
+    "workers",
+    "seed",
+    "task",
+    "lr",
+    "batch_size",
+    "total_batch",
+    "epochs",
+    "rounds",
+    "partition",
+    "run",
+    "label",
+)
 
 
 def quantities(row: Json) -> dict[str, float | None]:

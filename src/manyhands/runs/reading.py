@@ -202,6 +202,13 @@ class RunView:
         return specification
 
     @property
+    def given_options(self) -> Json:
+        """The `specification` with only one of the batch size and the total batch, because the other follows."""
+        specification = self.specification
+        follows = "batch_size" if specification.get("total_batch") else "total_batch"
+        return {name: value for name, value in specification.items() if name != follows}
+
+    @property
     def at_clients(self) -> Json:
         """The last row of ``clients``, with the final results of each client; empty if there is none."""
         return self.clients[-1] if self.clients else {}

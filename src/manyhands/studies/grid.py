@@ -13,7 +13,7 @@ from manyhands.learner.mesh import Mesh
 from manyhands.nodes.faults import Crash, Fault
 from manyhands.optim.optimizers import AdamW
 from manyhands.runs.format import SolutionRecord, TrialRecord
-from manyhands.strategies import STRATEGIES, Single, Strategy, parse_strategy
+from manyhands.strategies import STRATEGIES, AllReduce, Single, Strategy, parse_strategy
 from manyhands.tasks.partition import Iid, Partition
 from manyhands.trainer.cluster import CLUSTERS, Cluster, Processes, Simulated, Sites
 from manyhands.trainer.specification import Specification
@@ -104,6 +104,8 @@ class Grid:
     one_at_a_time: bool = False
     """combine all partitions only with the first stragglers, and all stragglers only with the first partition"""
     batch_sizes: tuple[int, ...] = ()
+    total_batches: tuple[int, ...] = ()
+    """instead of the batch sizes"""
     meshes: tuple[Mesh, ...] = ()
     """default: that of ``base``"""
     loras: tuple[Lora | None, ...] = ()
@@ -115,16 +117,16 @@ class Grid:
     def specifications(self) -> list[Specification]:
         """All runs without duplicates, baselines first; raises UserError if a straggler is not one of the workers."""
         runs: list[Specification] = []
-        for seed, batch_size, cluster in product(
-            self.seeds, self.batch_sizes or (self.base.batch_size,), self.clusters
-        ):
-            base = replace(self.base, seed=seed, batch_size=batch_size, cluster=self._cluster(cluster))
+        batches: list[dict[str, Any]] = [{"total_batch": total} for total in self.total_batches]
+        batches = batches or [{"batch_size": size} for size in self.batch_sizes] or [{}]
+        for seed, batch, cluster in product(self.seeds, batches, self.clusters):
+            base = replace(self.base, seed=seed, cluster=self._cluster(cluster), **batch)
             if isinstance(base.cluster, Sites):
                 raise UserError("sites join one run at a time: compare in simulation, then use train --cluster sites")
             alone = replace(base, strategy=Single(), workers=1, mesh=None, cluster=base.cluster.for_baseline())
             others = [run for strategy in self.strategies for run in self._of(strategy, base)]
             # Unless the batch size is stated, a recipe divides its total among the workers of each run.
-            runs += [replace(run, batch_size=batch_size) for run in (alone, *others)]
+            runs += [replace(run, **batch) for run in (alone, *others)]
         runs.sort(key=lambda run: (run.seed, not isinstance(run.strategy, Single)))
         return list(distinct(runs))
 
@@ -171,9 +173,13 @@ def with_searched_adamw(runs: Sequence[Specification]) -> list[Specification] | 
     searched = {_kind(parse_strategy(text)): rate for text, rate in ADAMW_RATES.items()}
     if any(_kind(run.strategy) not in searched for run in runs):
         return None
-    alone = ADAMW_RATES["single"]
-    rates = [_between(alone, searched[_kind(run.strategy)], run.size) for run in runs]
+    rates = [_between(ADAMW_RATES["single"], searched[_kind(_rated_as(run))], run) for run in runs]
     return [replace(run, optimizer=AdamW(), lr=rate) for run, rate in zip(runs, rates, strict=True)]
+
+
+def _rated_as(run: Specification) -> Strategy:
+    """The strategy whose rate a run gets. With a total batch, one worker takes the steps of all-reduce."""
+    return AllReduce() if run.total_batch and isinstance(run.strategy, Single) else run.strategy
 
 
 def _kind(strategy: Strategy) -> tuple[type[Strategy], bool]:
@@ -200,11 +206,15 @@ def known_rate(run: Specification) -> float | None:
     if run.chosen_optimizer.name != "sgd":
         return RATES.get(str(run.strategy))
     factor = 0.5 if _drifts_apart(run) else 1.0
-    return _between(factor * RATES["single"], factor * RATES.get(str(run.strategy), alike), run.size)
+    return _between(factor * RATES["single"], factor * RATES.get(str(run.strategy), alike), run)
 
 
-def _between(of_one: float, of_eight: float, workers: int) -> float:
-    """The learning rate for a number of workers. From one to eight, it is in proportion to a power of their number."""
+def _between(of_one: float, of_eight: float, run: Specification) -> float:
+    """The learning rate of a run. From one worker to eight, it is in proportion to a power of their number.
+
+    A total batch counts as the workers of `FIRST` that it would fill.
+    """
+    workers = max(1, run.total_batch / FIRST.batch_size) if run.total_batch else run.size
     part = min(1.0, log(workers) / log(FIRST.size))
     return float(f"{of_one * (of_eight / of_one) ** part:.2g}")
 
@@ -267,6 +277,8 @@ def factors(specifications: Sequence[Specification]) -> list[str]:
     rows: list[dict[str, Any]] = []
     for specification in specifications:
         row = specification.to_json()
+        if specification.total_batch:
+            row["batch_size"] = None  # it follows from the workers
         slow = row["cluster"].pop("slow", [])
         rows.append(row | {"stragglers": slow})
     return [key for key in rows[0] if any(row[key] != rows[0][key] for row in rows)]
@@ -285,7 +297,8 @@ def label(specification: Specification, differ: Sequence[str]) -> str:
         "partition": str(partition) if not isinstance(partition, Iid) else "",
         "stragglers": f"slow {'+'.join(slow)}" if slow else "",
         "faults": "+".join(map(str, specification.faults)),
-        "batch_size": f"batch {specification.batch_size}",
+        "batch_size": "" if specification.total_batch else f"batch {specification.batch_size}",
+        "total_batch": f"total batch {specification.total_batch}" if specification.total_batch else "",
         "lr": f"lr {specification.lr:g}" if specification.lr else "",
         "seed": f"seed {specification.seed}",
     }

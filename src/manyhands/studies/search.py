@@ -16,7 +16,7 @@ from manyhands.utils.errors import UserError
 
 SearchLists = Mapping[str, Sequence[Any] | Lists]
 """the values to try by option, or such lists by the name of a method"""
-TUNABLE = ("lr", "lr-scaling", "schedule", "warm-up", "batch-size", "accumulate", "augment", "optimizer")
+TUNABLE = ("lr", "lr-scaling", "schedule", "warm-up", "batch-size", "total-batch", "accumulate", "augment", "optimizer")
 """how a method learns; other options set the problem, the budget or the machine, so no method may choose them"""
 FACTORS = (0.1, 0.3, 1.0, 3.0, 10.0)
 """times a run's learning rate, or its optimizer's default: the rates to try if there is no list of them"""

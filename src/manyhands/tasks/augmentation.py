@@ -28,6 +28,32 @@ _SCALERS = {
 """transforms of torchvision and layers of Keras that all data need, and what to do with each"""
 
 
+class PartGenerator(torch.Generator):
+    """The generator of a total batch, for some of its samples. These change as they would in the whole batch."""
+
+    start: int
+    """the place of the first of these samples"""
+    total: int
+    """the number of samples in the total batch"""
+
+
+def _rows(generator: torch.Generator, samples: int) -> tuple[int, slice]:
+    """Return the size of the batch for which a ``generator`` draws, and where so many ``samples`` are in it."""
+    if isinstance(generator, PartGenerator):
+        return generator.total, slice(generator.start, generator.start + samples)
+    return samples, slice(0, samples)
+
+
+def augmented(augmentation: Callable[..., Tensor], inputs: Tensor, generator: torch.Generator) -> Tensor:
+    """Return the changed ``inputs``. A function for whole batches gets copies in the place of other workers' inputs."""
+    total, rows = _rows(generator, len(inputs))
+    takes_parts = type(augmentation) is Augmentation or getattr(augmentation, "per_image", False)
+    if takes_parts or total == len(inputs):
+        return augmentation(inputs, generator)
+    places = (torch.arange(total, device=inputs.device) - rows.start) % len(inputs)
+    return augmentation(inputs[places], generator)[rows]
+
+
 @dataclass(frozen=True)
 class Augmentation:
     """Random crops and flips of training images (He et al. 2016, section 4.2).
@@ -73,15 +99,16 @@ class Augmentation:
 
     def _cropped_and_flipped(self, images: Tensor, generator: torch.Generator) -> Tensor:
         batch, channels, height, width = images.shape  # index_select copies whole rows, which is faster than indexing
+        total, own = _rows(generator, batch)
         if self.padding:
-            top, left = torch.randint(2 * self.padding + 1, (2, batch, 1, 1), generator=generator, device="cpu")
+            top, left = torch.randint(2 * self.padding + 1, (2, total, 1, 1), generator=generator, device="cpu")[:, own]
             padded = F.pad(images, (self.padding,) * 4, mode="reflect" if self.reflect else "constant")
             all_rows = torch.arange(batch * channels * padded.shape[2], device="cpu").view(batch, channels, -1)
             rows = all_rows[:, :, :height] + top
             starts = to_device((rows * padded.shape[3] + left).flatten(), images.device)
             images = padded.flatten().unfold(0, width, 1).index_select(0, starts).view(images.shape)
         if self.flip:
-            mirrored = torch.randint(2, (batch,), generator=generator, dtype=torch.bool, device="cpu")
+            mirrored = torch.randint(2, (total,), generator=generator, dtype=torch.bool, device="cpu")[own]
             chosen = to_device(torch.arange(batch, device="cpu") + batch * mirrored, images.device)
             images = torch.cat([images, images.flip(3)]).index_select(0, chosen)
         return images
@@ -102,11 +129,14 @@ class OwnAugmentation:
 
     def __call__(self, inputs: Tensor, generator: torch.Generator) -> Tensor:
         """Changed inputs of the same shape. Raises UserError if the function fails, or returns something else."""
-        with (
-            seeds.seeded(generator.initial_seed(), inputs.device),
-            seeding_keras_layers(inputs.device),
-            torch.no_grad(),
-        ):
+        seed = generator.initial_seed()
+        if self.per_image and isinstance(generator, PartGenerator):
+            images = enumerate(inputs.split(1), generator.start)
+            return torch.cat([self._seeded(image, seeds.of_sample(seed, place)) for place, image in images])
+        return self._seeded(inputs, seed)
+
+    def _seeded(self, inputs: Tensor, seed: int) -> Tensor:
+        with seeds.seeded(seed, inputs.device), seeding_keras_layers(inputs.device), torch.no_grad():
             if self.per_image:
                 return torch.stack([self._changed(image) for image in inputs])
             return self._changed(inputs)

@@ -122,13 +122,13 @@ class Loaders:
         is_plain = self.chances is None and set(options) == {(False, 1.0, False)}
         return "" if is_plain else digest_of([options, self.chances])
 
-    def replaced(self, batch_size: int) -> str:
+    def replaced(self, batch_size: int, option: str = "--batch-size") -> str:
         """What differs in a run with this batch size, in one line; empty if nothing does."""
         sizes = sorted({loader.batch_size or batch_size for loader in self.each} - {batch_size})
         differences = []
         if sizes:
             others = " or ".join(map(str, sizes[:3]))
-            differences.append(f"batches of {batch_size} samples (--batch-size), not {others}")
+            differences.append(f"batches of {batch_size} samples ({option}), not {others}")
         differences += dict.fromkeys(text for loader in self.each for text in loader.ignored)
         return f"the run differs from the DataLoader: it uses {', and '.join(differences)}" if differences else ""
 

@@ -3,17 +3,33 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import ceil
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
-from torch import Tensor
+from torch import Generator, Tensor
 
 from manyhands.optim.schedule import Tick
+from manyhands.tasks.augmentation import PartGenerator
 from manyhands.utils import seeds
+from manyhands.utils.system.tensors import shard
 
 if TYPE_CHECKING:
     from manyhands.optim.loss_scaling import LossScaler
     from manyhands.tasks.rollouts import Actor
+
+
+_OF_SAMPLES = ("data", "augmentation")
+"""the purposes of the random numbers that change samples"""
+
+
+class Window(NamedTuple):
+    """Where the samples of a batch are in the total batch of their step."""
+
+    start: int
+    total: int
+    """the number of samples in the total batch"""
+    fewest: int
+    """the number of samples in the smallest part that a worker has of it"""
 
 
 @dataclass(eq=False, slots=True)  # not frozen, which would take five times as long to make
@@ -51,6 +67,11 @@ class Batch:
     """that of its worker, in float16"""
     is_trial: bool = False
     """whether it only serves to try a fast path. Its data are then `Source.trial_batch`, without augmentation"""
+    window: Window | None = None
+    """its place in the total batch, if the workers divide one"""
+    factor: float = 1.0
+    """what its gradient is multiplied by, so that unequal parts of a total batch have the right mean. It is 0 for a
+    sample that a worker computes only because the total batch has none left for it"""
 
     @property
     def tick(self) -> Tick:
@@ -63,12 +84,50 @@ class Batch:
     def seed(self, seed: int, rank: int, purpose: str) -> int:
         """The seed of the random numbers for some purpose with which a worker computes this batch."""
         part = (self.part,) if self.part else ()
+        if self.window and purpose in _OF_SAMPLES:  # a sample changes in the same way, whoever gets it
+            rank, part = 0, ()
         return seeds.entropy(seed, rank, purpose, self.number, *part) % 2**63
+
+    def generator(self, seed: int, rank: int) -> Generator:
+        """Return the generator with which a worker augments this batch."""
+        generator = Generator()
+        if self.window:
+            generator = PartGenerator()
+            generator.start, generator.total = self.window.start, self.window.total
+        return generator.manual_seed(self.seed(seed, rank, "augmentation"))
 
     def split(self, parts: int) -> "list[Batch]":
         """The batch in this many parts of nearly the same size, or fewer if it has fewer samples."""
-        pieces = np.array_split(self.indices, min(parts, len(self)))
-        return [replace(self, indices=indices, part=part) for part, indices in enumerate(pieces)]
+        most = min(len(self), self.window.fewest) if self.window else len(self)  # all workers need equally many
+        return self.in_pieces(np.array_split(self.indices, min(parts, most)))
+
+    def in_pieces(self, pieces: Sequence[np.ndarray]) -> "list[Batch]":
+        """Return a micro-batch for each of the consecutive ``pieces`` of the indices."""
+        parts, window = [], self.window
+        for part, indices in enumerate(pieces):
+            parts.append(replace(self, indices=indices, part=part, window=window))
+            window = window and window._replace(start=window.start + len(indices))
+        return parts
+
+
+@dataclass(frozen=True, kw_only=True)
+class BatchShare:
+    """Which part of each total batch a worker computes. The parts differ by at most one sample."""
+
+    place: int
+    parts: int
+    weighs_by_size: bool
+    """whether the parts count by their samples; otherwise the mean of the gradients weighs them itself"""
+
+    def of(self, whole: Batch) -> Batch:
+        """Return the worker's part of a total batch."""
+        total = len(whole)
+        rows = shard(total, self.place, self.parts)
+        window = Window(rows.start, total, max(1, total // self.parts))
+        if rows.start == rows.stop:  # it must still take part in the passes and exchanges of the others
+            return replace(whole, indices=whole.indices[:1], window=window._replace(start=0), factor=0.0)
+        factor = (rows.stop - rows.start) * self.parts / total if self.weighs_by_size else 1.0
+        return replace(whole, indices=whole.indices[rows], window=window, factor=factor)
 
 
 def micro_sizes(samples: int, micro_batch: int | None) -> list[int]:

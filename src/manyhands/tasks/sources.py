@@ -285,6 +285,8 @@ class Items(Source):
     """whether ``collate`` is meant for just these items, so that the task's does not replace it"""
     convert: Callable[[Any], Any] | None = None
     """changes each batch after ``collate``; the digest is that of the unchanged items"""
+    seeds_each: bool = False
+    """whether each item has random numbers of its own, so that it changes in the same way in every part of a batch"""
     _examples: dict[int, Any] = field(default_factory=dict, init=False, repr=False)
     """by size. They go to other processes with the source, which then need not open data that are not their own"""
 
@@ -311,8 +313,26 @@ class Items(Source):
     def _read(self, rows: Indices, seed: int) -> Any:
         if isinstance(self.dataset, Columns) and self.collate is None:
             return self.dataset[torch.from_numpy(rows)]
+        if self.seeds_each:
+            return self._read_part(rows.tolist(), seed)
         with seeds.seeded(seed):
             return self._batch(self._items(rows.tolist()), rows.tolist())
+
+    def _read_part(self, rows: list[int], seed: int) -> Any:
+        """Read a part of a total batch. Seeding each item is slow, so it begins only when an item is random."""
+        with seeds.seeded(seeds.of_sample(seed, -1 - rows[0])):  # the other parts get the same ``seed``
+            if not vars(self).get("_draws"):
+                before = seeds.global_state()
+                items = self._items(rows)
+                if seeds.global_state() == before:
+                    return self._batch(items, rows)
+                vars(self)["_draws"] = True
+                return self._read_part(rows, seed)
+            items = []
+            for row in rows:
+                with seeds.seeded(seeds.of_sample(seed, row)):
+                    items += self._items([row])
+            return self._batch(items, rows)
 
     def _items(self, rows: list[int]) -> list[Any]:
         if callable(several := getattr(self.dataset, "__getitems__", None)):

@@ -13,7 +13,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from manyhands.optim.optimizers import Optimizer
-from manyhands.tasks.augmentation import Augmentation, OwnAugmentation, read_augmentation
+from manyhands.tasks.augmentation import Augmentation, OwnAugmentation, augmented, read_augmentation
 from manyhands.tasks.batches import Collate, are_classes, is_flat, map_tensors
 from manyhands.tasks.classes import align
 from manyhands.tasks.data import Conversion, DataPart, ItemStream
@@ -684,8 +684,8 @@ class Task:
         """Change a batch of training inputs at random, and `prepare` it if the task does that."""
         assert self.augmentation
         if isinstance(self.augmentation, OwnAugmentation):  # if it made floats of bytes, nothing would scale them
-            return self._normalised(self.augmentation(self._scaled(inputs), generator))
-        changed: Tensor = self.augmentation(inputs, generator)
+            return self._normalised(augmented(self.augmentation, self._scaled(inputs), generator))
+        changed = augmented(self.augmentation, inputs, generator)
         return self.prepare(changed) if self.prepares_inputs else changed
 
     def prepare(self, inputs: Tensor) -> Tensor:

@@ -248,7 +248,8 @@ def check_parallel_plan(experiment: Experiment) -> None:
     spec, divided = experiment.specification, experiment.placement.divided
     if divided and traits_of(divided).divided_axis == "pipeline":
         most = divided.micro_batches * experiment.placement.accumulated
-        for parts in {min(samples, most) for samples in experiment.drawn}:
+        copies = experiment.mesh.copies if experiment.total_batch else 1
+        for parts in {min(max(1, samples // copies), most) for samples in experiment.drawn}:
             check_schedule(divided.schedule, experiment.mesh.pipeline, parts)
     if not (parallel_plan := experiment.placement.parallel_plan):
         return
@@ -293,7 +294,8 @@ def check_batches(experiment: Experiment) -> None:
     try:
         try_model(experiment.task, 1)
     except UserError as error:
-        advice = "change --batch-size or --samples, or add --drop-last"
+        option = experiment.specification.batch_option
+        advice = f"change {option} or --samples, or add --drop-last"
         if experiment.specification.batch_size == 1:
-            advice = "use a larger --batch-size"
+            advice = f"use a larger {option}"
         raise UserError(f"{error}. Some batches have a single sample: {advice}") from None

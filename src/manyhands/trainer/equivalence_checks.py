@@ -6,14 +6,17 @@ from dataclasses import replace
 
 import numpy as np
 import torch
+from torch.nn.modules.batchnorm import _BatchNorm
 
 from manyhands.learner.scheduler import rate_of
 from manyhands.learner.torch_optimizer import TorchOptimizer
 from manyhands.optim.optimizers import FromTask
 from manyhands.strategies import AllReduce
+from manyhands.strategies.base import DividedModel
 from manyhands.strategies.fedsgd import FedSGD
 from manyhands.strategies.parameter_server import ParameterServer
 from manyhands.tasks.batches import is_flat
+from manyhands.tasks.profile import Feature
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
 from manyhands.trainer import last_batch
@@ -21,6 +24,7 @@ from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.record_privacy import record_privacy
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.split import why_own_batches
 from manyhands.trainer.traits import traits_of
 from manyhands.updates.aggregation import Mean, UniformMean
 from manyhands.updates.privacy import NoPrivacy
@@ -73,10 +77,11 @@ def check_sampling(experiment: Experiment) -> None:
     spec, sampler_configs = experiment.specification, experiment.sampler_configs
     if spec.drop_last and experiment.task.acting:
         raise UserError(f"--drop-last needs a dataset, but the workers of {experiment.task.name} make their own data")
+    _check_total_batch(experiment)
     if not any(one.kept for one in sampler_configs):
         raise UserError(
             f"drop_last leaves no batch of {sampler_configs[0].batch_size} samples, because no worker has more than "
-            f"{max(one.length for one in sampler_configs)}: lower --batch-size"
+            f"{max(one.length for one in sampler_configs)}: lower {spec.batch_option}"
         )
     loaders = experiment.task.loader.each if experiment.task.loader else ()
     if (privacy := record_privacy(spec)) and any(one.weighted or one.draws != 1 for one in loaders):
@@ -84,6 +89,22 @@ def check_sampling(experiment: Experiment) -> None:
     for rank, config in enumerate(sampler_configs):
         if config.chances is not None and not config.chances.any():
             raise UserError(f"the sampler gives all samples of worker {rank} the weight 0: remove them from the data")
+
+
+def _check_total_batch(experiment: Experiment) -> None:
+    """Raise UserError if the workers cannot divide the total batch."""
+    spec, total = experiment.specification, experiment.specification.total_batch
+    if total is None:
+        return
+    if total < experiment.mesh.copies:
+        raise UserError(
+            f"--total-batch {total} is too small for {spec.size} workers: use {experiment.mesh.copies} or more"
+        )
+    if not experiment.total_batch and total % (batches := spec.size * spec.accumulate):
+        raise UserError(
+            f"{why_own_batches(spec, experiment.task)}, so all workers draw equal batches of their own: make "
+            f"--total-batch a multiple of {batches}, such as {batches * spec.batch_size}"
+        )
 
 
 def check_synced_norms(experiment: Experiment) -> None:
@@ -102,6 +123,11 @@ def check_synced_norms(experiment: Experiment) -> None:
         "--loss-mean global": spec.loss_mean == "global",
         "update=": experiment.task.update,
     }
+    if experiment.total_batch and (experiment.has_unequal_parts or (traits and (traits.weighs or traits.sums))):
+        raise UserError(
+            f"{layer}, which needs equal parts of each --total-batch, with a plain mean as the loss: use a multiple of "
+            f"{spec.size} and --drop-last, or --batch-size"
+        )
     if option := next((option for option, applies in obstacles.items() if applies), None):
         raise UserError(f"{layer}, which cannot be synchronised here with {option}: remove that, {instead}")
 
@@ -132,10 +158,31 @@ def warnings(runtime: Runtime) -> list[str]:
     return [
         *_dropped(experiment),
         *last_batch.warnings(experiment),
+        *_unlike_one_worker(experiment),
         *_untracked(experiment),
         *_vanishing_rate(experiment),
         *_uneven_losses(runtime),
     ]
+
+
+def _unlike_one_worker(experiment: Experiment) -> Iterator[str]:
+    """Say why a total batch does not give the weights of one worker, although the strategy would."""
+    spec, traits = experiment.specification, experiment.task.traits
+    is_exact = spec.strategy.averages_gradients or isinstance(spec.strategy, DividedModel)
+    if not (spec.total_batch and is_exact and spec.size > 1 and traits):
+        return
+    layers = experiment.architecture.meta_module.modules()
+    has_batch_norm = any(isinstance(layer, _BatchNorm) and layer.training for layer in layers)
+    splits_batches = experiment.mesh.copies > 1 or experiment.mesh.pipeline > 1
+    if not experiment.total_batch:
+        reason = f"{why_own_batches(spec, experiment.task)}, so each worker draws from its own samples"
+    elif has_batch_norm and splits_batches and not experiment.synced_norms:
+        reason = "batch norm sees only a part of each batch"
+    elif traits.features & {Feature.SEEDED_DROPOUT, Feature.TORCH_RANDOM, Feature.OTHER_RANDOM}:
+        reason = "each worker draws its own random numbers in the model, as for dropout"
+    else:
+        return
+    yield f"the weights will differ from those of one worker despite --total-batch: {reason}"
 
 
 def _untracked(experiment: Experiment) -> Iterator[str]:
@@ -156,7 +203,7 @@ def _dropped(experiment: Experiment) -> Iterator[str]:
     if small and traits_of(strategy).steps_locally:
         passes = strategy.unit == "round" and not getattr(strategy, "local_steps", 0)
         result = "drop_last leaves them no step" if passes else "they train on smaller ones despite drop_last"
-        yield f"{small} of the {spec.size} workers have less than a batch, so {result}: lower --batch-size"
+        yield f"{small} of the {spec.size} workers have less than a batch, so {result}: lower {spec.batch_option}"
 
 
 def _vanishing_rate(experiment: Experiment) -> Iterator[str]:
@@ -193,7 +240,7 @@ def _uneven_losses(runtime: Runtime) -> Iterator[str]:
         if spec.loss_mean == "global" and spec.size > 1:
             yield f"--loss-mean global changes nothing, because {strategy.name} does not average gradients"
         return
-    if spec.loss_mean == "global" or not (traits and traits.weighs) or record_privacy(spec):
+    if spec.loss_mean == "global" or experiment.total_batch or not (traits and traits.weighs) or record_privacy(spec):
         return
     ranks = [rank for rank in range(0, spec.size, experiment.mesh.holders) if len(experiment.split.train[rank])]
     ranks = ranks[:: -(-len(ranks) // COMPARED_WORKERS)]

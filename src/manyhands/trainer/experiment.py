@@ -29,7 +29,7 @@ from manyhands.trainer.membership import Membership
 from manyhands.trainer.overrides import ResumeOverrides
 from manyhands.trainer.placement import Architecture, Placement, holds_shares, place_model
 from manyhands.trainer.specification import Specification
-from manyhands.trainer.split import DataSplit, split_data
+from manyhands.trainer.split import DataSplit, divides_batches, split_data
 from manyhands.trainer.traits import traits_of
 from manyhands.utils import seeds
 
@@ -169,16 +169,26 @@ class Experiment:
     # ---- steps and their batches
 
     @cached_property
+    def total_batch(self) -> int | None:
+        """The size of the batches that all workers draw alike, and then divide; None if each draws its own."""
+        return self.specification.total_batch if divides_batches(self.specification, self.task) else None
+
+    @property
+    def has_unequal_parts(self) -> bool:
+        """Whether the copies of the model cannot divide some total batch equally."""
+        return bool(self.total_batch) and any(samples % self.mesh.copies for samples in self.drawn)
+
+    @cached_property
     def sampler_configs(self) -> list[SamplerConfig]:
         """How each worker draws its samples. The loaders of other sites are unknown."""
         spec, loader, split = self.specification, self.task.loader, self.split
-        batch_size = spec.batch_size * self.draws_for
+        batch_size = self.total_batch or spec.batch_size * self.draws_for
         plain = {
             size: SamplerConfig(length=size, drops_last=spec.drop_last, batch_size=batch_size)
             for size in {*split.sizes}
         }
         sampler_configs = [plain[size] for size in split.sizes]
-        is_small = max(split.sizes) < batch_size and spec.size > 1
+        is_small = max(split.sizes) < batch_size and spec.size > 1 and not self.total_batch
         for rank, places in enumerate(split.train):
             if loader and len(places):
                 config = loader.sampler_config(places)
@@ -211,6 +221,8 @@ class Experiment:
             # In an epoch, each copy of the model takes ceil(samples / copies), as with torch's DistributedSampler.
             left = ceil(samples / (spec.size // holders)) - (steps - 1) * spec.samples_per_step * holders
             last_batch = left * self.draws_for // holders
+            if self.total_batch:
+                last_batch = samples - (steps - 1) * self.total_batch
         return TrainingPlan(
             total=spec.total,
             steps_per_epoch=steps,
@@ -247,10 +259,15 @@ class Experiment:
         return spec.size if traits_of(spec.strategy).pools_data else self.mesh.holders
 
     @property
+    def full_draw(self) -> int:
+        """The number of samples that a worker draws for a full step, also for other workers."""
+        return self.total_batch or self.specification.samples_per_step * self.draws_for
+
+    @property
     def drawn(self) -> set[int]:
         """The sizes of all batches that the workers draw, also for the others that hold the same copy of the model."""
         spec = self.specification
-        whole = [spec.samples_per_step * self.draws_for]
+        whole = [self.full_draw]
         if spec.strategy.unit == "epoch":
             whole.append(self.plan.last_batch or 1)
         elif not getattr(spec.strategy, "local_steps", 0):  # a client goes through all its samples
@@ -263,10 +280,12 @@ class Experiment:
     def batch_sizes(self) -> set[int]:
         """The sizes of all computations of the workers."""
         spec, drawn = self.specification, self.drawn
+        if self.total_batch:
+            drawn = _sizes_of_parts(drawn, self.mesh.copies)
+        elif not self.placement.divided:
+            drawn = {samples // self.draws_for for samples in drawn}
         if self.placement.divided:
-            parts = self.placement.accumulated * self.placement.divided.micro_batches
-            return {max(1, samples // parts) for samples in drawn} | {ceil(samples / parts) for samples in drawn}
-        drawn = {samples // self.draws_for for samples in drawn}
+            return _sizes_of_parts(drawn, self.placement.accumulated * self.placement.divided.micro_batches)
         return {size for samples in drawn for size in micro_sizes(samples, spec.batch_size)}
 
     def activation_bytes(self, precision: Precision) -> int:
@@ -303,3 +322,8 @@ class Experiment:
     def follows(self) -> str:
         """What of each validation the scheduler needs: min for the loss, max for the first metric; empty if nothing."""
         return self.optimizer.flat.scheduled.follows if isinstance(self.optimizer, TorchOptimizer) else ""
+
+
+def _sizes_of_parts(batches: set[int], parts: int) -> set[int]:
+    """Return the sizes that come from cutting ``batches`` of these sizes into nearly equal ``parts``."""
+    return {max(1, samples // parts) for samples in batches} | {ceil(samples / parts) for samples in batches}

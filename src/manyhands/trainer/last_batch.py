@@ -24,7 +24,7 @@ DECAYED = 0.1
 def warnings(experiment: Experiment) -> list[str]:
     """One line if the last step of each epoch is tiny, and can move the weights as far as any other."""
     traits, plan = experiment.task.traits, experiment.plan
-    full = experiment.specification.samples_per_step
+    full = experiment.total_batch or experiment.specification.samples_per_step
     if experiment.task.acting:  # an agent's batches come from its rollouts
         return []
     if full < SMALL or plan.steps < TRIAL:
@@ -44,7 +44,7 @@ def _last_batches(experiment: Experiment) -> list[int]:
     specification, plan = experiment.specification, experiment.plan
     strategy, full = specification.strategy, specification.samples_per_step
     if strategy.unit == "epoch":
-        copies = specification.size // experiment.mesh.holders
+        copies = 1 if experiment.total_batch else specification.size // experiment.mesh.holders
         return [plan.last_batch] * copies if plan.last_batch and plan.steps_per_epoch > 1 else []
     local_steps = getattr(strategy, "local_steps", 0)
     if local_steps or not traits_of(strategy).steps_locally:

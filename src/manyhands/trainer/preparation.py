@@ -154,7 +154,8 @@ class Preparations:
     def _profiled_task(self, run: Specification) -> Task:
         data = run.samples, run.test_samples, run.validation, run.augment, run.partition.assigning.by_class
         adapters = run.lora and (run.lora, run.strategy.averages_gradients)
-        key = *data, run.batch_size, adapters, run.pretrained, run.loss_mean, backend_of(run.cluster).starts_processes
+        batches = run.batch_size, bool(run.total_batch), run.loss_mean
+        key = *data, *batches, adapters, run.pretrained, backend_of(run.cluster).starts_processes
         known, view = self._known.get(key), _view_of_model(run)
         suits_strategy = known and (known.view == view or not known.task.wrapper_prefix)
         if known and suits_strategy and known.only_seed in (None, run.seed):
@@ -188,7 +189,8 @@ def _profiled(factory: ModelFactory, specification: Specification, *, predicts: 
         with_trained_model(factory, specification), factory, batch_size=specification.batch_size, predicts=predicts
     )
     task = with_classes_of_data(task, specification, factory.task.classes)
-    return equivalence_checks.with_loss_weights(task) if specification.loss_mean == "global" else task
+    weighs_losses = specification.loss_mean == "global" or specification.total_batch
+    return equivalence_checks.with_loss_weights(task) if weighs_losses else task
 
 
 def _checked(
@@ -232,6 +234,8 @@ def _with_data(task: Task, specification: Specification) -> Task:
         raise UserError(f"{task.name} has validation data already: remove --validation")
     if specification.validation:
         task = task.with_validation(specification.validation)
+    if specification.total_batch and isinstance(task.train, Items):
+        task = replace(task, train=replace(task.train, seeds_each=True))
     task = _augmented(task, specification)
     return _for_other_processes(task) if backend_of(specification.cluster).starts_processes else task
 
@@ -289,7 +293,8 @@ def with_task_defaults(specification: Specification, task: Task) -> Specificatio
 
 def _notes(specification: Specification, task: Task) -> Iterator[str]:
     """What else the run does differently from the user's own loop."""
-    if task.loader and (replaced := task.loader.replaced(specification.batch_size)):
+    batch = specification.total_batch or specification.batch_size
+    if task.loader and (replaced := task.loader.replaced(batch, specification.batch_option)):
         yield replaced
     if task.encoding and (privacy := record_privacy(specification)) and (rows := task.encoding.rows_of_a_person) > 1:
         weaker = f"a person with {rows:,} rows has only ε = {rows * privacy.epsilon:g}, and a larger δ"

@@ -44,7 +44,7 @@ from manyhands.optim.optimizers import decay_mask
 from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.next_token import next_token_of_shares
 from manyhands.tasks.profile import LossFit
-from manyhands.tasks.sampler import Sampler, TurnSampler
+from manyhands.tasks.sampler import BatchShare, Sampler, TurnSampler
 from manyhands.tasks.sources import Columns, Items
 from manyhands.tasks.task import Task
 from manyhands.trainer.experiment import Experiment
@@ -220,6 +220,8 @@ class Runtime:
         fit = LossFit() if experiment.placement.divided else learner.traits.loss_fit
         common, effects = self._common_setup(learner), Counter[str]()
         warned: set[str] = set()
+        is_plain_mean = not (learner.traits.weighs or learner.traits.sums)
+        global_mean = spec.loss_mean == "global" or bool(experiment.total_batch and not is_plain_mean)
 
         def warn(meter: WorkMeter, warning: str) -> None:
             if warning not in warned:
@@ -255,6 +257,10 @@ class Runtime:
                 learner=setup.tester,
             )
             reads_ahead = max(1, self._readers) if learner.loader.reader else 0
+            share = self._share_of(rank, weighs_by_size=not global_mean)
+            batches = BatchSource(
+                timeline=timeline, sampler=self.sampler_of(rank), reads_ahead=reads_ahead, share=share
+            )
             node = kind(
                 rank=rank,
                 role=role,
@@ -266,10 +272,10 @@ class Runtime:
                 warn=partial(warn, meter),
                 setup=setup,
                 timeline=timeline,
-                batch_source=BatchSource(timeline=timeline, sampler=self.sampler_of(rank), reads_ahead=reads_ahead),
+                batch_source=batches,
                 storage=storage,
                 compressor=compressor,
-                weighting=Weighting(storage=storage, global_mean=spec.loss_mean == "global", sums=learner.traits.sums),
+                weighting=Weighting(storage=storage, global_mean=global_mean, sums=learner.traits.sums),
                 meter=meter,
             )
             self._give_part(node, learner)
@@ -393,12 +399,19 @@ class Runtime:
         if rank >= spec.size or not len(self.experiment.split.train[rank]):
             return None
         samples, place = self.experiment.split.train[rank], rank // self.experiment.mesh.holders
-        size = min(spec.samples_per_step * self.experiment.draws_for, len(samples))
-        seed = self.experiment.training_seed
+        size, seed = self.experiment.full_draw, self.experiment.training_seed
         if self.experiment.task.acting:
-            return TurnSampler(samples, self.experiment.task.acting.actor(size, seed, place))
+            return TurnSampler(samples, self.experiment.task.acting.actor(min(size, len(samples)), seed, place))
         config = self.experiment.sampler_configs[rank]
-        return Sampler(samples, config.batch_size * spec.accumulate, seed, place, config)
+        return Sampler(samples, size, seed, 0 if self.experiment.total_batch else place, config)
+
+    def _share_of(self, rank: int, *, weighs_by_size: bool) -> BatchShare | None:
+        """Return a worker's part of each total batch; None if it draws its own batches, or none."""
+        if not self.experiment.total_batch or rank not in self.experiment.workers:
+            return None
+        pools_data = traits_of(self.experiment.specification.strategy).pools_data  # the strategy divides the batch
+        peers = [rank] if pools_data else self._peers(rank)
+        return BatchShare(place=peers.index(rank), parts=len(peers), weighs_by_size=weighs_by_size)
 
     def _shard(self, rank: int, layout: Layout) -> slice:
         """The parameters that a node is responsible for: all of them, unless several servers share them."""

@@ -3,7 +3,8 @@
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import MISSING, dataclass, field, fields, is_dataclass, replace
+from copy import copy
+from dataclasses import MISSING, InitVar, dataclass, field, fields, is_dataclass, replace
 from math import ceil
 from os.path import expanduser
 from pathlib import Path
@@ -55,6 +56,7 @@ _OTHER_NAMES = {
     "learning_rate": "lr",
 }
 """our name for each option of other libraries, where it may begin with ``num_``"""
+BOTH_BATCHES = "use --batch-size (of each worker) or --total-batch (of all workers together), not both"
 QUICKLY_TESTED = 1000
 """the most test samples with which a run also evaluates the untrained model, without being asked to"""
 _BATCH_SIZE, _CONSTANT, _CROSS_ENTROPY = unstated(32), unstated(Constant()), unstated(CrossEntropy())
@@ -77,6 +79,9 @@ class Variables:
     """combine data, pipeline and tensor parallelism. Give the number of workers on each axis"""
     batch_size: Count = _BATCH_SIZE
     """batch size of each worker"""
+    total_batch: Count | None = None
+    """samples of all workers together in a step, instead of --batch-size. The workers divide the batches that one
+    worker would draw"""
     lora: OrText[Lora | None] = None
     """fine-tune with LoRA, which trains and sends only a small adapter for each dense layer. Its options are"""
     partition: OrText[Partition] = field(default_factory=Iid)
@@ -228,6 +233,9 @@ class Specification(Training, Variables):
     Some models, such as quicknet, have their own defaults for these options. Raises UserError for a wrong option.
     """
 
+    _copied_batch: InitVar[tuple[int, int | None] | None] = None
+    """the batch size and total batch of the original in ``dataclasses.replace``, which shows what was changed"""
+
     if TYPE_CHECKING:
 
         def __init__(
@@ -239,6 +247,7 @@ class Specification(Training, Variables):
             workers: int | str | None = ...,
             mesh: Mesh | Mapping[str, Any] | str | None = ...,
             batch_size: int | str = ...,
+            total_batch: int | str | None = ...,
             lora: Lora | Mapping[str, Any] | str | None = ...,
             partition: Partition | Mapping[str, Any] | str = ...,
             seed: int | str = ...,
@@ -280,7 +289,7 @@ class Specification(Training, Variables):
             slow: Sequence[str] = ...,
         ) -> None: ...
 
-    def __post_init__(self) -> None:
+    def __post_init__(self, _copied_batch: tuple[int, int | None] | None) -> None:
         accept_fields(self, "--")
         if self.pretrained.startswith("~"):
             object.__setattr__(self, "pretrained", expanduser(self.pretrained))
@@ -291,7 +300,9 @@ class Specification(Training, Variables):
             object.__setattr__(self, "workers", default)
         limits.WORKERS.check(self.size, f"the run has {self.size:,} workers", "use fewer")
         limits.SERVERS.check(self.strategy.servers, f"the run has {self.strategy.servers:,} servers", "use fewer")
+        self._settle_batch(_copied_batch)
         self._fill_unstated()
+        object.__setattr__(self, "_copied_batch", (self.batch_size, self.total_batch))
         self._check_evaluations()
         if self.epochs is not None and self.rounds is not None:
             raise UserError("use --epochs or --rounds, not both")
@@ -305,6 +316,20 @@ class Specification(Training, Variables):
         if self.mesh:
             self._check_mesh(self.mesh)
         assert self.total > 0  # raises UserError if the strategy cannot convert epochs to rounds
+
+    def _settle_batch(self, copied: tuple[int, int | None] | None) -> None:
+        """Derive the batch size from the total batch. In a copy, the one that was changed replaces the other."""
+        if self.total_batch is None:
+            return
+        earlier_size, earlier_total = copied or (None, None)
+        if not is_unstated(self.batch_size) and self.batch_size != earlier_size:
+            if self.total_batch != earlier_total:
+                raise UserError(BOTH_BATCHES)
+            object.__setattr__(self, "total_batch", None)
+            return
+        if self.lr_scaling != "none":
+            raise UserError("with --total-batch, more workers do not make a step larger: remove --lr-scaling")
+        object.__setattr__(self, "batch_size", ceil(self.total_batch / (self.size * self.accumulate)))
 
     def _fill_unstated(self) -> None:
         """Epochs, optimizer and rate stay None until `resolved`, so that they follow a change of the strategy."""
@@ -364,13 +389,25 @@ class Specification(Training, Variables):
         """The number of samples per worker and step."""
         return self.batch_size * self.accumulate
 
+    @property
+    def joint_batch(self) -> int:
+        """The number of samples of all workers together in a step."""
+        return self.total_batch or self.size * self.samples_per_step
+
+    @property
+    def batch_option(self) -> str:
+        """The option that has set the size of the batches, for messages."""
+        return "--total-batch" if self.total_batch else "--batch-size"
+
     def steps_per_epoch(self, samples: int) -> int:
         """The number of steps in which all workers together see this number of samples; the last may be smaller."""
         samples = self.in_full_batches(samples) if self.drop_last else samples
-        return ceil(samples / (self.size * self.samples_per_step))
+        return ceil(samples / self.joint_batch)
 
     def in_full_batches(self, samples: int, holders: int = 1) -> int:
         """How many of an epoch's samples fill batches; all if they fill none. ``holders``: workers that draw as one."""
+        if self.total_batch:
+            return samples - samples % self.total_batch or samples
         per_copy = ceil(samples * holders / self.size)
         return per_copy // (self.batch_size * holders) * self.batch_size * self.size or samples
 
@@ -437,6 +474,8 @@ class Specification(Training, Variables):
     def from_json(cls, data: Any) -> "Specification":
         """Read what `to_json` has written, in any version. Raises UserError, which names the wrong field."""
         data = migrated_specification(data) if isinstance(data, dict) else data
+        if isinstance(data, dict) and data.get("total_batch"):
+            data = {name: value for name, value in data.items() if name != "batch_size"}  # it follows from the total
         specification: Specification = _from_json(cls, data, "the specification")
         return specification
 
@@ -444,6 +483,13 @@ class Specification(Training, Variables):
 # Only the defaults of __init__ need their marks. Programs may read those of the classes.
 Variables.batch_size = plain(Variables.batch_size)
 Training.augment, Training.evaluate_early = plain(Training.augment), plain(Training.evaluate_early)
+
+
+def without_batch_size(specification: Specification) -> Specification:
+    """Return a copy whose batch size counts as not stated, so that its fields can be given with a total batch."""
+    defaults = copy(specification)
+    object.__setattr__(defaults, "batch_size", _BATCH_SIZE)
+    return defaults
 
 
 def usual_optimizer(task: str, strategy: Strategy | type[Strategy], mesh: Mesh | None = None) -> Optimizer:

@@ -13,6 +13,7 @@ from manyhands.tasks.labels import LabelCoding, has_one_number
 from manyhands.tasks.partition import Groups, Iid, share_test_set, skewed
 from manyhands.tasks.sources import Samples, Source
 from manyhands.tasks.task import Guess, Task
+from manyhands.trainer.cluster import Sites
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.traits import traits_of
 from manyhands.utils import seeds
@@ -139,9 +140,30 @@ def split_data(specification: Specification, task: Task, mesh: Mesh) -> DataSpli
         if not isinstance(partition, Iid):
             raise UserError(f"with {strategy.name}, the first worker holds all the data: remove --partition")
         return DataSplit(specification, task, [np.arange(samples), *[np.arange(0)] * (workers - 1)])
+    if divides_batches(specification, task):
+        return DataSplit(specification, task, [np.arange(samples)] * workers)
     labels = task.labels(task.train, needed=_looks_at_labels(specification))
     parts = partition.split(labels, mesh.copies, seeds.stream(specification.seed, "partition"), task.groups)
     return DataSplit(specification, task, [part for part in parts for _ in range(mesh.holders)])
+
+
+def divides_batches(specification: Specification, task: Task) -> bool:
+    """Whether the workers divide the batches that one worker would draw from all samples."""
+    return bool(specification.total_batch) and not why_own_batches(specification, task)
+
+
+def why_own_batches(specification: Specification, task: Task) -> str:
+    """Return why each worker draws its part of a total batch from samples of its own, as a clause; else nothing."""
+    strategy = specification.strategy
+    reasons = {
+        "the workers make their own data": task.acting,
+        "sites keep their data": isinstance(specification.cluster, Sites),
+        f"{strategy.name} trains in rounds": strategy.unit == "round",
+        f"the workers of {strategy.name} do not step together": strategy.order_matters,
+        f"the partition is {specification.partition}": not isinstance(specification.partition, Iid),
+        "some workers have wrong labels": any(isinstance(fault, LabelFlip) for fault in specification.faults),
+    }
+    return next((why for why, applies in reasons.items() if applies), "")
 
 
 def _looks_at_labels(specification: Specification) -> bool:

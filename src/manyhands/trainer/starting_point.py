@@ -5,7 +5,6 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
 from manyhands.nodes.node import Node
@@ -83,7 +82,7 @@ class StartingPoint:
         if batch.actor:
             return batch.actor.data(self._copy(), batch)
         task, seed = self._runtime.task, self._experiment.training_seed
-        generator = torch.Generator().manual_seed(batch.seed(seed, worker, "augmentation"))
+        generator = batch.generator(seed, worker)
         return task.unpack(task.train.read(batch.indices, batch.seed(seed, worker, "data")), generator)
 
     def _copy(self) -> nn.Module:

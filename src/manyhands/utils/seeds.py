@@ -1,6 +1,7 @@
 """Independent random streams, one for each (seed, node, purpose)."""
 
 import hashlib
+import pickle
 import random
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -69,6 +70,11 @@ def of_weights(seed: int) -> int:
     return entropy(seed, "weights") % 2**63
 
 
+def of_sample(seed: int, place: int) -> int:
+    """The seed of the global generators for the sample at a ``place``, from the ``seed`` of its batch."""
+    return entropy(seed, "sample", place) % 2**63
+
+
 class _Key(ISeedSequence):
     """Passes the key to Philox. ``Philox(key=…)`` takes twice as long, because it also reads a seed from the system."""
 
@@ -107,6 +113,13 @@ def seeded(seed: int, device: "torch.device | None" = None) -> Iterator[None]:
             torch.default_generator.set_state(before[0])
             np.random.set_state(before[1])
             random.setstate(before[2])
+
+
+def global_state() -> bytes:
+    """Return bytes that change whenever the global generator of torch, NumPy or Python draws on the processor."""
+    import torch
+
+    return pickle.dumps((torch.default_generator.get_state().numpy(), np.random.get_state(), random.getstate()))
 
 
 def generators_among(values: Iterable[object]) -> list[Any]:

@@ -234,6 +234,7 @@ def _all_alike(experiment: Outline, profile: DeviceProfile) -> bool:
         and not (uneven or random or experiment.faults or experiment.placement.divided)
         and cluster.collectives == "rounds"
         and len(set(experiment.split.sizes)) == 1
+        and not experiment.has_unequal_parts
     )
 
 

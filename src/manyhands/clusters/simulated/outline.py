@@ -76,7 +76,7 @@ class Outline(Experiment):
         spec, samples, holders = self.specification, len(self.task.train), self.mesh.holders
         has_sampler = self.task.loader and self.task.loader.digest
         pools_data = traits_of(spec.strategy).pools_data
-        if has_sampler or pools_data or not isinstance(spec.partition, Iid) or spec.size > samples:
+        if has_sampler or pools_data or self.total_batch or not isinstance(spec.partition, Iid) or spec.size > samples:
             return split_data(spec, self.task, self.mesh)
         each, longer = divmod(samples, spec.size // holders)
         sizes = [each + (rank // holders < longer) for rank in range(spec.size)]

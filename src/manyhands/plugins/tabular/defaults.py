@@ -75,11 +75,12 @@ def _with_enough_steps(specification: Specification, task: Task, model: TableMod
     steps_per_epoch, is_scaled = specification.steps_per_epoch(len(task.train)), specification.lr_scaling != "none"
     has_default_schedule = specification.schedule is Specification().schedule  # a stated one is another object
     if decays and has_default_schedule and not (is_scaled or traits_of(specification.strategy).sharded):
-        steps = STEPS[model.name] / min(specification.size, 10)  # more workers would make the run much slower
+        workers = 1 if specification.total_batch else specification.size
+        steps = STEPS[model.name] / min(workers, 10)  # more workers would make the run much slower
         epochs = min(max(ceil(steps / steps_per_epoch), DEFAULT_EPOCHS), MOST_EPOCHS)
         return replace(specification, epochs=epochs, optimizer=SGD(momentum=MOMENTUM), schedule=Linear())
 
-    is_large = specification.size * specification.samples_per_step >= LARGE_BATCH
+    is_large = specification.joint_batch >= LARGE_BATCH
     momentum = MOMENTUM if is_large and not is_scaled else 0.0
     epochs = ceil(STEPS[model.name] * (1 - momentum) / steps_per_epoch)
     if epochs <= DEFAULT_EPOCHS * (1 - momentum):

@@ -62,7 +62,7 @@ WORDS = (
 )
 _PARTS = {"compute_per_epoch": "Compute", "communication_per_epoch": "Communication", "waiting_per_epoch": "Waiting"}
 _TITLES = {"lr": "learning rate", "samples": "training samples", BANDWIDTH: "bandwidth"}
-_FOLLOWING = ("workers", "batch_size", "lr")
+_FOLLOWING = ("workers", "batch_size", "total_batch", "lr")
 """each of them is often adapted to those before it, and the learning rate to any option"""
 
 
@@ -195,7 +195,7 @@ class Sweep:
 
 
 def _options(series: Series) -> Json:
-    options = flatten(without_memory(series.runs[0].specification))
+    options = flatten(without_memory(series.runs[0].given_options))
     return {key: value for key, value in options.items() if key != "seed"}
 
 

@@ -84,9 +84,9 @@ def _cluster(run: RunView) -> Iterator[tuple[str, str]]:
 def _like(single: RunView, run: RunView) -> Iterator[tuple[str, str]]:
     """The batch size and learning rate that the user chose for one worker on the other clock."""
     same_optimizer = single.specification.get("optimizer") == run.specification.get("optimizer")
-    for name in ("batch_size", "lr") if same_optimizer else ("batch_size",):
-        value = single.specification.get(name)
-        if finite(value) and value != run.specification.get(name):
+    for name in ("batch_size", "total_batch", "lr") if same_optimizer else ("batch_size", "total_batch"):
+        value = single.given_options.get(name)
+        if finite(value) and value != run.given_options.get(name):
             yield name, str(value)
 
 

@@ -21,6 +21,7 @@ MAIN_FACTORS = (
     "epochs",
     "rounds",
     "batch_size",
+    "total_batch",
     "lr",
     "partition",
     "faults",
@@ -104,7 +105,7 @@ def run_section(
 def _known_options(run: RunView) -> Json:
     """The specification of a script has mere defaults for its cluster, and for epochs that it has not stated."""
     if not run.is_script:
-        return run.specification
+        return run.given_options
     has_epochs = any(row.get("epoch") is not None for row in run.history)
     unknown = {"cluster"} if has_epochs else {"cluster", "epochs"}
     return {name: value for name, value in run.specification.items() if name not in unknown}

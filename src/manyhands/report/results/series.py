@@ -46,8 +46,8 @@ _IN_COLUMNS = ("clock", "cluster", "workers", "strategy")
 _EVALUATING = "evaluate_"  # these options do not change the training
 _RATES = {"lr", "strategy.outer_lr", "strategy.outer_momentum"}  # tuned to the other options, if these differ too
 _RECIPE = (
-    "batch_size", "accumulate", "lr", "schedule", "warm_up", "optimizer", "loss", "augment", "precision", "pretrained",
-    "test_samples",
+    "batch_size", "total_batch", "accumulate", "lr", "schedule", "warm_up", "optimizer", "loss", "augment", "precision",
+    "pretrained", "test_samples",
 )  # fmt: skip
 """the beginnings of the options that change the time or the result, however many workers there are"""
 _STRAGGLERS = "cluster.slow"
@@ -56,6 +56,7 @@ _COUNTED = ("workers", "epochs", "rounds")
 _UNNAMED = ("task", "mesh", "partition", "faults", "precision", "strategy", "optimizer", "clock")
 _WORDS = {
     "batch_size": "batch",
+    "total_batch": "total batch",
     "evaluate_every": "evaluate every",
     "strategy.cohort": "cohort",
     "strategy.deadline": "deadline",
@@ -322,7 +323,7 @@ def find_baseline(run: RunView, runs: Iterable[RunView]) -> RunView | None:
         )
 
     def agreement(other: RunView) -> tuple[int, ...]:
-        keys = ("samples", "cluster", "batch_size", "precision", "seed", "optimizer")
+        keys = ("samples", "cluster", "total_batch", "batch_size", "precision", "seed", "optimizer")
         ours, theirs = flatten(run.specification), flatten(other.specification)
         same = [other.specification.get(key) == run.specification.get(key) for key in keys]
         return other.strategy == BASELINE, *same, sum(theirs.get(key) == value for key, value in ours.items())
@@ -463,7 +464,7 @@ def _is_plain(record: Json) -> bool:
 
 
 def _factors(run: RunView) -> Json:
-    return {key: value for key, value in without_memory(run.specification).items() if key != "seed"}
+    return {key: value for key, value in without_memory(run.given_options).items() if key != "seed"}
 
 
 def written_options(run: RunView) -> dict[str, Option]:

@@ -109,7 +109,7 @@ def _was_run(file: Path) -> bool:
 def written_out(run: RunView, without: Collection[str] = ()) -> list[str]:
     """The options of `command`, ``without`` those of these fields; nothing if they cannot be written out."""
     record = run.record
-    specification = {name: value for name, value in run.specification.items() if name not in without}
+    specification = {name: value for name, value in run.given_options.items() if name not in without}
     try:
         words = list(_words(Specification, specification | {"evaluate_untrained": False}))
     except LookupError:

@@ -113,6 +113,7 @@ def miniature(experiment: Experiment, size: MiniatureRecord, rate: float = 1.0) 
         cluster=Simulated(threads=1, executor="threads"),
         workers=size["workers"],
         batch_size=size["batch_size"],
+        total_batch=None,
         accumulate=accumulate,
         partition=partition,
         seed=size["seed"],
