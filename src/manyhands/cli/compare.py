@@ -389,6 +389,7 @@ def _check_flags(argv: Sequence[str]) -> set[str]:
 
 
 def _specifications(options: Compare) -> list[Specification]:
+    from manyhands.studies.baselines import with_baselines
     from manyhands.studies.grid import Grid, resolve_stragglers, resolve_strategies
 
     crashes = any(isinstance(fault, Crash) for fault in options.faults)  # runs of the same length show what they cost
@@ -423,7 +424,7 @@ def _specifications(options: Compare) -> list[Specification]:
     if stops:
         evenly = options.target is None and options.evaluate_every == 1 and options.evaluate_early
         runs = [until_first_target(run, evenly=evenly) for run in runs]
-    return runs
+    return with_baselines(runs, keeps_unused=any(isinstance(strategy, Single) for strategy in grid.strategies))
 
 
 def has_known_rates(options: Compare) -> bool:

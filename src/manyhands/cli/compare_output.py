@@ -91,6 +91,7 @@ def _as_json(row: "Row") -> dict[str, Any]:
         "partition": series.runs[0].partition_text,
         "stragglers": series.runs[0].stragglers,
         "target": row.target,
+        "baseline": series.baseline_label and series.baseline_label.bare,
         "runs": [str(run.folder) for run in series.planned],
         "warnings": list(dict.fromkeys(warning for run in series.runs for warning in run.warnings)),
     } | of_series(row)

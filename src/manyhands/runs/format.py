@@ -58,6 +58,7 @@ class DeviceRecord(TypedDict):
 
     chosen: str
     why: NotRequired[str]
+    threads: NotRequired[Whole]
 
 
 class PrecisionRecord(TypedDict):

@@ -20,6 +20,7 @@ from manyhands.runs.folder import LEFT_OUT
 from manyhands.runs.format import TrialRecord
 from manyhands.runs.reading import RunView
 from manyhands.runs.run_summary import RunSummary
+from manyhands.studies.baselines import with_baselines
 from manyhands.studies.grid import StudyPlan, title, with_seeds
 from manyhands.studies.search import SearchLists, search
 from manyhands.trainer.specification import Specification
@@ -188,6 +189,9 @@ def compare(
     an interruption, or add runs. A run is trained again if you change its data, or if a short rehearsal shows that
     your code behaves differently. With ``unchanged``, such runs are kept, and stand for the new code from now on.
 
+    If the runs include ``single``, a run that differs from it in its kernels, precision or threads gets a baseline of
+    its own. So does a pipeline or a split layer, unless a ``single`` has the batch of all its workers together.
+
     ``name`` is the title of the report. The report leads with the time to the accuracy ``target`` if you give one, and
     else with the training time. It also gives these times for each of the ``networks``, such as ``home-dsl`` and
     ``10G``. If none of the runs sets a network, they all train on the first network in the list, or on ``1G`` if the
@@ -218,6 +222,7 @@ def compare(
     specifications = with_seeds(runs, chosen) if chosen else runs
     if not specifications:
         raise UserError("there is nothing to compare: give at least one Specification")
+    specifications = tuple(with_baselines(specifications, keeps_unused=True))
     values_to_try = {} if isinstance(tune, bool) else tune
     described = StudyPlan(
         name=name or title(specifications, task.name if task else ""),
@@ -271,7 +276,11 @@ def run_and_report(
 
     prepare = partial(tasks.prepare, out=out)
     study = replace(study, specifications=with_pooled_length(study.specifications, prepare))
-    run(tune(study, out, run, terminal.tell, prepare), out)
+    if study.tuning:
+        study = tune(study, out, run, terminal.tell, prepare)
+        runs = with_baselines(study.specifications, keeps_unused=True)  # each method may have chosen another batch
+        study = replace(study, specifications=tuple(runs))
+    run(study, out)
     if networks:
         with terminal.bar("computing the times on other networks", None, ""):
             add_networks(reading.find_runs(out), networks, task=task, data_dir=data_dir)

@@ -123,7 +123,8 @@ class Grid:
             base = replace(self.base, seed=seed, cluster=self._cluster(cluster), **batch)
             if isinstance(base.cluster, Sites):
                 raise UserError("sites join one run at a time: compare in simulation, then use train --cluster sites")
-            alone = replace(base, strategy=Single(), workers=1, mesh=None, cluster=base.cluster.for_baseline())
+            whole = replace(base, mesh=None, micro_batch=None, sequence_parallel=False)
+            alone = replace(whole, strategy=Single(), workers=1, cluster=base.cluster.for_baseline())
             others = [run for strategy in self.strategies for run in self._of(strategy, base)]
             # Unless the batch size is stated, a recipe divides its total among the workers of each run.
             runs += [replace(run, **batch) for run in (alone, *others)]

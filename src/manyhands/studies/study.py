@@ -3,7 +3,7 @@
 import json
 import shutil
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -14,7 +14,10 @@ from typing import Any, Protocol
 from manyhands.runs.folder import RunFolder, disk_errors, read_record
 from manyhands.runs.format import StudyRecord, timestamp
 from manyhands.runs.migrations import NewerFormatError, stamped
+from manyhands.runs.reading import RunView
 from manyhands.runs.shorter import copy_state
+from manyhands.strategies import Single
+from manyhands.studies.baselines import lacking_baselines
 from manyhands.studies.grid import StudyPlan, factors, labels
 from manyhands.studies.jobs import count_jobs, side_by_side
 from manyhands.studies.kept import KeptRuns, Match
@@ -115,6 +118,8 @@ def run_study(
 
     With ``retime``, a run is not trained if the folder has it on another network, where it learns the same.
 
+    A run that has computed in another way than its ``single`` gets a further one (`manyhands.studies.baselines`).
+
     If a run fails, its folder says so, and the next run starts.
 
     Reports show the ``command`` that repeats the study. Raises UserError, before anything is written, if a
@@ -122,34 +127,46 @@ def run_study(
     """
     planned = _plan(study, tasks, out)
     _warn_of_namesakes(planned)
-    folder, names = RunFolder(out), labels([one.with_true_workers for one in planned])
+    folder, has_trials = RunFolder(out), study.scored_on != "test"
     begun = folder.is_begun("study")
-    kept = KeptRuns(out, planned, unchanged=unchanged, trials=study.scored_on != "test")
+    find = partial(KeptRuns, out, unchanged=unchanged, trials=has_trials)
+
+    def with_lacking(known: list[PlannedRun], folders: Mapping[PlannedRun, RunFolder]) -> list[PlannedRun]:
+        asked_for = {} if has_trials else {one: folders[one] for one in planned if one in folders}
+        return [*known, *_lacking_baselines(asked_for, known, study, tasks, out)]
+
+    def begin(wanted: list[PlannedRun], kept: KeptRuns) -> list[_Run]:
+        runs = _runs_of(wanted, kept)
+        _write_record(folder, study, command, runs)
+        _reuse(runs, kept, retime)
+        return runs
+
+    def train(runs: list[_Run], kept: KeptRuns) -> None:
+        _accept_kept(runs, tasks.warned)
+        for run in runs:
+            if not run.folder.is_begun():
+                run.planned.fingerprint.to_json()  # rehearses each series here, and not in each process of a seed
+            run.planned.preparations.findings.loaded.clear()
+        while left := [run for run in runs if run.is_free() and not kept.has_ended(run.folder)]:
+            with watching(len(left)) as display:
+                _train_all(left, jobs and min(jobs, most_processes()), display, when_idle)
+        for run in runs:
+            run.check_if_of_others()
+
+    kept = find(planned)
+    wanted = with_lacking(planned, {one: match.run.folder for one, match in kept.matches.items()})
+    if len(wanted) > len(planned):
+        kept = find(wanted)
     if begun:
         _keep_if_damaged(folder, tell)
-    runs = [
-        _Run(one, kept.folder_for(one), name, kept.matches.get(one)) for one, name in zip(planned, names, strict=True)
-    ]
-    _find_twins(runs)
-    _write_record(folder, study, command, runs)
-    for run in runs:
-        if retime and not run.folder.path.exists() and (other := kept.on_other_network(run.planned)):
-            run.take_over(other, retime)
-    for run in runs:
-        if not run.folder.path.exists() and (shorter := kept.shorter(run.planned)):
-            run.grow_from(shorter)
+    runs = begin(wanted, kept)
     for line in _news(kept, runs):
         tell(line)
-    _accept_kept(runs, tasks.warned)
-    for run in runs:
-        if not run.folder.is_begun():
-            run.planned.fingerprint.to_json()  # rehearses each series here, and not in each process that trains a seed
-        run.planned.preparations.findings.loaded.clear()
-    while left := [run for run in runs if run.is_free() and not kept.has_ended(run.folder)]:
-        with watching(len(left)) as display:
-            _train_all(left, jobs and min(jobs, most_processes()), display, when_idle)
-    for run in runs:
-        run.check_if_of_others()
+    train(runs, kept)
+    if len(more := with_lacking(wanted, {run.planned: run.folder for run in runs})) > len(wanted):
+        tell("a speedup needs equal kernels, precision and threads, so the study adds one worker that has them")
+        runs = begin(more, kept := find(more))
+        train(runs[len(wanted) :], kept)
     if busy := sum(run.folder.is_busy() for run in runs):
         some = "1 run" if busy == 1 else f"{busy} runs"
         tell(f"other commands are working on {some}: run this one again when they have finished")
@@ -178,6 +195,42 @@ def _plan(study: StudyPlan, tasks: StudyTasks, out: Path) -> list[PlannedRun]:
         one.task.metrics[0].check_target(study.target, "--target")
     chosen = [one for one in wanted if one.specification.strategy.name == "auto"]  # their runs say why they are chosen
     return list({(one.series, one.content["seed"]): one for one in [*wanted, *chosen]}.values())
+
+
+def _lacking_baselines(
+    folders: Mapping[PlannedRun, RunFolder], known: Sequence[PlannedRun], study: StudyPlan, tasks: StudyTasks, out: Path
+) -> list[PlannedRun]:
+    """Plan the baselines that the finished runs in these ``folders`` need, and that are not ``known`` yet."""
+    finished = {}
+    if any(isinstance(one.specification.strategy, Single) for one in folders):
+        for one, folder in folders.items():
+            with suppress(UserError):  # the report names a damaged run
+                if folder.is_finished():
+                    finished[one.with_true_workers] = RunView.read(folder.path)
+    lacking = []
+    for baseline in lacking_baselines(finished):
+        with suppress(UserError):  # one worker cannot compute like that, which the report then says
+            lacking += _plan(replace(study, specifications=(baseline,)), tasks, out)
+    contents = [one.content for one in known]
+    return [one for one in lacking if one.content not in contents]
+
+
+def _runs_of(planned: Sequence[PlannedRun], kept: KeptRuns) -> "list[_Run]":
+    """Give each planned run its folder and its label."""
+    named = zip(planned, labels([one.with_true_workers for one in planned]), strict=True)
+    runs = [_Run(one, kept.folder_for(one), name, kept.matches.get(one)) for one, name in named]
+    _find_twins(runs)
+    return runs
+
+
+def _reuse(runs: "Sequence[_Run]", kept: KeptRuns, retime: Retime | None) -> None:
+    """Make the missing runs from the same ones on another network, or from shorter ones, if the folder has any."""
+    for run in runs:
+        if retime and not run.folder.path.exists() and (other := kept.on_other_network(run.planned)):
+            run.take_over(other, retime)
+    for run in runs:
+        if not run.folder.path.exists() and (shorter := kept.shorter(run.planned)):
+            run.grow_from(shorter)
 
 
 def _as_stored(planned: list[PlannedRun], target: float | None, records: Sequence[StoredRun]) -> list[PlannedRun]:

@@ -41,6 +41,8 @@ class Hardware:
     """as ``--gpu-algorithms``"""
     hints: tuple[str, ...] = ()
     """what the run tells the user about its hardware when it starts"""
+    threads: int | None = None
+    """with which a real process computes on the processor; None elsewhere"""
 
     @contextmanager
     def in_use(self) -> Iterator[None]:
@@ -53,6 +55,8 @@ class Hardware:
         device: dict[str, Any] = {"chosen": self.device.type, "why": self.why}
         if self.algorithms != Hardware.algorithms:
             device["algorithms"] = self.algorithms
+        if self.threads:
+            device["threads"] = self.threads
         entries: dict[str, Any] = {"device": device}
         if self.hints:
             entries["hints"] = list(self.hints)
@@ -63,7 +67,9 @@ class Hardware:
         """What another process has chosen, on this one's ``device`` of that kind."""
         precision, kernels = Precision.from_json(data["precision"]), Kernels.from_json(data["kernels"])
         why, algorithms = data["device"]["why"], data["device"].get("algorithms", cls.algorithms)
-        return cls(device, why, precision, kernels, algorithms, tuple(data.get("hints", ())))
+        return cls(
+            device, why, precision, kernels, algorithms, tuple(data.get("hints", ())), data["device"].get("threads")
+        )
 
 
 PLAIN_CPU = Hardware(CPU, "every machine has it", FP32, Kernels(name="torch", why="it computes every model"))
@@ -91,7 +97,8 @@ def choose_hardware(
     precision = _precision(experiment, device)
     kernels = kernels_for(experiment, precision, device, threads, may_compile=may_compile)
     hints = tuple(hints_for(experiment, device, precision))
-    return Hardware(device, why, precision, kernels, specification.gpu_algorithms, hints)
+    is_timed = isinstance(specification.cluster, Processes) and device.type == "cpu"
+    return Hardware(device, why, precision, kernels, specification.gpu_algorithms, hints, threads if is_timed else None)
 
 
 def _given_device(experiment: Experiment) -> tuple[torch.device, str] | None:

@@ -25,7 +25,7 @@ from manyhands.report.charts.learning import (
 )
 from manyhands.report.charts.time import WORKERS, speedup_figures, time_figures
 from manyhands.report.document import Figure, Priority, Table
-from manyhands.report.results.columns import RowColumn, column_of, table_of
+from manyhands.report.results.columns import RowColumn, baseline_column, column_of, table_of
 from manyhands.report.results.quantities import BY_KEY, SCORE, seconds_of_worker
 from manyhands.report.results.rows import Row
 from manyhands.report.results.series import Series, in_text, prefixes, styled, styles
@@ -182,6 +182,7 @@ class Sweep:
             RowColumn("Strategy", lambda row: row.series.label),
             column_of(EPOCH_SECONDS, self.rows),
             column_of(BY_KEY["speedup_per_epoch"], self.rows, repeated),
+            *baseline_column(self.rows),
             column_of(BY_KEY["efficiency"], self.rows, repeated),
             *(column_of(replace(BY_KEY[key], heading=heading), self.rows) for key, heading in _PARTS.items()),
             column_of(BY_KEY["train_loss"], self.rows),

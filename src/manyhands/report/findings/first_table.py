@@ -5,11 +5,12 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 
 from manyhands.report import numbers
-from manyhands.report.cells import Label
+from manyhands.report.cells import Label, Option
 from manyhands.report.document import RowMarks, Table
 from manyhands.report.findings.answers import Answers
 from manyhands.report.results import length
-from manyhands.report.results.columns import STRATEGY, WORKERS, first_columns, table_of
+from manyhands.report.results.columns import BASELINE_WORDS, STRATEGY, WORKERS, first_columns, table_of
+from manyhands.report.results.computing import COMPUTING
 from manyhands.report.results.quantities import OWN_WORDS
 from manyhands.report.results.ranking import is_ranked
 from manyhands.report.results.rows import FALLS_WORDS, ONE_WORKER, Row
@@ -17,6 +18,7 @@ from manyhands.report.results.series import CONDITION_KEYS, Series, written_opti
 from manyhands.report.results.settings import settings
 from manyhands.runs.reading import final
 from manyhands.trainer.specification import with_defaults
+from manyhands.utils.grouping import group_by
 
 UNEQUAL_WORDS = "The runs differ in length, so the speedup compares their throughput."
 
@@ -31,6 +33,7 @@ def first_table(answers: Answers, *, with_workers: bool) -> Table:
     counts = Counter(text for row in rows for text in row.series.details)
     usual = {text for text, count in counts.items() if count > len(rows) / 2}
     differ_in_seeds = len({len(row.series.planned) for row in rows}) > 1
+    about_baselines = _about_baselines(rows)
     marks = [
         RowMarks(
             key=row.series.label,
@@ -39,7 +42,7 @@ def first_table(answers: Answers, *, with_workers: bool) -> Table:
             colour=row.series.colour,
             state=next((run.status for run in row.series.planned if not run.finished), ""),
             details=_details(row.series, usual, with_seeds=differ_in_seeds),
-            footnote=_footnote(row),
+            footnote=_footnote(row) or (about_baselines if row.series.baseline_mark else ""),
         )
         for group, place, row in grouped
     ]
@@ -51,9 +54,25 @@ def first_table(answers: Answers, *, with_workers: bool) -> Table:
     )
 
 
+def _how_it_computes(series: Series) -> list[Option]:
+    """The options that a baseline with a letter leaves to the footnote, because its name would be too long."""
+    has_letter = series.is_baseline and series.baseline_mark
+    return [part for part in series.variant.parts if has_letter and part.key in COMPUTING]
+
+
+def _about_baselines(rows: Sequence[Row]) -> str:
+    """Explain the letters of the baselines, and say how each computes if they differ in that."""
+    if all(row.is_federated for row in rows):  # they have no speedup
+        return ""
+    baselines = sorted((row.series for row in rows if _how_it_computes(row.series)), key=lambda one: one.baseline_mark)
+    alike = group_by(baselines, lambda series: ", ".join(_how_it_computes(series)))
+    ways = [f"{numbers.listed([one.baseline_mark for one in group])}: {how}." for how, group in alike.items()]
+    return " ".join([BASELINE_WORDS, *ways])
+
+
 def _name(series: Series) -> Label:
     """Add a period that is not the default, because the strategy's bare name would stand for another method."""
-    run, variant = series.runs[0], series.variant
+    run, variant = series.runs[0], series.variant.only(lambda part: part not in _how_it_computes(series))
     period = run.specification["strategy"].get("period")
     default = with_defaults({"strategy": {"name": run.strategy}})["strategy"].get("period", period)
     if period in (None, default) or any(part.key == "strategy.period" for part in variant.parts):
@@ -94,7 +113,7 @@ def _rank(row: Row, place: int, answers: Answers) -> int:
 
 def _details(series: Series, usual: Collection[str], *, with_seeds: bool) -> list[str]:
     """Its rate and period, and what else sets it apart, unless its name or its group says that."""
-    details = settings(series)
+    details = [*_how_it_computes(series), *settings(series)]
     details += [option for option in series.details if option not in usual and option.key not in CONDITION_KEYS]
     if len(series.planned) == 1 and not series.finished and (epoch := final(series.runs[0], "epoch")):
         rounds = final(series.runs[0], "round")

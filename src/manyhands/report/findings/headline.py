@@ -90,7 +90,7 @@ def _without_ranking(rows: Sequence[Row]) -> str:
 def _about_target(rows: Sequence[Row], every: Sequence[Row], at: str, *, is_sweep: bool) -> list[Sentence]:
     """Who reaches the target first. Directly after that sentence: what could change the conclusion."""
     first = min(rows, key=order)
-    alone = next((row for row in every if row.series.runs == rows[0].series.baselines), None)
+    alone = next((row for row in every if row.series.runs == first.series.baselines), None)
     near = [row for row in every if misses_narrowly(row.series, row.target)] if first.time else []
     verdict = _sweep(rows, alone, at) if is_sweep else None
     verdict = verdict or _ranked(sorted(rows, key=order), alone, at, has_near_misses=bool(near))

@@ -8,11 +8,12 @@ from manyhands.report.document import Sentence
 from manyhands.report.findings.last_batch import doubt_from_last_batch
 from manyhands.report.findings.wording import claim, remark
 from manyhands.report.results import length
+from manyhands.report.results.computing import lacks_whole_batch
 from manyhands.report.results.differences import may_be_chance
 from manyhands.report.results.noise import judge
 from manyhands.report.results.quantities import BY_KEY, SCORE
 from manyhands.report.results.rows import Row
-from manyhands.report.results.series import Series, are_of_one_study, in_text, other_settings
+from manyhands.report.results.series import Series, are_of_one_study, in_text, other_settings, unfair_settings
 from manyhands.report.results.target import FEW
 from manyhands.runs import reading
 from manyhands.runs.statistics import Estimate
@@ -66,9 +67,12 @@ def _is_surely_fastest(first: Row, rows: Sequence[Row]) -> bool:
 
 
 def doubt_from_settings(series: Series) -> str:
-    """A sentence if the baseline differs in more than its workers, unless one study has chosen both; else empty."""
+    """A sentence if the baseline is unfair, or has other settings that no study has chosen for it; else empty."""
     run, baseline = series.runs[0], series.baselines[0]
-    if baseline is None or are_of_one_study([run, baseline]) or not (settings := other_settings(run, baseline)):
+    if baseline is None:
+        return ""
+    chosen = [] if are_of_one_study([run, baseline]) else other_settings(run, baseline)
+    if not (settings := dict.fromkeys([*chosen, *unfair_settings(run, baseline)])):
         return ""
     return f"But one worker has other settings ({', '.join(settings)}), which may explain the difference."
 
@@ -108,6 +112,8 @@ def _gain(row: Row, alone: Series | None) -> str:
         return f", with {bound} {_ratio(pace.speedup)} times the throughput of the fastest of them alone"
     speedup = row.epoch_speedup
     gain = f"{_ratio(speedup)} times as fast as one"
+    if alone.baseline_mark and alone.variant.parts[1:]:
+        gain += f" ({', '.join(alone.variant.parts[1:])})"
     if speedup.half and abs(speedup.mean - 1) < speedup.half:
         gain += ", which could be chance"
     if speedup.mean < 1 - ALIKE:
@@ -147,6 +153,8 @@ def _result(row: Row, alone: Series | None) -> str:
         return f"{said}. {after_other_work(series, alone, usual)}"
     if score == usual:
         return f"{said}, as with one worker."
+    if lacks_whole_batch(series.runs[0], alone.runs[0]):  # the method costs nothing
+        return f"{said}, against {usual} for one worker with another batch."
     match judge(series, alone):
         case "alike":
             return f"{said}, within the noise of one worker’s {usual}."

@@ -35,6 +35,17 @@ STRATEGY = RowColumn("Strategy", lambda row: row.series.variant)
 CLOCK = RowColumn("Timing", lambda row: row.series.timing)
 NETWORK = RowColumn("Network", lambda row: row.series.network or numbers.NONE)
 WORKERS = RowColumn("Workers", lambda row: f"{row.series.workers:,}")
+BASELINE_WORDS = "Each speedup compares a row with the one worker that has the same letter."
+_BASELINE = RowColumn(
+    "Baseline",
+    lambda row: row.series.baseline_mark or numbers.NONE,
+    Column(short="base-\nline", meaning=BASELINE_WORDS),
+)
+
+
+def baseline_column(rows: Sequence[Row]) -> list[RowColumn]:
+    """Return the column that says which baseline each row has; nothing if there is only one."""
+    return [_BASELINE] if any(row.series.baseline_mark for row in rows) else []
 
 
 def table_of(rows: Sequence[Row], columns: Sequence[RowColumn], *, key: str, title: str, words: str = "") -> Table:
@@ -115,6 +126,8 @@ def _columns(
         is_possible = has_target or not quantity.needs_target
         if question in quantity.tables and is_possible and quantity.applies(series):
             columns += _for_each_metric(quantity, rows, quantity.tables[question])
+            if quantity.key.startswith("speedup") and _BASELINE not in columns:
+                columns += baseline_column(rows)
     return columns
 
 

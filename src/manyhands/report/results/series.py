@@ -12,18 +12,28 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, count
+from string import ascii_uppercase
 from typing import Literal, TypeVar
 
 from manyhands._compat.earlier_reports import accelerators_of_script
 from manyhands.report import numbers
 from manyhands.report.cells import Label, Option
 from manyhands.report.colours import COLOURS, INK
+from manyhands.report.results.computing import (
+    COMPUTING,
+    batch_of_baseline,
+    computes_otherwise,
+    computing_of,
+    in_words,
+    lacks_whole_batch,
+)
 from manyhands.report.results.status import status_of
 from manyhands.runs.format import without_memory
 from manyhands.runs.reading import BASELINE, DAMAGED, NOT_BEGUN, RunView, condition
 from manyhands.runs.statistics import Estimate, estimate
 from manyhands.utils.config.json_files import Json, flatten
 from manyhands.utils.config.values import write
+from manyhands.utils.grouping import group_by
 from manyhands.utils.measures import Measure
 from manyhands.utils.observations import VALUE_OF, differences
 
@@ -84,6 +94,8 @@ class Series:
     planned: tuple[RunView, ...]
     runs: tuple[RunView, ...]
     baselines: tuple[RunView | None, ...]
+    baseline_mark: str = ""  # such as "B": it shares this with its baseline, if its task and clock have several
+    baseline_label: Label | None = None
     colour: str = INK
     dash: int = 0  # its place among the series of the same colour
     bands: Bands = "range"
@@ -266,6 +278,8 @@ def collect_series(runs: Sequence[RunView]) -> list[Series]:
     """Group runs into series, in the order of `_grouped`."""
     ordered = _grouped(runs)
     written = [written_options(group[0]) for group in ordered]
+    methods = [own for own, group in zip(written, ordered, strict=True) if group[0].strategy != BASELINE]
+    has_own_baselines = len(written) - len(methods) > 1
     named: Counter[str] = Counter()
     result = []
     for own, group in zip(written, ordered, strict=True):
@@ -274,6 +288,8 @@ def collect_series(runs: Sequence[RunView]) -> list[Series]:
         strategy = short(group[0].strategy)
         namesakes = [other for other in written if other.get("strategy") == own.get("strategy")]
         apart = _differing(own, namesakes)
+        if group[0].strategy == BASELINE:
+            apart |= _as_computed(group[0], [other[0] for other in ordered if other[0].strategy == BASELINE], apart)
         if "mesh" in own:
             apart["mesh"] = own["mesh"]  # the strategy alone does not tell that several workers hold a model together
         clock = [apart.pop("clock")] if "clock" in apart else []
@@ -281,6 +297,9 @@ def collect_series(runs: Sequence[RunView]) -> list[Series]:
             apart = {key: text for key, text in apart.items() if key not in _RATES}
         options = [text for key, text in apart.items() if key != "workers"]
         details = _differing(own, written)
+        for key in {*COMPUTING, "batch_size"} & details.keys() - _differing(own, methods).keys():
+            if group[0].strategy != BASELINE and has_own_baselines:  # their names say that
+                del details[key]
         subject = [text for key, text in apart.items() if key not in CONDITION_KEYS]
         in_task = {"mesh", *_differing(own, [other for other in namesakes if other["task"] == own["task"]])}
         variant = [text for key, text in apart.items() if key in in_task and key not in (*CONDITION_KEYS, "workers")]
@@ -303,14 +322,43 @@ def collect_series(runs: Sequence[RunView]) -> list[Series]:
                 baselines=tuple(find_baseline(run, runs) for run in chosen),
             )
         )
-    return styled(result)
+    return styled(_with_named_baselines(result))
+
+
+def _as_computed(single: RunView, singles: Sequence[RunView], apart: Mapping[str, Option]) -> dict[str, Option]:
+    """Name what a baseline has really used in place of ``auto``, if that sets it ``apart`` from the other ones."""
+    differing = {key for other in singles for key in computes_otherwise(single, other)}
+    return {key: Option(in_words(key, computing_of(single)[key]), key) for key in apart if key in differing}
+
+
+def _with_named_baselines(series: Sequence[Series]) -> list[Series]:
+    """Tell each series the label of its baseline, and its letter if the task has several baselines on that clock."""
+    owners = {run.folder: one for one in series for run in one.runs}
+    theirs = {
+        one: list(dict.fromkeys(owners[run.folder] for run in one.baselines if run and run.folder in owners))
+        for one in series
+    }
+    marks: dict[Series, str] = {}
+    for of_task in group_by(series, lambda one: one.data_and_model).values():
+        baselines = [one for one in of_task if any(one in theirs[other] for other in of_task)]
+        if len(baselines) > len({one.clock for one in baselines}):
+            marks |= zip(baselines, chain(ascii_uppercase, map(str, count(27))), strict=False)
+    return [
+        replace(
+            one,
+            baseline_mark=", ".join(marks[baseline] for baseline in theirs[one] if baseline in marks),
+            baseline_label=theirs[one][0].label if theirs[one] else None,
+        )
+        for one in series
+    ]
 
 
 def find_baseline(run: RunView, runs: Iterable[RunView]) -> RunView | None:
     """The finished run of one worker with the same task, model, clock and hardware.
 
-    If there are several, a ``single`` run comes first. Then the one that also has the same samples, cluster, batch
-    size, precision, seed and optimizer, in this order, and then most of the other options.
+    If there are several, a ``single`` run comes first. Then the one that also has the same samples, the batch that
+    suits the run, and the same way to compute. Then follow the cluster, the options of the batch, the precision, the
+    seed and the optimizer, and last most of the other options.
     """
 
     def comparable(other: RunView) -> bool:
@@ -323,10 +371,17 @@ def find_baseline(run: RunView, runs: Iterable[RunView]) -> RunView | None:
         )
 
     def agreement(other: RunView) -> tuple[int, ...]:
-        keys = ("samples", "cluster", "total_batch", "batch_size", "precision", "seed", "optimizer")
+        keys = ("samples", "cluster", "total_batch", "accumulate", "precision", "seed", "optimizer")
         ours, theirs = flatten(run.specification), flatten(other.specification)
-        same = [other.specification.get(key) == run.specification.get(key) for key in keys]
-        return other.strategy == BASELINE, *same, sum(theirs.get(key) == value for key, value in ours.items())
+        samples, *same = [other.specification.get(key) == run.specification.get(key) for key in keys]
+        is_fair = batch_of_baseline(other) == batch_of_baseline(run), -len(computes_otherwise(run, other))
+        return (
+            other.strategy == BASELINE,
+            samples,
+            *is_fair,
+            *same,
+            sum(theirs.get(key) == value for key, value in ours.items()),
+        )
 
     return max(filter(comparable, runs), key=agreement, default=None)
 
@@ -362,6 +417,14 @@ def other_settings(run: RunView, baseline: RunView) -> list[str]:
     if (run.specification.get("batch_size") or 0) * run.workers == baseline.specification.get("batch_size"):
         differing.pop("batch_size", None)
     return [text for key, text in differing.items() if key.startswith(_RECIPE)]
+
+
+def unfair_settings(run: RunView, baseline: RunView) -> list[str]:
+    """Return what the baseline has and should not have for a fair speedup, such as ``native kernels``."""
+    unfair = [in_words(name, value) for name, value in computes_otherwise(baseline, run).items()]
+    if lacks_whole_batch(run, baseline):
+        unfair.append(f"batch {batch_of_baseline(baseline):g} instead of {batch_of_baseline(run):g}")
+    return unfair
 
 
 def _differ(first: object, second: object) -> bool:

@@ -124,7 +124,8 @@ def _pieces_of_line(row: Row) -> tuple[Json, Json]:
     first, later = _estimates(_OF_SERIES[0], row), _estimates([*_OF_SERIES[1], *_FURTHER], row)
     of_estimate, of_interval = {"": "mean", "_half": "half", "_n": "n"}, {"_low": "low", "_high": "high"}
     rest = _spread_out(_intervals(row), of_interval) | _spread_out(later, of_estimate)
-    return names | _spread_out(first, of_estimate), rest | {"status": row.series.status or "finished"}
+    baseline = {"baseline": (row.series.baseline_label or "").replace("·", "/")}
+    return names | _spread_out(first, of_estimate), rest | baseline | {"status": row.series.status or "finished"}
 
 
 def _spread_out(values: Mapping[str, object], fields: Mapping[str, str]) -> Json:
