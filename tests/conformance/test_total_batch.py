@@ -242,6 +242,8 @@ def test_options_replace_the_batch_of_a_stored_run(stored, words, expected):
     [
         ("train --workers 2 --total-batch 64 --batch-size 32", "not both"),
         ("compare --total-batch 64 128 --batch-size 16", "not both"),
+        ("predict --total-batch 64 --batch-size 32", "not both"),
+        ("bench scaling --total-batch 64 --batch-size 64", "not both"),
         ("train --total-batch 64 --lr-scaling linear", "remove --lr-scaling"),
         ("train --task mnist-mini/logistic --workers 4 --total-batch 3", "too small for 4 workers"),
     ],

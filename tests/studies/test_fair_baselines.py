@@ -90,6 +90,20 @@ def test_a_report_of_loose_runs_blames_the_batch(tmp_path):
     assert "batch 16 instead of 64" in said
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "words", ["--strategy tensor-parallel --batch-size 8", "--strategy all-reduce --total-batch 15"]
+)
+def test_a_prediction_has_the_speedup_of_the_comparison(words, tmp_path, capsys):
+    words = f"--task mnist-mini/mlp --samples 96 --epochs 1 --workers 2 --network 1G --json {words}".split()
+    assert main(["predict", *words, "--out", str(tmp_path / "predicted")]) == 0
+    (predicted,) = json.loads(capsys.readouterr().out)["predictions"]
+    assert main(["compare", *words, "--out", str(tmp_path / "compared")]) == 0
+    _, compared = json.loads(capsys.readouterr().out)["rows"]
+    assert compared["baseline"] == "single"
+    assert predicted["speedup"]["value"] == pytest.approx(compared["speedup_per_epoch"]["mean"], rel=0.01)
+
+
 def created(folder):
     return {file: file.stat().st_mtime_ns for file in folder.glob("*/history.jsonl")}
 
@@ -116,12 +130,9 @@ def test_zero_gets_a_baseline_without_our_kernels(tmp_path, capsys, native_kerne
     assert baselines["zero"] == "single / PyTorch kernels"
 
     capsys.readouterr()
-    assert main([*words, "--json"]) == 0
-    printed = capsys.readouterr()
+    assert main(words) == 0
+    assert capsys.readouterr().err.splitlines() == [f"4 of 4 runs are already in {tmp_path}"]
     assert created(tmp_path) == trained
-    assert "4 of 4 runs are already" in printed.err
-    assert "does not show" not in printed.err
-    assert json.loads(printed.out)["rows"][-1]["baseline"] == "single · PyTorch kernels"
 
 
 @pytest.mark.slow

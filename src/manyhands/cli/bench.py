@@ -8,14 +8,14 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
-from manyhands.cli.flags import FLAT, Augment, FirstSamples, Output, TaskName, parse
+from manyhands.cli.flags import FLAT, Augment, FirstSamples, Output, TaskName, check_one_batch, parse
 from manyhands.cli.hand_in import HandIn
 from manyhands.optim.optimizers import Optimizer
 from manyhands.optim.schedule import LrScaling
 from manyhands.trainer.cluster import Cluster, Processes
 from manyhands.trainer.specification import Specification
 from manyhands.utils.bounds import Bounds, Count, NotNegative, Positive, Threads, Whole
-from manyhands.utils.config.unstated import unstated
+from manyhands.utils.config.unstated import plain, unstated
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal
 
@@ -146,9 +146,12 @@ class Scaling:
     """simulated, or processes on this machine or on emulated hosts"""
     parts: tuple[Part, ...] = ("strong", "weak", "overlap", "load", "accuracy")
     """what to measure"""
-    batch_size: tuple[Count, ...] = (64,)
+    batch_size: tuple[Count, ...] = (unstated(64),)
     """batch sizes of one worker alone; strong scaling divides each among the workers, weak scaling does not;
     large-batch compares their accuracies; the other parts use the first"""
+    total_batch: tuple[Count, ...] = ()
+    """like --batch-size, but in strong scaling and for the accuracy, the workers divide the very batches that one
+    worker draws. They need not divide them equally"""
     epochs: Count = 1
     """epochs of each timed run"""
     repeats: Count = 5
@@ -288,6 +291,7 @@ def _scaling(argv: Sequence[str]) -> int:
     options = parse(Scaling, argv, "manyhands bench scaling", SCALING)
     if "large-batch" not in options.parts and (options.lr_scaling or options.warm_up is not None):
         raise UserError("--lr-scaling and --warm-up are for the accuracy of large batches: add large-batch to --parts")
+    check_one_batch(options.batch_size, options.total_batch)
     options.hand_in.check()
 
     from manyhands import lab
@@ -300,7 +304,7 @@ def _scaling(argv: Sequence[str]) -> int:
     strategies = tuple(one for one in resolve_strategies(options.strategy, options.task) if one.name != "single")
     if not strategies:
         raise UserError("--strategy needs a strategy other than single, which is always measured")
-    batch_sizes = tuple(dict.fromkeys(options.batch_size))
+    batch_sizes = tuple(dict.fromkeys(options.total_batch or map(plain, options.batch_size)))
     task = load_task(options.task, options.output.data_dir, Specification(task=options.task).augment)
     specification = Specification(
         task=task.name,
@@ -327,6 +331,7 @@ def _scaling(argv: Sequence[str]) -> int:
         margin=options.margin,
         samples=options.samples or len(task.train),
         more_batch_sizes=batch_sizes[1:],
+        is_total=bool(options.total_batch),
         rules=options.lr_scaling or _RULES,
         warm_up=_WARM_UP if options.warm_up is None else options.warm_up,
     )

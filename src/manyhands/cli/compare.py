@@ -9,7 +9,17 @@ from typing import Any, TypeVar
 from manyhands.cli.clusters import network_options
 from manyhands.cli.compare_output import show_study
 from manyhands.cli.export import Format, check_formats, export
-from manyhands.cli.flags import FLAT, BatchSizes, Output, StrategyTexts, TaskName, check_no_augment, parse
+from manyhands.cli.flags import (
+    FLAT,
+    BatchSizes,
+    Output,
+    StrategyTexts,
+    TaskName,
+    TotalBatches,
+    check_no_augment,
+    check_one_batch,
+    parse,
+)
 from manyhands.cli.hand_in import HandIn
 from manyhands.cli.list_reader import values_of
 from manyhands.cli.startup import hide_gpus, import_torch
@@ -40,11 +50,11 @@ from manyhands.studies.search import is_tunable, search
 from manyhands.tasks.partition import Dirichlet, Partition
 from manyhands.tasks.recipes import recipe_of
 from manyhands.trainer.cluster import CLUSTERS, Cluster, Processes, Simulated
-from manyhands.trainer.specification import BOTH_BATCHES, Specification, Training, usual_optimizer
+from manyhands.trainer.specification import Specification, Training, usual_optimizer
 from manyhands.utils.bounds import Count, Finite, Positive, Whole
 from manyhands.utils.config.lists import Lists, changed, check_combinations, combinations, names_of
 from manyhands.utils.config.own_code import split_name
-from manyhands.utils.config.unstated import is_unstated, unstated
+from manyhands.utils.config.unstated import unstated
 from manyhands.utils.config.values import Component
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal
@@ -113,9 +123,7 @@ class Compared:
     one_at_a_time: bool = False
     """vary --partition and --slow one at a time instead of in all combinations; the other keeps its first value"""
     batch_size: BatchSizes = (unstated(FIRST.batch_size),)
-    total_batch: tuple[Count, ...] = ()
-    """samples of all workers together in a step, instead of --batch-size. The workers divide the batches that one
-    worker would draw"""
+    total_batch: TotalBatches = ()
     seed: tuple[Whole, ...] = ()
     """seeds of all random numbers; several give means with 95 % intervals; default: 0, or 0 1 2 if you leave task,
     strategies and length of the training as they are"""
@@ -257,8 +265,7 @@ def check(options: Compare) -> None:
     """Raise UserError for flags that exclude each other, and for too many runs."""
     varied = [getattr(options, part.name) for part in fields(Compared)]
     check_combinations(*(values for values in varied if isinstance(values, tuple)), *options.lists.values())
-    if options.total_batch and not is_unstated(options.batch_size[0]):
-        raise UserError(BOTH_BATCHES)
+    check_one_batch(options.batch_size, options.total_batch)
     if options.alpha and options.partition:
         raise UserError("use --alpha or --partition, not both")
     if (flags := _simulated_only(options)) and "processes" in [split_name(text)[0] for text in options.cluster]:

@@ -11,8 +11,9 @@ from manyhands.cli.list_reader import ListReader, listed_fields
 from manyhands.cli.reader import HELP_FLAGS, Reader, with_hyphens
 from manyhands.utils.bounds import Count, check_bounds
 from manyhands.utils.config.own_code import file_of
+from manyhands.utils.config.unstated import is_unstated
 from manyhands.utils.config.values import Component
-from manyhands.utils.errors import UserError
+from manyhands.utils.errors import BOTH_BATCHES, UserError
 
 T = TypeVar("T")
 FLAT = {"flat": True}
@@ -30,6 +31,11 @@ StrategyTexts = Annotated[
     "training strategies, with options as in gossip:topology=complete, or all; default: a few very different ones",
 ]
 BatchSizes = Annotated[tuple[Count, ...], "batch sizes of each worker"]
+TotalBatches = Annotated[
+    tuple[Count, ...],
+    "samples of all workers together in a step, instead of --batch-size. The workers divide the batches that one "
+    "worker would draw",
+]
 Strict = Annotated[bool, "fail, instead of warning, if the profile is from another task or machine"]
 PerHost = Annotated[Count, "workers in each host, which share its --network"]
 Augment = Annotated[bool, "crop and flip the training images at random"]
@@ -80,6 +86,12 @@ def parse(
     except UserError as error:
         raise UserError(f"{error} (see {prog} --help)") from None
     return value
+
+
+def check_one_batch(batch_sizes: Sequence[int], total_batches: Sequence[int]) -> None:
+    """Raise UserError if both kinds of batches are given. The default of ``batch_sizes`` must be `unstated`."""
+    if total_batches and not is_unstated(batch_sizes[0]):
+        raise UserError(BOTH_BATCHES)
 
 
 def check_no_augment(argv: Sequence[str], tasks: Iterable[str], data_dir: Path | None) -> None:

@@ -7,13 +7,25 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
 from manyhands.cli.clusters import slow_nodes
-from manyhands.cli.flags import FLAT, BatchSizes, FirstSamples, Output, PerHost, StrategyTexts, Strict, parse
+from manyhands.cli.flags import (
+    FLAT,
+    BatchSizes,
+    FirstSamples,
+    Output,
+    PerHost,
+    StrategyTexts,
+    Strict,
+    TotalBatches,
+    check_one_batch,
+    parse,
+)
 from manyhands.learner.lora import Lora
 from manyhands.learner.mesh import Mesh
 from manyhands.optim.optimizers import Optimizer
 from manyhands.tasks.partition import Iid, Partition
 from manyhands.trainer.heterogeneity import Even, Heterogeneity
 from manyhands.utils.bounds import Bounds, Count, NotNegative
+from manyhands.utils.config.unstated import plain, unstated
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal
 
@@ -56,7 +68,8 @@ class Predict:
     per_host: PerHost = 1
     inside: str = ""
     """bandwidth of each worker's link within its host; default: NVLink or PCIe, as a GPU has it, or loopback"""
-    batch_size: BatchSizes = (32,)
+    batch_size: BatchSizes = (unstated(32),)
+    total_batch: TotalBatches = ()
     accumulate: Count = 1
     """number of batches whose gradients a worker accumulates for one step"""
     micro_batch: Count | None = None
@@ -160,6 +173,7 @@ def configurations_of(options: Predict, strategies: "Sequence[Strategy]", seed: 
     from manyhands.trainer.cluster import Simulated
     from manyhands.trainer.specification import Specification
 
+    check_one_batch(options.batch_size, options.total_batch)
     if options.per_host > 1 and options.racks > 1:
         raise UserError("--per-host makes each host a rack: remove --racks, or use manyhands plan --sites")
     profile, mixed = _device(options)
@@ -192,7 +206,8 @@ def configurations_of(options: Predict, strategies: "Sequence[Strategy]", seed: 
         strategies=strategies,
         workers=options.workers,
         networks=map(parse_network, options.network),
-        batch_sizes=options.batch_size,
+        batch_sizes=options.total_batch or map(plain, options.batch_size),
+        is_total=bool(options.total_batch),
         per_host=options.per_host,
         inside=link_inside(profile, options.inside),
         mixed=mixed,

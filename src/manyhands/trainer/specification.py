@@ -45,7 +45,7 @@ from manyhands.utils.config.values import (
     is_value,
     perhaps,
 )
-from manyhands.utils.errors import UserError
+from manyhands.utils.errors import BOTH_BATCHES, UserError
 
 DEFAULT_EPOCHS = 10
 _STEPS = re.compile(r"[1-9][0-9]{0,11} ?steps?")
@@ -56,7 +56,6 @@ _OTHER_NAMES = {
     "learning_rate": "lr",
 }
 """our name for each option of other libraries, where it may begin with ``num_``"""
-BOTH_BATCHES = "use --batch-size (of each worker) or --total-batch (of all workers together), not both"
 QUICKLY_TESTED = 1000
 """the most test samples with which a run also evaluates the untrained model, without being asked to"""
 _BATCH_SIZE, _CONSTANT, _CROSS_ENTROPY = unstated(32), unstated(Constant()), unstated(CrossEntropy())
@@ -179,13 +178,14 @@ class Training:
 def _as_fields(options: dict[str, Any]) -> dict[str, Any]:
     """The arguments of a `Specification`, with those of its cluster moved there, as ``--network`` is."""
     _refuse_parts_of_task(options)
-    known = Specification.__dataclass_fields__
-    if not (others := {name: options.pop(name) for name in list(options) if name not in known}):
+    taken = Specification.__dataclass_fields__
+    if not (others := {name: options.pop(name) for name in list(options) if name not in taken}):
         return options
     cluster = accept("--cluster", Cluster, options.get("cluster", Simulated()))
     of_cluster = [field.name for field in fields(cluster)]
     if type(cluster) is Simulated:
         of_cluster.append("network")
+    known = [field.name for field in fields(Specification)]
     for name in others:
         if name not in of_cluster:
             raise UserError(f"unknown option '{name}'{_where_else(name) or perhaps(name, [*known, *of_cluster])}")

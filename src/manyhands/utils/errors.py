@@ -4,6 +4,8 @@ import traceback
 from collections.abc import Callable
 from pathlib import Path
 
+BOTH_BATCHES = "use --batch-size or --total-batch, not both"
+
 
 class OptionName(str):
     """The name of an option on the command line, such as ``--out``. A script has another name for the same option."""

@@ -1,5 +1,6 @@
 """The form: it asks for what the command line takes, and its command makes the same specification."""
 
+from dataclasses import fields
 from typing import Any
 
 import pytest
@@ -24,7 +25,7 @@ def fields_of(form: Form) -> dict[str, Any]:
 
 def test_every_field_of_a_specification_is_asked_for() -> None:
     asked = fields_of(TRAIN)
-    names = set(Specification.__dataclass_fields__) - {"loss"}
+    names = {option.name for option in fields(Specification)} - {"loss"}
     assert {flag.replace("--no-", "--") for flag in asked} == {f"--{name.replace('_', '-')}" for name in names}
     assert asked["--batch-size"] == {
         "flag": "--batch-size",

@@ -8,9 +8,12 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from toys import Normed, toy
+from torch import nn
+from toys import CLASSES, FEATURES, Normed, toy
 
 from manyhands.strategies import AllReduce, FedAvg, ParameterServer, Single
+from manyhands.strategies.moon import Moon
+from manyhands.strategies.zero import Zero
 from manyhands.studies.bench import scaling_tables as tables
 from manyhands.studies.bench.results import Result, ResultTable, Spread, bench_folder
 from manyhands.studies.bench.runner import RunCost, plain
@@ -243,6 +246,36 @@ def test_processes_from_one_end_to_the_other(tmp_path: Path) -> None:
     runs = [path.name for path in (tmp_path / "new/runs").iterdir()]
     assert {"strong-single-1-0", "strong-parameter-server-2-1", "load-all-reduce-2"} <= set(runs)
     assert not any("warm" in name for name in runs)
+
+
+def perceptron() -> nn.Module:
+    return nn.Sequential(nn.Linear(FEATURES, 8), nn.ReLU(), nn.Linear(8, CLASSES))
+
+
+def kernels_in(folder: Path, pattern: str) -> set[str]:
+    return {json.loads(file.read_text())["kernels"]["chosen"] for file in folder.glob(f"runs/{pattern}/run.json")}
+
+
+@pytest.mark.slow
+def test_one_worker_has_no_kernels_that_a_strategy_lacks(tmp_path: Path, native_kernels: None) -> None:
+    plan = plan_of(Processes(threads=1), workers=(2,), parts=("strong",), repeats=1, strategies=(AllReduce(),))
+    measure(plan, tmp_path / "usual", model=perceptron)
+    assert kernels_in(tmp_path / "usual", "*") == {"native"}
+    measure(replace(plan, strategies=(Zero(),)), tmp_path / "zero", model=perceptron)
+    assert kernels_in(tmp_path / "zero", "*") == {"torch"}
+    measure(replace(plan, strategies=(Moon(),)), tmp_path / "moon", model=perceptron)  # this shows only when it trains
+    assert kernels_in(tmp_path / "moon", "strong-single-1-torch-*") == {"torch"}
+    assert "PyTorch's kernels" in (tmp_path / "moon/result.json").read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cluster", [Simulated(), Processes(threads=1)], ids=["simulated", "processes"])
+def test_a_total_batch_needs_no_equal_parts_and_costs_no_accuracy(cluster: Cluster, tmp_path: Path) -> None:
+    plan = plan_of(cluster, strategies=(AllReduce(),), workers=(2,), repeats=1, is_total=True)
+    found = measure(replace(plan, base=replace(plan.base, batch_size=25)), tmp_path / "new")
+    assert [(row["base_batch"], row["batch"]) for row in found["strong"].rows] == [(25, 25), (25, 13)]
+    alone, together = (value(row["accuracy"]) for row in found["accuracy"].rows)
+    assert together == alone
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from itertools import product
+from math import ceil
 from typing import Any
 
 from manyhands.clusters.simulated.gpus import gpu_named
@@ -23,6 +24,8 @@ class Configuration:
     workers: int
     network: NetworkKind
     batch_size: int
+    is_total: bool = False
+    """whether ``batch_size`` is that of all workers together"""
     cluster: Simulated
     base: Specification
     per_host: int = 1
@@ -45,9 +48,8 @@ class Configuration:
     def specification(self) -> Specification:
         """Raises UserError if such a run is impossible."""
         cluster = in_hosts(self.cluster, self.workers, self.per_host, self.inside, self.reached)
-        run = replace(
-            self.base, strategy=self.strategy, workers=self.workers, batch_size=self.batch_size, cluster=cluster
-        )
+        batch: dict[str, Any] = {"total_batch" if self.is_total else "batch_size": self.batch_size}
+        run = replace(self.base, strategy=self.strategy, workers=self.workers, cluster=cluster, **batch)
         can_round = traits_of(self.strategy).rounds_to_wire or (run.mesh is not None and run.mesh.holders > 1)
         return replace(run, wire="bf16") if self.mixed and can_round else run
 
@@ -55,6 +57,7 @@ class Configuration:
         return f"{self.strategy} ×{self.workers} {self.network} batch {self.batch_size}"
 
     def to_json(self) -> dict[str, Any]:
+        batches = self.workers * self.base.accumulate if self.is_total else 1
         return {
             "strategy": str(self.strategy),
             "name": self.strategy.name,
@@ -63,7 +66,8 @@ class Configuration:
             "network": str(self.network),
             "bandwidth": self.network.bandwidth,
             "latency": self.network.latency,
-            "batch_size": self.batch_size,
+            "batch_size": ceil(self.batch_size / batches),
+            **({"total_batch": self.batch_size} if self.is_total else {}),
             "accumulate": self.base.accumulate,
             "stragglers": list(self.cluster.slow),
             "speeds": str(self.cluster.speeds),
@@ -88,6 +92,7 @@ def grid(
     workers: Iterable[int],
     networks: Iterable[NetworkKind],
     batch_sizes: Iterable[int],
+    is_total: bool = False,
     per_host: int = 1,
     inside: str = "",
     mixed: bool = False,
@@ -104,6 +109,7 @@ def grid(
             workers=1 if alone else count,
             network=network,
             batch_size=batch_size,
+            is_total=is_total,
             cluster=replace(cluster, slow=(), speeds=Even(), links=Even()) if alone else cluster,
             base=undivided(base) if alone else base,
             per_host=per_host,

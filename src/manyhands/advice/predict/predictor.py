@@ -136,7 +136,7 @@ class Predictor:
         except RunError as error:
             raise RunError(f"{specification.strategy} cannot be predicted without training: {error}") from None
         workers = specification.size
-        singles = self._single(specification)
+        singles = self._single(specification, divides_model=outline.mesh.holders > 1)
 
         def value(of: Callable[[EpochCost, float], float]) -> PredictedValue:
             first, *others = [of(cost, single) for cost, single in zip(costs, singles, strict=True)]
@@ -157,7 +157,7 @@ class Predictor:
             simulated_steps=specification.total * epoch.steps,
         )
 
-    def _single(self, specification: Specification) -> list[float]:
+    def _single(self, specification: Specification, *, divides_model: bool) -> list[float]:
         """Seconds per epoch of one worker that is not slow, for each of the profiles."""
         cluster = specification.cluster
         assert isinstance(cluster, Simulated)
@@ -168,6 +168,8 @@ class Predictor:
             rounds=None,
             cluster=Simulated(profile=cluster.profile, cpus=cluster.cpus),
         )
+        if divides_model and not single.total_batch:
+            single = replace(single, batch_size=specification.size * specification.batch_size)
         if single not in self._singles:
             assert self._model is not None
             epoch = EpochPredictor(lab.outline(single, self.task), self._model, self.profile)

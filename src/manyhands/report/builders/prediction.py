@@ -46,7 +46,14 @@ NOTES = (
 
 def panels(content: Json) -> dict[str, list[Json]]:
     """The predictions for each network and batch size."""
-    return group_by(content["predictions"], lambda row: f"{row['network']}, batch {row['batch_size']}")
+    return group_by(content["predictions"], lambda row: f"{row['network']}, {_batch(row)}")
+
+
+def _batch(row: Json, of_worker: str = "", style: str = "") -> str:
+    """The batch as it was given. ``of_worker`` follows that of a worker, and ``style`` formats the number."""
+    if total := row.get("total_batch"):
+        return f"total batch {total:{style}}"
+    return f"batch {row['batch_size']:{style}}{of_worker}"
 
 
 def refusal(row: Json) -> str:
@@ -151,7 +158,7 @@ def estimate_sheet(content: Json) -> Section:
 def _sentence(rows: Sequence[Json]) -> str:
     best = min(rows, key=lambda row: float(row["epoch_seconds"]["value"]))
     return (
-        f"At {numbers.network(best['bandwidth'], best['latency'])} and batch {best['batch_size']:,}, "
+        f"At {numbers.network(best['bandwidth'], best['latency'])} and {_batch(best, style=',')}, "
         f"{best['strategy']} ×{best['workers']:,} has the shortest epoch, "
         f"{numbers.duration(number(best['epoch_seconds']))}, and is {numbers.times(number(best['speedup']))} as fast "
         "per epoch as one worker."
@@ -165,8 +172,9 @@ def _table(key: str, rows: Sequence[Json]) -> Table:
     rough = RowMarks(footnote="~ steps do not repeat exactly: extrapolated.")
     return Table(
         key=key,
-        title=f"{network}, batch {rows[0]['batch_size']} per worker",
-        words="Per epoch and worker, compared with one worker of the same batch size and profile.",
+        title=f"{network}, {_batch(rows[0], ' per worker')}",
+        words="Per epoch and worker, compared with one worker of the same batch size and profile. The batch of a "
+        "pipeline or a split layer is that of all its workers.",
         priority=Priority.SCREEN,
         columns=[Column(), *(Column(short=short, keeps_interval=True) for short, _ in PREDICTED.values())],
         marks=[RowMarks() if row["exact"] else rough for row in rows],

@@ -5,12 +5,13 @@ import shutil
 import tempfile
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from manyhands import lab
 from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.report.results.computing import computing_of
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.reading import RunView, final, seconds
 from manyhands.studies.bench.results import BenchFolder, Progress
@@ -41,6 +42,8 @@ class RunCost:
     seconds: float
     epochs: float
     nodes: Sequence[Json]
+    computing: Json = field(default_factory=dict)
+    """the kernels, the precision and the threads that it has used, as far as they are known"""
 
     def of_workers(self, part: str) -> float:
         """Mean seconds of the workers in one part of the ledger, e.g. ``compute``."""
@@ -136,7 +139,7 @@ class Runner:
             raise RunError(f"{view.folder} has no ledger: {'; '.join(view.problems)}")
         total = seconds(view)
         assert total is not None
-        return RunCost(total / _epochs(run), _epochs(run), view.ledger["nodes"])
+        return RunCost(total / _epochs(run), _epochs(run), view.ledger["nodes"], computing_of(view))
 
     def warm_up(self, run: Specification, name: str) -> None:
         """Train on a few batches, and throw the result away."""

@@ -2,7 +2,7 @@
 
 Strong scaling: n workers share the same work, an epoch with the same total batch; efficiency = T₁ / (n Tₙ).
 Weak scaling: each of n workers has the same work; efficiency = T₁ / Tₙ.
-T₁ is the time of ``single`` on the same cluster with the same threads.
+T₁ is the time of ``single`` on the same cluster with the same threads, kernels and precision.
 """
 
 from collections.abc import Iterator
@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal, TypeAlias, get_args
 
 from manyhands.optim.schedule import LrScaling
 from manyhands.strategies import AllReduce, ParameterServer, Single, Strategy
+from manyhands.strategies.base import DividedModel
 from manyhands.studies.bench import scaling_tables as tables
 from manyhands.studies.bench.large_batch import LargeBatchRun, measure_large_batches, plan_runs
 from manyhands.studies.bench.results import BenchFolder, Progress
@@ -54,6 +55,8 @@ class ScalingPlan:
     """for the learning rate of large batches"""
     warm_up: float = 0.0
     """epochs, for the rules that raise the learning rate"""
+    is_total: bool = False
+    """whether the batch sizes are given as ``--total-batch``, so that workers divide the batches of one worker"""
 
     def __post_init__(self) -> None:
         check_bounds(self, "--")
@@ -70,25 +73,31 @@ class ScalingPlan:
 
     def _check_batch(self, batch: int) -> None:
         for count in self.counts:
-            if batch % count:
+            if batch % count and not self.is_total:
                 raise UserError(f"--batch-size {batch} cannot be shared by {count} workers equally: use a multiple")
         if batch > self.samples:
-            raise UserError(f"--batch-size {batch} is more than the {self.samples} training samples")
+            raise UserError(f"{self._option} {batch} is more than the {self.samples} training samples")
         if self.samples // max(self.counts) < batch and "weak" in self.parts:
             raise UserError(
                 f"weak scaling gives each of {max(self.counts)} workers an equal part of {self.samples} samples, which "
-                f"is less than --batch-size {batch}: use fewer workers or a smaller batch"
+                f"is less than {self._option} {batch}: use fewer workers or a smaller batch"
             )
 
     def _check_large_batches(self) -> None:
         smallest = min(self.batch_sizes)
         if not self.more_batch_sizes:
             raise UserError(
-                f"large-batch compares batch sizes: give several, as in --batch-size {smallest} {8 * smallest}"
+                f"large-batch compares batch sizes: give several, as in {self._option} {smallest} {8 * smallest}"
             )
         for batch in self.batch_sizes:
             if batch % smallest:
-                raise UserError(f"for large-batch, --batch-size {batch} must be a multiple of the smallest, {smallest}")
+                raise UserError(
+                    f"for large-batch, {self._option} {batch} must be a multiple of the smallest, {smallest}"
+                )
+
+    @property
+    def _option(self) -> str:
+        return "--total-batch" if self.is_total else "--batch-size"
 
     @property
     def batch_sizes(self) -> tuple[int, ...]:
@@ -106,6 +115,8 @@ class ScalingPlan:
 
     def strong(self, strategy: Strategy, count: int) -> Specification:
         """The workers share the whole training set and the batch."""
+        if self.is_total:
+            return with_strategy(self.base, strategy, workers=count, total_batch=self.base.batch_size)
         return with_strategy(self.base, strategy, workers=count, batch_size=self.base.batch_size // count)
 
     def weak(self, strategy: Strategy, count: int) -> Specification:
@@ -187,25 +198,49 @@ def measure_scaling(bench: BenchFolder, plan: ScalingPlan, task: Task, progress:
 
 
 def _scaling(plan: ScalingPlan, runner: Runner, kind: Part) -> tables.Found:
-    return tables.joined([_with_batch(plan, runner, kind, batch) for batch in plan.batch_sizes])
+    found = [_with_batch(plan, runner, kind, batch) for batch in plan.batch_sizes]
+    table, sentences = tables.joined(found)
+    return table, list(dict.fromkeys(sentences))
 
 
 def _with_batch(plan: ScalingPlan, runner: Runner, kind: Part, batch: int) -> tables.Found:
-    """All runs take turns, after a warm-up of each. Ratios compare runs of the same turn."""
+    """Measure the runs of one table. If some cannot use the kernels or the precision of the others, none does."""
     runs = plan.scaling(kind, batch)
+    needs_autograd = not runner.simulated and any(isinstance(one, DividedModel) for one in plan.strategies)
+    if not needs_autograd and (found := _in_turns(plan, runner, kind, runs, batch)):
+        return found
+    precision = "fp32" if plan.base.precision == "auto" else plan.base.precision
+    found = _in_turns(plan, runner, kind, [replace(run, kernels="torch", precision=precision) for run in runs], batch)
+    assert found
+    table, sentences = found
+    return table, [*sentences, f"For a fair speedup, all runs compute with PyTorch's kernels in {precision}."]
+
+
+def _in_turns(
+    plan: ScalingPlan, runner: Runner, kind: Part, runs: list[Specification], batch: int
+) -> tables.Found | None:
+    """All runs take turns, after a warm-up of each. Ratios compare runs of the same turn.
+
+    Return None as soon as a run has computed in another way than the first.
+    """
     # Without communication, all strategies with the same batch size and number of workers compute the same.
     computing = [with_strategy(run, AllReduce(), workers=run.size, epochs=1, evaluate_every=1) for run in runs]
     costs: list[list[RunCost]] = [[] for _ in runs]
     alone: dict[Specification, list[float]] = {run: [] for run in computing}
     turns = plan.turns(simulated=runner.simulated)
+    is_plain = runs[0].kernels == "torch" and runs[0].precision != "auto"
+    ending = (f"-batch-{batch}" if plan.more_batch_sizes else "") + ("-torch" if is_plain else "")
     for repeat in turns:
         for run, own in zip(runs, costs, strict=True):
-            name = f"{kind}-{run.strategy}-{run.workers}" + (f"-batch-{batch}" if plan.more_batch_sizes else "")
+            name = f"{kind}-{run.strategy}-{run.workers}{ending}"
             if repeat < 0:
                 runner.warm_up(run, name)
             else:
                 own.append(runner.run(run, f"{name}-{repeat}", f"{name}, repeat {repeat + 1} of {turns.stop}"))
         if repeat >= 0:
+            if not is_plain and any(own[-1].computing != costs[0][0].computing for own in costs):
+                runner.progress.expect((repeat + 2) * len(runs) + repeat * len(alone))
+                return None
             for run, seconds in alone.items():
                 seconds.append(runner.alone(run))
     return tables.scaling(kind, runs, costs, [alone[run] for run in computing], runner.samples)
