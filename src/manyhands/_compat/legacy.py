@@ -157,6 +157,8 @@ class Legacy:
             linear_head=lacks(revisions.CONVOLUTIONAL_HEADS),
             mixed_clock=lacks(revisions.GPU_CLOCK),
             whole_compression=lacks(revisions.CHUNKED),
+            overlaps=True if self._began_before(revisions.REAL_OVERLAP) else None,
+            asked_kernels=self.record["specification"].get("kernels", ""),
             dense_evaluation=evaluations["dense"],
             eager_evaluation=evaluations["eager"],
             untimed_kernels=self.record.get("kernels", {}).get("chosen") == "winograd",

@@ -435,6 +435,18 @@ def _missed_final_convolutions(specification: Specification, task: "Task", model
     return traits_of(specification.strategy).needs_last_layer and bool(final_convolutions(model))
 
 
+def _hid_too_much(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    """The simulation sent buckets during any backward pass, also one in which real workers have no gradients yet."""
+    strategy, weights = specification.strategy, _trained_weights(model)
+    has_buckets = 4 * weights > (2**17 if _eden(specification, task, model) else 2**20)
+    averages = strategy.name in ("all-reduce", "post-local-sgd", "dd-ppo") or _own_strategy(specification, task, model)
+    if not (specification.cluster.clock == "simulated" and specification.size > 1 and has_buckets and averages):
+        return False
+    if specification.kernels in ("native", "compiled", "cuda-graph") or (task.traits and not task.traits.overlaps):
+        return True
+    return specification.kernels == "auto" and weights <= 2_000_000
+
+
 IN_BLOCKS = 4
 """a run that began before this revision goes on with one block, because the shares in its checkpoints are of that"""
 OBSERVED_SCALING = 9
@@ -475,6 +487,8 @@ SEEN_WRAPPERS = 49
 """a run that began before this revision goes on without its wrappers, because its code has trained it that way"""
 CONVOLUTIONAL_HEADS = 50
 """a run that began before this revision keeps its linear layer as the head, because its clients have trained that"""
+REAL_OVERLAP = 51
+"""a run that began before this revision goes on sending during the backward pass, so that its times can be compared"""
 
 REVISIONS: dict[int, Revision] = {
     1: Revision("only averages statistics, such as those of batch norm", _changed_statistics),
@@ -533,6 +547,7 @@ REVISIONS: dict[int, Revision] = {
     SCORED_PAIRS: Revision("scores the outputs and labels that torch's loss has got", _scores_pairs),
     SEEN_WRAPPERS: Revision("gives your code the model with its wrappers", _corrects("kept wrappers")),
     CONVOLUTIONAL_HEADS: Revision("takes a final convolution as the head of a model", _missed_final_convolutions),
+    REAL_OVERLAP: Revision("hides simulated communication only if real workers can", _hid_too_much),
 }
 
 

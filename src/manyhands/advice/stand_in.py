@@ -156,6 +156,7 @@ class StandInModel:
             optimizer=self.optimizer,
             cluster=cluster,
             wire="bf16" if is_narrow else "fp32",
+            kernels="torch",
         )
         task = replace(self._task, train=_blank_samples(steps * workers))
         return Outline(run, task, counts_activations=False, in_hosts=True)

@@ -55,6 +55,10 @@ class KernelProvider(ABC):
         """Try the kernels that a specification asks for, or with ``auto`` those that would pay. See `kernels_for`."""
 
     @abstractmethod
+    def would_be_native(self, experiment: Experiment) -> bool:
+        """Whether ``auto`` would give several real workers with one core each the native kernels, on any machine."""
+
+    @abstractmethod
     def learner_class(self, kernels: Kernels, task: Task) -> type[Learner]:
         """The class of the learners that compute a task with kernels that `choose` has returned."""
 

@@ -34,6 +34,10 @@ class ResumeOverrides:
     """whether a simulated GPU takes the time of mixed precision, whatever the run computes in"""
     whole_compression: bool = False
     """whether the nominal device takes the time of compressing whole vectors, not chunks"""
+    overlaps: bool | None = None
+    """whether simulated workers send during the backward pass; None: if real ones would"""
+    asked_kernels: str = ""
+    """the run's ``--kernels``, which decides that. A resumed run's specification has those that it has chosen"""
     dense_evaluation: bool = False
     """whether early evaluations are dense enough for the time to any target, although the run has none"""
     eager_evaluation: bool = False

@@ -1,10 +1,13 @@
 """The conditions of a simulated run, from which ``--strategy auto`` chooses."""
 
+from dataclasses import replace
+
 import torch
 
 from manyhands.clusters.simulated.costs import Costs
 from manyhands.clusters.simulated.gpus import USABLE
 from manyhands.clusters.simulated.loop import clock_profile
+from manyhands.clusters.simulated.overlap import overlaps
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.learner.precision import FP32
 from manyhands.learner.torch_optimizer import TorchOptimizer
@@ -24,6 +27,7 @@ def conditions_of(experiment: Experiment) -> TrainingConditions:
     run, cost = experiment.specification, experiment.architecture.passes().typical.cost
     cluster, workers, weights = run.cluster.require(Simulated), run.size, experiment.layout.parameters
     profile = clock_profile(experiment).among(workers).for_model(cost.work, cost.forward_flops, run.batch_size)
+    profile = replace(profile, overlaps=overlaps(experiment, profile))
     costs, factors = Costs.of(experiment, profile), cluster.computing_factors(workers, run.seed)
     slowdowns = [factors.get(rank, 1.0) / (cluster.cpus or 1) for rank in range(workers)]
     flops = cost.forward_flops * (1 - profile.backward_share * (1 - cost.backward))

@@ -21,6 +21,7 @@ from manyhands.clusters.simulated.collective_calls import Vector, coded_buckets,
 from manyhands.clusters.simulated.costs import exchange
 from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_loop
 from manyhands.clusters.simulated.node import SimulatedNode
+from manyhands.clusters.simulated.overlap import overlaps
 from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile
 from manyhands.learner.loss import Contrast, Objective
 from manyhands.learner.mesh import Axis
@@ -36,6 +37,7 @@ from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.heterogeneity import Even
 from manyhands.trainer.networks import is_shared
+from manyhands.trainer.overrides import ResumeOverrides
 from manyhands.trainer.specification import Specification
 from manyhands.updates.compression import Uncompressed
 from manyhands.updates.exchange import Started
@@ -260,6 +262,9 @@ def record_operations(experiment: Experiment, model: ModelInfo) -> dict[str, Any
     if experiment.beginning.mixed_clock:
         specification = replace(specification, precision="bf16")
     size, found, runs = specification.size, {}, _DryRuns(model)
+    profile = DeviceProfile.load(_steady(specification).profile)
+    is_hidden = size == 1 or specification.strategy.unit != "epoch" or overlaps(experiment, profile)
+    beginning = ResumeOverrides(overlaps=is_hidden)  # the short epochs here could lead to other kernels
     for workers in sorted({size, *WORKERS}) if size > 1 and not specification.faults else [size]:
         batch_size = specification.batch_size
         if specification.strategy.unit == "epoch":  # so that all together compute on as many samples as before
@@ -268,7 +273,9 @@ def record_operations(experiment: Experiment, model: ModelInfo) -> dict[str, Any
                 continue
         try:
             there = replace(specification, workers=workers, batch_size=batch_size, cluster=_steady(specification))
-            outline = Outline(there, experiment.task, model.learner.precision, counts_activations=False)
+            outline = Outline(
+                there, experiment.task, model.learner.precision, counts_activations=False, beginning=beginning
+            )
             outline.use_optimizer_of(experiment)
             check_strategy(outline)
             check_batches(outline)
@@ -281,7 +288,7 @@ def record_operations(experiment: Experiment, model: ModelInfo) -> dict[str, Any
             if workers > size and isinstance(error, RunError):  # it will not be less with more workers
                 break
     return {
-        "backend": _backend(DeviceProfile.load(_steady(specification).profile).backend),
+        "backend": _backend(profile.backend),
         "same_steps": _takes_same_steps(specification) and not (model.learner.buffers or experiment.task.acting),
         "any_seed": not (runs.have_read_seed or _may_differ_from_twins(experiment)),
         "workers": found,

@@ -153,7 +153,7 @@ class DeviceProfile:
     overlap_slowdown: Positive = 1.0
     """κ: the factor by which the backward pass is slower while gradients are sent"""
     overlaps: bool = True
-    """whether gradients can be sent during the backward pass; the native kernels have them only at its end"""
+    """whether gradients can be sent during the backward pass; the run's kernels may prevent it too, see `overlaps`"""
     backend: BackendCosts = field(default_factory=BackendCosts)
     quota_slowdown: Positive = 1.0
     """the factor by which computing is slower on a share of a core, with its pauses, than on a whole core"""

@@ -19,6 +19,7 @@ from manyhands.plugins.kernels import native
 from manyhands.plugins.kernels.compiled import FEWEST_STEPS, MOST_COMPILED_WEIGHTS
 from manyhands.plugins.kernels.cuda_graph import WARM_UP
 from manyhands.plugins.kernels.gate import admit, check_features, probe
+from manyhands.plugins.kernels.layer_table import describe
 from manyhands.plugins.kernels.learners import (
     ChannelsLastLearner,
     CompiledLearner,
@@ -35,6 +36,7 @@ from manyhands.plugins.kernels.learners import (
 from manyhands.plugins.kernels.missing import tell_of_failed_build
 from manyhands.plugins.kernels.openmp import can_use_threads
 from manyhands.plugins.kernels.team import PANEL
+from manyhands.plugins.kernels.transformer_table import describe_transformer
 from manyhands.tasks.profile import EXAMPLES, FEW
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Processes, Simulated
@@ -43,7 +45,7 @@ from manyhands.trainer.kernel_choice import KernelProvider, Kernels
 from manyhands.trainer.traits import traits_of
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal
-from manyhands.utils.system.device import repeatable, synchronize, torch_threads
+from manyhands.utils.system.device import CPU, repeatable, synchronize, torch_threads
 
 L = TypeVar("L", bound=Learner)
 
@@ -88,6 +90,15 @@ class FastKernels(KernelProvider):
         if wanted == "compiled":
             return _compiled(trial)
         return _asked_for(trial, wanted)
+
+    def would_be_native(self, experiment: Experiment) -> bool:
+        if experiment.layout.parameters > MOST_SENT_WEIGHTS:
+            return False
+        try:
+            _Trial(experiment, FP32, CPU, 1).check_native_layers()
+        except Unsupported:
+            return False
+        return True
 
     def learner_class(self, kernels: Kernels, task: Task) -> type[Learner]:
         return learner_for(kernels.name, task)
@@ -273,6 +284,15 @@ class _Trial:
         self._admit(self.learner(TransformerLearner if tokens else NativeLearner))
         models = "transformers" if tokens else "small models"
         return Kernels(name="native", why=f"auto: faster than PyTorch for {models}")
+
+    @trying()
+    def check_native_layers(self) -> None:
+        """Run those checks of `native` that need neither the compiled library nor a gradient."""
+        task = self.experiment.task
+        check_whole_model(self.experiment)
+        self._check_gain(tokens := takes_tokens(task))
+        check_features(TransformerLearner if tokens else NativeLearner, task.traits)
+        (describe_transformer if tokens else describe)(borrowed(task), task, self.experiment.loss)
 
     @trying()
     def graph(self, *, if_safe: bool) -> Kernels:
