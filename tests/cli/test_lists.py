@@ -132,7 +132,7 @@ def test_each_run_is_compared_with_one_worker_on_the_same_device(
     words = "--strategy local-sgd --workers 2 --epochs 1 --samples 320 --profile nominal a100 --slow 0:4 --jobs 1"
     assert main(["compare", *BASE.split(), *words.split(), "--out", str(tmp_path), "--json"]) == 0
     rows = [row for row in json.loads(capsys.readouterr().out)["rows"] if row["workers"] == 2]
-    assert [row["throughput"]["mean"] for row in rows] == pytest.approx([2 / 4] * 2, rel=0.1)
+    assert [row["speedup_per_epoch"]["mean"] for row in rows] == pytest.approx([2 / 4] * 2, rel=0.1)
 
 
 @pytest.mark.parametrize(

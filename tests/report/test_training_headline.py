@@ -176,7 +176,7 @@ def test_old_columns_of_the_csv_keep_their_meaning_beside_clear_ones(run, tmp_pa
     run("gossip", 4)
     header, (_, line) = summary_table(Contents.read([tmp_path]).rows).plain
     cells = dict(zip(header, line, strict=True))
-    assert (cells["throughput"], cells["speedup_per_epoch"], cells["samples_per_second"]) == (3, 3, 3000)
+    assert (cells["throughput"], cells["speedup_per_epoch"], cells["samples_per_second"]) == (3000, 3, 3000)
 
 
 def test_a_narrow_miss_is_named_with_its_time(run, said):

@@ -421,7 +421,6 @@ QUANTITIES = (
     ),
     Quantity(
         key="speedup_per_epoch",
-        old_keys=["throughput"],
         heading="Speedup",
         unit="×",
         meaning="T₁ / Tₙ: the training time of one worker divided by that of n workers, for the same number of "
@@ -464,6 +463,7 @@ QUANTITIES = (
     Quantity(key="loss", heading="Test loss", unit="number", better="less", read=_final("test_loss")),
     Quantity(
         key="samples_per_second",
+        old_keys=["throughput"],
         heading="Throughput",
         unit="1/s",
         meaning="The samples, or steps in environments, of all workers together, divided by the training time.",
