@@ -7,6 +7,7 @@ names the rest. Only an unusable ``run.json``, or a history that is too large, r
 import math
 import re
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import cached_property
 from heapq import merge
@@ -516,6 +517,18 @@ def bytes_per_worker(run: RunView, direction: Literal["sent", "received"] = "sen
     """Mean over the workers, without servers; None without a ledger."""
     workers = worker_accounts(run)
     return sum(node[f"bytes_{direction}"] for node in workers) / len(workers) if workers else None
+
+
+BANDWIDTH_WORDS = "the bytes sent, divided by the time of the exposed and hidden communication, without waiting"
+
+
+def bandwidth(accounts: Iterable[Json]) -> float | None:
+    """Return the `BANDWIDTH_WORDS` (bytes/s), for these entries of ledgers together; None if they have sent nothing."""
+    sent = seconds = 0.0
+    for account in accounts:
+        sent += account["bytes_sent"]
+        seconds += sum(account["seconds"].get(f"{kind}_communication", 0.0) for kind in ("exposed", "hidden"))
+    return sent / seconds if sent and seconds else None
 
 
 def staleness(run: RunView) -> dict[int, int]:

@@ -143,7 +143,7 @@ def test_speedup_and_efficiency_are_the_formulas(single: list[float], many: list
     assert value(row["exposed_step"]) == pytest.approx(middle / 10 - 0.01)
     assert value(row["compute"]) + value(row["exposed"]) + value(row["waiting"]) == pytest.approx(middle)
     assert value(row["rate"]) == pytest.approx(240 * n / middle)
-    assert value(row["bandwidth"]) == pytest.approx(600 / (middle / 2))
+    assert value(row["bandwidth"]) == pytest.approx(600 / (middle / 4))  # without the waiting
     assert len(sentences) == 1
 
 

@@ -116,9 +116,10 @@ def _timed(figure: Figure, timing: str) -> Figure:
 
 
 def _device(record: Json) -> list[str]:
-    """What the profile of a simulation stands for, if it comes with the package."""
-    name = completed_benchmark(record)["profile"]
-    return [f"Times are simulated, not measured: each worker is {DEVICES[name]}."] if name in DEVICES else []
+    """What the profile of a simulation stands for."""
+    if not (name := completed_benchmark(record)["profile"]):
+        return []
+    return [f"Times are simulated, not measured: each worker is {DEVICES.get(name, f'the device of {name}')}."]
 
 
 def _machine(record: Json) -> list[tuple[str, str]]:

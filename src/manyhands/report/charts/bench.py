@@ -185,7 +185,7 @@ def _communication(table: Json) -> list[Figure]:
 
 def _strong(table: Json) -> list[Figure]:
     speedup = "T₁ / Tₙ for the same work, shared by n workers. The thin line is the ideal, n."
-    bandwidth = "Bytes that a worker sent, divided by the time of its exposed and hidden communication and its waiting."
+    bandwidth = next((column.get("meaning") or "" for column in table["columns"] if column["key"] == "bandwidth"), "")
     return [
         _scaling(table, "speedup", "speedup", speedup, float, log=True),
         _scaling(table, "efficiency", "efficiency", "T₁ / (n · Tₙ). The thin line is the ideal.", lambda n: 1.0),

@@ -26,7 +26,7 @@ from manyhands.report.charts.learning import (
 from manyhands.report.charts.time import WORKERS, speedup_figures, time_figures
 from manyhands.report.document import Figure, Priority, Table
 from manyhands.report.results.columns import RowColumn, baseline_column, column_of, table_of
-from manyhands.report.results.quantities import BY_KEY, SCORE, seconds_of_worker
+from manyhands.report.results.quantities import BY_KEY, SCORE
 from manyhands.report.results.rows import Row
 from manyhands.report.results.series import Series, in_text, prefixes, styled, styles
 from manyhands.runs import reading
@@ -54,7 +54,7 @@ EFFECTIVE = Axis(
     title="Bandwidth",
     unit="B/s",
     write=partial(numbers.in_unit, unit="B/s"),
-    about="Bytes that a worker sent, divided by the time of its exposed and hidden communication.",
+    about=f"Of an average worker: {reading.BANDWIDTH_WORDS}.",
 )
 WORDS = (
     "Compute, communication and waiting for others: means over the workers, per epoch, without communication that "
@@ -277,9 +277,7 @@ def _axis(key: str, least: float) -> Axis:
 
 
 def _bandwidth(run: RunView) -> float | None:
-    sent = reading.bytes_per_worker(run)
-    seconds = seconds_of_worker(run, ("exposed_communication", "hidden_communication"))
-    return sent / seconds if sent and seconds else None
+    return reading.bandwidth(reading.worker_accounts(run))
 
 
 def _differ(values: Sequence[float | None]) -> bool:

@@ -6,7 +6,7 @@ from manyhands.report import numbers
 from manyhands.report.charts.time import PURPOSES, memory_by_purpose
 from manyhands.report.document import Table
 from manyhands.runs.files import BYTES
-from manyhands.runs.reading import RunView
+from manyhands.runs.reading import BANDWIDTH_WORDS, RunView, bandwidth
 from manyhands.utils.config.json_files import Json
 
 MOST_NODES = 20  # in the table of times
@@ -24,8 +24,7 @@ TIME_WORDS = (
     "The time of a node is compute + exposed communication + waiting + compression + evaluation. Hidden "
     "communication happens during its computation. Evaluation includes preparation, reports and checkpoints; the "
     "run’s time excludes it. Overlap = 1 − exposed / (exposed + hidden): the share of the communication that cost "
-    "no time. algbw = S / t: the algorithmic bytes that the node sent, divided by the time of its communication, "
-    "exposed and hidden."
+    f"no time. algbw = S / t: {BANDWIDTH_WORDS}."
 )
 ACTING_WORDS = " Acting, the steps that a node takes in its environments, is part of its time too."
 MEMORY_WORDS = (
@@ -74,7 +73,7 @@ def _times(run: RunView, nodes: Sequence[Json], key: str) -> Table:
                 ),
                 numbers.percent(1 - exposed / moving, 0) if moving > 0 else numbers.NONE,
                 _count(messages),
-                f"{numbers.size(node['bytes_sent'] / moving)}/s" if moving > 0 else numbers.NONE,
+                f"{numbers.size(rate)}/s" if (rate := bandwidth([node])) else numbers.NONE,
             ]
         )
     header = ("Node", "Role", "Samples", *parts.values(), "Overlap", "Messages", "algbw")

@@ -10,12 +10,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from manyhands import lab
+from manyhands.clusters.simulated.dry_run import ModelInfo, dry_run
+from manyhands.clusters.simulated.loop import clock_profile
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.report.results.computing import computing_of
-from manyhands.runs.folder import RunFolder
-from manyhands.runs.reading import RunView, final, seconds
+from manyhands.runs.reading import RunView, bandwidth, final, seconds
 from manyhands.studies.bench.results import BenchFolder, Progress
 from manyhands.studies.bench.step_time import Overlap, time_alone, time_overlap
+from manyhands.studies.networks import INSIDE
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Cluster, Processes, Simulated
 from manyhands.trainer.experiment import Experiment
@@ -53,6 +55,11 @@ class RunCost:
     def bytes_sent(self) -> float:
         """Mean bytes that a worker sends."""
         return self._mean([node["bytes_sent"] for node in self.nodes if node["role"] == "worker"])
+
+    @property
+    def bandwidth(self) -> float | None:
+        """Bytes per second of an average worker while it communicates."""
+        return bandwidth(node for node in self.nodes if node["role"] == "worker")
 
     def _mean(self, values: Sequence[float]) -> float:
         return sum(values) / len(values) / self.epochs
@@ -115,6 +122,18 @@ class Runner:
             shown["network"] = f"{real.network} for each host, in each direction"
         return shown
 
+    def remarks(self) -> list[str]:
+        """Return sentences about conditions that a reader of the tables may not expect."""
+        if not self.simulated:
+            return []
+        cluster, gpu = self.cluster.require(Simulated), self.profile.gpu
+        if not gpu or cluster.bandwidth != Simulated.bandwidth:
+            return []
+        return [
+            f"Each GPU is in a machine of its own, with a link of {cluster.bandwidth}. For GPUs in one machine, with "
+            f"{gpu.link_name}, add --network {gpu.link},{INSIDE}."
+        ]
+
     def samples(self, run: Specification) -> int:
         """The number of training samples."""
         return run.samples or len(self.task.train)
@@ -175,7 +194,7 @@ class Runner:
         """Seconds of a step without communication, with as many workers at once. The slowest worker counts."""
         self.progress(f"steps without communication on {run.size}, batch {run.batch_size}")
         if self.simulated:
-            return self._dry_run(self._without(run, link=True)).seconds / self.steps_per_epoch(run)
+            return self._step_without_communication(run)
         return float(max(times[0] for times in self._call(time_alone, run, 1)))
 
     def overlap(self, run: Specification, repeats: int) -> Overlap:
@@ -183,27 +202,32 @@ class Runner:
         self.progress(f"overlap on {run.size}")
         if not self.simulated:
             return Overlap.of(self._call(time_overlap, run, repeats))
-        runs = (run, self._without(run, link=True), self._without(run, compute=True))
-        step, computing, communication = ([self._dry_run(one).seconds / self.steps_per_epoch(run)] for one in runs)
-        return Overlap(step, computing, communication)
+        run = replace(run, kernels="torch")  # as on processes
+        step = self._dry_run(run).seconds / self.steps_per_epoch(run)
+        return Overlap([step], [self._step_without_communication(run)], [self._step_without_computing(run)])
 
     def _call(self, function: Callable[..., Any], run: Specification, repeats: int) -> list[Any]:
         assert self._pool
         experiment: Experiment = lab.prepare(run, self.task)
         return self._pool.call(function, experiment, repeats, nodes=run.size)
 
-    def _without(self, run: Specification, *, link: bool = False, compute: bool = False) -> Specification:
-        """A copy of a simulated run in which communication (``link``) or computation takes no time."""
-        cluster = run.cluster.require(Simulated)
-        compute_factor = NOTHING if compute else 1.0
-        link_factor = NOTHING if link else 1.0
-        scaled = DeviceProfile.load(cluster.profile).scaled(compute=compute_factor, link=link_factor)
-        file = self._scratch / f"{'link' if link else 'compute'}.json"
-        RunFolder(self._scratch).write_json(file.name, scaled.to_json())
-        changed = replace(cluster, profile=str(file))
-        if link:
-            changed = replace(changed, bandwidth=UNLIMITED, latency="1ns", racks=1, uplink="")
-        return replace(run, cluster=changed)
+    def _step_without_communication(self, run: Specification) -> float:
+        """Simulate the seconds of a step if messages take no time."""
+        free = replace(run.cluster.require(Simulated), bandwidth=UNLIMITED, latency="1ns", racks=1, uplink="")
+        outline = lab.outline(replace(run, cluster=free), self.task)
+        model = ModelInfo.of(outline)
+        work, flops, samples = model.cost.work, model.cost.forward_flops, run.micro_batch or run.batch_size
+        profile = clock_profile(outline).among(run.size).for_model(work, flops, samples)
+        profile = replace(profile, gpu=None).scaled(link=NOTHING)  # as fast as a GPU, but without the costs of NCCL
+        return dry_run(outline, profile, model).seconds / _epochs(run) / self.steps_per_epoch(run)
+
+    def _step_without_computing(self, run: Specification) -> float:
+        """Simulate the seconds of a step if only messages take time."""
+        outline = lab.outline(run, self.task)
+        model = ModelInfo.of(outline)
+        model = model._replace(cost=replace(model.cost, forward_flops=0))  # so that a GPU starts no kernels
+        profile = clock_profile(outline).scaled(compute=NOTHING)
+        return dry_run(outline, profile, model).seconds / _epochs(run) / self.steps_per_epoch(run)
 
 
 def _epochs(run: Specification) -> float:

@@ -5,6 +5,7 @@ from dataclasses import replace
 from statistics import median
 from typing import Any
 
+from manyhands.runs.reading import BANDWIDTH_WORDS
 from manyhands.runs.statistics import LEVEL, equivalence
 from manyhands.studies.bench.results import ResultColumn, ResultTable, Row, Spread, number, percent
 from manyhands.studies.bench.runner import RunCost
@@ -57,7 +58,7 @@ SCALING = (
         "Mean bytes that a worker sends per epoch: algorithmic bytes."
     ),
     ResultColumn("bandwidth", "Effective bandwidth", short="band-\nwidth", unit="B/s").means(
-        "Sent per worker / (exposed + hidden communication + waiting)."
+        f"Of an average worker: {BANDWIDTH_WORDS}."
     ),
 )
 RATIO = "From the medians of the times, with the quartiles of the ratio in each repeat."
@@ -171,11 +172,8 @@ def scaling(
         ratios = _time_ratio(costs[0], own)
         time = Spread.of([cost.seconds for cost in own])
         parts = {kind: [cost.of_workers(kind) for cost in own] for kind in kinds}
-        talking = list(
-            zip(parts["exposed_communication"], parts["hidden_communication"], parts["waiting"], strict=True)
-        )
-        communication = Spread.of([sum(seconds) for seconds in talking]).value
-        sent = Spread.of([cost.bytes_sent for cost in own]).value
+        standing = zip(parts["exposed_communication"], parts["waiting"], strict=True)
+        rates = [rate for cost in own if (rate := cost.bandwidth)]
         rows.append(
             {
                 "strategy": str(run.strategy),
@@ -188,12 +186,12 @@ def scaling(
                 "efficiency": ratios / n if kind == "strong" else ratios,
                 "rate": samples(run) / time,
                 **{part.removesuffix("_communication"): Spread.of(seconds) for part, seconds in parts.items()},
-                "communication": Spread.of([exposed + waiting for exposed, _, waiting in talking]),
+                "communication": Spread.of([exposed + waiting for exposed, waiting in standing]),
                 "step": time / steps,
                 "alone": Spread.of(without),
                 "exposed_step": Spread.of([cost.seconds / steps - t for cost, t in zip(own, without, strict=True)]),
-                "bytes": sent,
-                "bandwidth": sent / communication if sent and communication else None,
+                "bytes": median(cost.bytes_sent for cost in own),
+                "bandwidth": median(rates) if rates else None,
             }
         )
     changes = SCALING_CHANGES[kind]
@@ -269,7 +267,10 @@ def overlap(runs: Sequence[Specification], measured: Sequence[Overlap], simulate
             }
         )
     how = " Simulated, with communication or computation that takes no time." if simulated else ""
-    words = f"Steps of all-reduce, as in strong scaling.{how}"
+    words = (
+        "Steps of all-reduce, as in strong scaling, but always with PyTorch's kernels and DistributedDataParallel: "
+        f"the native kernels hide nothing.{how}"
+    )
     table = ResultTable(
         key="overlap", title="Communication during the backward pass", words=words, columns=OVERLAP, rows=rows
     )
