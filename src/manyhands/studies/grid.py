@@ -273,13 +273,16 @@ def _check_stragglers(cluster: Simulated, workers: int) -> None:
             raise UserError(f"--slow names worker {rank}, but the workers are 0 … {workers - 1}")
 
 
+def _given(specification: Specification) -> Json:
+    """The options as JSON, without a batch size that only follows from a total batch."""
+    return specification.to_json() | ({"batch_size": None} if specification.total_batch else {})
+
+
 def factors(specifications: Sequence[Specification]) -> list[str]:
     """The names of the fields in which the runs differ; slow nodes count as ``stragglers``, not as ``cluster``."""
     rows: list[dict[str, Any]] = []
     for specification in specifications:
-        row = specification.to_json()
-        if specification.total_batch:
-            row["batch_size"] = None  # it follows from the workers
+        row = _given(specification)
         slow = row["cluster"].pop("slow", [])
         rows.append(row | {"stragglers": slow})
     return [key for key in rows[0] if any(row[key] != rows[0][key] for row in rows)]
@@ -320,7 +323,7 @@ def labels(specifications: Sequence[Specification]) -> list[str]:
 
 def differences(runs: Sequence[Specification]) -> list[str]:
     """The options of each run in which they differ: ``outer_lr 0.7, lr 0.01``. Other optimizers are only named."""
-    options = [flatten(one.resolved().to_json()) for one in runs]
+    options = [flatten(_given(one.resolved())) for one in runs]
     differ = {key for own in options for key in own if any(other.get(key) != own[key] for other in options)}
     differ = {key for key in differ if key.rpartition(".")[0] not in differ}
     return [", ".join(f"{key.rpartition('.')[2]} {write(own[key])}" for key in own if key in differ) for own in options]

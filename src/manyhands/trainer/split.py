@@ -159,7 +159,7 @@ def why_own_batches(specification: Specification, task: Task) -> str:
         "the workers make their own data": task.acting,
         "sites keep their data": isinstance(specification.cluster, Sites),
         f"{strategy.name} trains in rounds": strategy.unit == "round",
-        f"the workers of {strategy.name} do not step together": strategy.order_matters,
+        f"the workers of {strategy} do not step together": strategy.order_matters,
         f"the partition is {specification.partition}": not isinstance(specification.partition, Iid),
         "some workers have wrong labels": any(isinstance(fault, LabelFlip) for fault in specification.faults),
     }

@@ -112,8 +112,10 @@ def _gain(row: Row, alone: Series | None) -> str:
         return f", with {bound} {_ratio(pace.speedup)} times the throughput of the fastest of them alone"
     speedup = row.epoch_speedup
     gain = f"{_ratio(speedup)} times as fast as one"
-    if alone.baseline_mark and alone.variant.parts[1:]:
-        gain += f" ({', '.join(alone.variant.parts[1:])})"
+    if alone.baseline_mark and (
+        options := [part for part in alone.variant.parts[1:] if part not in row.series.variant.parts]
+    ):
+        gain += f" ({', '.join(options)})"
     if speedup.half and abs(speedup.mean - 1) < speedup.half:
         gain += ", which could be chance"
     if speedup.mean < 1 - ALIKE:

@@ -7,6 +7,7 @@ from manyhands.utils.config.units import format_count
 
 COMPUTING = ("kernels", "precision", "cluster.threads")
 """the options that `computing_of` knows"""
+_NAMES = {"torch": "PyTorch", "winograd": "Winograd", "cuda-graph": "CUDA graph"}
 
 
 def computing_of(run: RunView) -> Json:
@@ -34,7 +35,7 @@ def in_words(name: str, value: str | int) -> str:
     if isinstance(value, int):
         return format_count(value, "thread")
     if name == "kernels":
-        return "PyTorch kernels" if value == "torch" else f"{value} kernels"
+        return f"{_NAMES.get(value, value)} kernels"
     return value
 
 
