@@ -131,7 +131,7 @@ class OwnAugmentation:
         """Changed inputs of the same shape. Raises UserError if the function fails, or returns something else."""
         seed = generator.initial_seed()
         if self.per_image and isinstance(generator, PartGenerator):
-            images = enumerate(inputs.split(1), generator.start)
+            images = enumerate(torch.split(inputs, 1), generator.start)
             return torch.cat([self._seeded(image, seeds.of_sample(seed, place)) for place, image in images])
         return self._seeded(inputs, seed)
 
