@@ -20,7 +20,9 @@ from manyhands.own_loop.steps.hooks import DistributedModel, LoopHooks
 from manyhands.own_loop.worker import Worker, finite_only
 from manyhands.strategies import Strategy
 from manyhands.utils.config.keywords import explaining_keywords
+from manyhands.utils.config.values import accept
 from manyhands.utils.errors import UserError
+from manyhands.utils.system.plain import Transport
 
 
 @explaining_keywords
@@ -42,6 +44,7 @@ def distribute(
     grace: float | None = None,
     offload: bool = False,
     intervals: int | Sequence[int] = (),
+    transport: Transport = "auto",
 ) -> "DistributedRun":
     """Train a model in your own loop, together with the other ranks. All ranks begin with the weights of rank 0.
 
@@ -61,6 +64,8 @@ def distribute(
     strategy averages over workers, each worker counts in proportion to its ``weight``.
 
     With ``offload``, the state of DiLoCo or local SGD stays in the host's memory, and passes through the GPU in chunks.
+
+    CPU processes of one machine exchange through shared memory. With ``transport="gloo"``, they use Gloo's sockets.
 
     Rank 0 writes a run folder to ``out``. If you give the ``batch_size`` of one rank, reports show samples per
     second. ``seed`` is for the strategy's own random choices. A rank counts as lost after ``timeout`` seconds without
@@ -88,6 +93,7 @@ def distribute(
         grace=grace,
         offload=offload,
         intervals=checks.read_intervals(intervals),
+        transport=accept("`transport`", Transport, transport),
     )
     return DistributedRun(*start_run(model, optimizer, options))
 

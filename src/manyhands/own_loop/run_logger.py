@@ -14,6 +14,7 @@ from manyhands.clusters.processes.notices import notify
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.own_loop.checks import ENDLESS, initial_rate_of
+from manyhands.own_loop.safety import is_coded
 from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.torch_private import original_module
 from manyhands.runs.environment import accelerators, hardware, revision, versions
@@ -73,12 +74,21 @@ def describe(node: ScriptNode, optimizer: Optimizer, number: int, habits: Json) 
         "revision": revision(),
         "clock": "real",
         "device": {"chosen": weights.device.type},
+        **_transport(node),
         "model": Layout.of(weights.model).to_json(),
         "nodes": [{"rank": rank, "role": "worker"} for rank in range(workers)],
         "method": traits_of(strategy).method(),
         "facts": traits_of(strategy).facts(workers, node.plan.total),
         "warnings": [],
     }
+
+
+def _transport(node: ScriptNode) -> Json:
+    """In a script, the methods for slow links have their own threads, which send over sockets."""
+    transport = node.links.transport
+    if transport == "shared-memory" and (node.capabilities.has_shared_weights or is_coded(node)):
+        transport = "gloo"
+    return {"transport": transport} if transport else {}
 
 
 def _describe_optimizer(optimizer: Optimizer) -> Json:

@@ -55,7 +55,7 @@ from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system import loaders
 from manyhands.utils.system.device import advice_for_unused_gpu
-from manyhands.utils.system.plain import IS_PLAIN
+from manyhands.utils.system.plain import IS_PLAIN, Transport
 from manyhands.utils.system.tensors import trainable
 
 
@@ -77,6 +77,7 @@ class RunOptions:
     grace: float | None = None
     offload: bool = False
     intervals: tuple[int, ...] = ()
+    transport: Transport = "auto"
     accumulation: int | None = None
     """the passes in a step, if a library knows them"""
     count_round_trips: Callable[[], int] | None = None
@@ -268,7 +269,13 @@ def _agree(job: ScriptJob, settings: Json, model: nn.Module) -> RankGrid:
 
 def _share(job: ScriptJob, grid: RankGrid, model: nn.Module, strategy: Strategy, options: RunOptions) -> SharedWeights:
     """Connect the ranks, and give the model the first weights. If a part cannot be used, all raise UserError."""
-    ranks = WorkerRanks(grid, job, trainable(model)[0].device, allows_nccl=options.allows_nccl)
+    ranks = WorkerRanks(
+        grid,
+        job,
+        trainable(model)[0].device,
+        allows_nccl=options.allows_nccl,
+        allows_shared_memory=options.transport == "auto",
+    )
     if grid.world > 1:
         saved = {id(one): one for one in model.state_dict(keep_vars=True).values() if isinstance(one, Tensor)}
         take_first_weights(job, ranks, options.first_tensors or list(saved.values()))

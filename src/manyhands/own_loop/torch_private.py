@@ -178,6 +178,30 @@ def count_collectives() -> int:
 
 # ---- all process groups
 
+
+def give_reducer(parallel: nn.Module, group: dist.ProcessGroup) -> None:
+    """Let a DDP average its gradients over another group with the same ranks. Its ``process_group`` stays."""
+    parallel.reducer._update_process_group(group)  # type: ignore[operator, union-attr]
+
+
+def broadcast_coalesced(group: dist.ProcessGroup, tensors: list[Tensor], bucket_bytes: int, source: int) -> None:
+    """Send tensors as DDP sends its buffers."""
+    dist._broadcast_coalesced(group, tensors, bucket_bytes, source)
+
+
+def work_of(future: "torch.futures.Future[list[Tensor]]") -> dist.Work:
+    """What an operation of a process group returns."""
+    return torch._C._distributed_c10d._create_work_from_future(future)
+
+
+def timeout_of(group: dist.ProcessGroup) -> float | None:
+    """The seconds after which its operations on the processor fail; None if its backend does not tell."""
+    try:
+        return float(group._get_backend(torch.device("cpu")).options._timeout.total_seconds())
+    except (AttributeError, RuntimeError):
+        return None
+
+
 SYNC_BATCH_NORM = "torch.nn.modules._functions"
 """the module from which ``SyncBatchNorm`` communicates"""
 _LIBRARIES: list[torch.library.Library] = []

@@ -19,6 +19,7 @@ import torch.distributed as dist
 
 from manyhands.clusters.processes.heartbeat import beat_of
 from manyhands.clusters.processes.peers import LAST_CALL, NAP
+from manyhands.clusters.processes.shared.group import shared_group
 
 UNUSED_TAG = 2**30
 WAITING = ("manyhands.clusters.processes", "manyhands.own_loop.job", "torch.distributed.distributed_c10d")
@@ -70,6 +71,8 @@ def break_waits(group: dist.ProcessGroup | None) -> None:
     """Let all operations of a Gloo group raise an error. Gloo has no call for that, but does it after any timeout."""
     if group is None:
         return
+    if shared := shared_group(group):
+        shared.segment.break_waits()
     for peer in set(range(group.size())) - {group.rank()}:
         with suppress(RuntimeError, ValueError):
             room = torch.empty(1, dtype=torch.float32, device="cpu")

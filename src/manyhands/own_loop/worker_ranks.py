@@ -13,11 +13,20 @@ from manyhands.own_loop.job import ScriptJob
 class WorkerRanks:
     """The ranks of this process's worker. All processes must make theirs together, and a worker's ranks each call."""
 
-    def __init__(self, grid: RankGrid, job: ScriptJob, device: torch.device, *, allows_nccl: bool = True) -> None:
+    def __init__(
+        self, grid: RankGrid, job: ScriptJob, device: torch.device, *, allows_nccl: bool, allows_shared_memory: bool
+    ) -> None:
         self.grid, self._job = grid, job
         groups = [*grid.rows, *grid.columns]
         self.links = Connections(
-            range(grid.world), groups, device, grid.rank, job.store, job.place.one_host, allows_nccl=allows_nccl
+            range(grid.world),
+            groups,
+            device,
+            grid.rank,
+            job.store,
+            job.place.one_host,
+            allows_nccl=allows_nccl,
+            allows_shared_memory=allows_shared_memory,
         )
 
     def any(self, flag: bool) -> bool:

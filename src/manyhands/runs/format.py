@@ -377,6 +377,7 @@ class RunRecord(Formatted):
     hints: NotRequired[list[str]]
     precision: NotRequired[PrecisionRecord]
     kernels: NotRequired[KernelsRecord]
+    transport: NotRequired[str]
     model: NotRequired[dict[str, Any]]
     late_statistics: NotRequired[list[str]]
     has_default_metrics: NotRequired[bool]

@@ -17,6 +17,7 @@ from manyhands.utils.config.units import bytes_of, format_rate, nanoseconds
 from manyhands.utils.config.values import Component, Family, accept, accept_fields
 from manyhands.utils.errors import OptionName, UserError
 from manyhands.utils.system.network import LOOPBACK, interface_names
+from manyhands.utils.system.plain import Transport
 
 C = TypeVar("C", bound="Cluster")
 
@@ -184,8 +185,10 @@ class Simulated(Cluster):
 @CLUSTERS.register("processes")
 @dataclass(frozen=True, kw_only=True)
 class Processes(Cluster):
-    """One real process per node. The processes use torch.distributed: NCCL between GPUs, and Gloo otherwise."""
+    """One real process per node. They use shared memory on one machine's CPUs, NCCL between GPUs, or else Gloo."""
 
+    transport: Transport = "auto"
+    """how CPU processes of one machine exchange: auto uses shared memory, and gloo uses sockets, as PyTorch does"""
     port: Port = 0
     """port on which the processes find each other; 0 chooses a free one"""
     interface: str = ""
@@ -220,6 +223,11 @@ class Processes(Cluster):
 
     def for_baseline(self) -> Self:
         return replace(self, slow=(), hosts=min(self.hosts, 1))
+
+    @property
+    def allows_shared_memory(self) -> bool:
+        """False if the user has asked for Gloo, or for a network."""
+        return self.transport == "auto" and not self.hosts and not self.interface
 
     def _check_hosts(self) -> None:
         for name in ("network", "delay", "cpus", "slow"):

@@ -242,7 +242,7 @@ def test_a_header_says_what_follows(
     devices = ["cpu", "meta"] * 7
     tensors = [torch.empty(shape, dtype=dtype, device=devices.pop()) for dtype, shape in specs]
     code = _encode(kind, progress, tag, _describe(tensors), packed=False, confirmed=3)
-    header = _decode(code, source=5)
+    header = _decode(code.numpy().tobytes(), source=5)
     assert (header.kind, header.source, header.progress, header.tag) == (kind, 5, progress, tag)
     assert header.confirmed == 3
     assert header.specs == tuple((each.dtype, each.shape, each.device.type == "cpu") for each in tensors)

@@ -62,6 +62,18 @@ class BackgroundSwaps:
 
         return result
 
+    def defer(
+        self, messages: Sequence[Tensor], workers: Ranks, group: dist.ProcessGroup | None
+    ) -> Callable[[], Arrived]:
+        """`start` for a group with shared memory. All its workers must need the result at the same point."""
+        exchange = self._wire.start_swap(dict(zip(workers, cycle(messages))), group, self._reused)
+
+        def result() -> Arrived:
+            start = self._clock()
+            return exchange.result(), start, self._clock()
+
+        return result
+
     def release(self) -> None:
         """Let the message leave that is held back, if there is one."""
         self._is_released.set()

@@ -10,6 +10,7 @@ from manyhands.clusters.processes import wire
 from manyhands.clusters.processes.account import Timer
 from manyhands.clusters.processes.ddp import count_numbers
 from manyhands.clusters.processes.memory import ReusedVectors
+from manyhands.clusters.processes.shared.group import shared_group
 from manyhands.nodes.collectives import ALL_GATHER, NATIVE, REDUCE_SCATTER, HalfRing, Native
 from manyhands.nodes.node import Node
 from manyhands.updates.chunks import Piece
@@ -35,7 +36,8 @@ class ProcessCarrier:
 
     async def start_all_reduce(self, vector: Tensor) -> Started[Tensor]:
         self._count(vector, len(vector), NATIVE)
-        if vector.is_cpu and len(self.node.workers) == 2:  # a ring would send the same bytes, but pause in between
+        is_over_sockets = vector.is_cpu and not shared_group(self.group)
+        if is_over_sockets and len(self.node.workers) == 2:  # a ring would send the same bytes, but pause in between
             exchange = self._swap([vector] * 2)
         else:
             exchange = wire.start_sum(vector, self.group)

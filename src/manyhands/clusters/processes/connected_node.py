@@ -4,6 +4,7 @@ import time
 from collections.abc import AsyncIterator, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -16,6 +17,7 @@ from manyhands.clusters.processes.connections import Connections
 from manyhands.clusters.processes.ddp import count, count_numbers
 from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.clusters.processes.memory import ReusedVectors
+from manyhands.clusters.processes.shared.group import shared_group
 from manyhands.clusters.processes.wire import Abandoned, Exchange, Kind, MessageHeader, add_up
 from manyhands.learner.mesh import Axis, Ranks
 from manyhands.nodes.collectives import ALL_GATHER, NATIVE, REDUCE_SCATTER, Collective, HalfRing, Native, sum_of_parts
@@ -34,6 +36,8 @@ class ConnectedNode(Node):
     and at its end its own time as a lap.
     """
 
+    is_in_lockstep: ClassVar[bool] = False
+    """whether all workers wait for a swap at the same point. A script may need its result earlier at one rank"""
     links: Connections
     watch: Stopwatch
     polls: bool = False
@@ -130,14 +134,20 @@ class ConnectedNode(Node):
     async def _even_mean(self, tensor: Tensor, collective: Collective) -> Tensor:
         if not isinstance(collective, Native):
             return await collective.mean(self, tensor)
-        mean = tensor.clone(memory_format=torch.contiguous_format)
+        return self._average_in_place(tensor.clone(memory_format=torch.contiguous_format))
+
+    def _average_in_place(self, tensor: Tensor) -> Tensor:
         if len(self.workers) > 1:
             self.timer.arithmetic()
-            add_up(mean, self.links.group_for(self.workers, mean))
-            mean.div_(len(self.workers))
-            count(self, mean, self.workers)
+            add_up(tensor, self.links.group_for(self.workers, tensor), len(self.workers))
+            count(self, tensor, self.workers)
             self._book_collective()
-        return mean
+        return tensor
+
+    @property
+    def _shares_memory(self) -> bool:
+        """Whether the collective operations of its workers go through shared memory."""
+        return shared_group(self.links.groups[self.workers]) is not None
 
     async def _mean_pieces(
         self, update: Update, collective: Collective, stream: str, decay: float, over: MeanOver
@@ -163,8 +173,8 @@ class ConnectedNode(Node):
 
     def _is_worth_cutting(self, vector: Tensor) -> bool:
         size, workers = vector.numel(), len(self.workers)
-        on_processor = vector.is_cpu and self.initial_weights.is_cpu
-        return workers > 1 and on_processor and vector.dim() == 1 and size > part_length(size, workers)
+        over_sockets = workers > 1 and vector.is_cpu and self.initial_weights.is_cpu and not self._shares_memory
+        return over_sockets and vector.dim() == 1 and size > part_length(size, workers)
 
     async def _add_up(self, tensor: Tensor, axis: Axis) -> Tensor:
         ranks = self.setup.groups[axis]
@@ -242,6 +252,15 @@ class ConnectedNode(Node):
         """Start an exchange that runs while this node computes. Its time is hidden until the node waits for it."""
         timer, exchange = self.timer, self._start_exchange(vector, sizes, collective, self.workers)
         timer.lap("exposed", name)
+        if self._shares_memory:
+
+            async def exchange_now() -> list[Tensor]:
+                timer.arithmetic()
+                received = exchange.result()
+                self._book_collective()
+                return received
+
+            return exchange_now
         start, ends = timer.timestamp(), list[Timestamp]()
         exchange.at_end(lambda: ends.append(timer.timestamp()))
 
@@ -266,7 +285,8 @@ class ConnectedNode(Node):
     async def _start_swap(self, messages: Sequence[Tensor]) -> Started[list[Tensor]]:
         timer, ledger = self.timer, self.account.ledger
         timer.arithmetic()
-        arrival, size = self.swaps.start(messages, self.workers, self.links.groups[self.workers]), len(messages[0])
+        start = self.swaps.defer if self._shares_memory and self.is_in_lockstep else self.swaps.start
+        arrival, size = start(messages, self.workers, self.links.groups[self.workers]), len(messages[0])
         others = [rank for rank in self.workers if rank != self.rank]
         for rank in others:
             ledger.note_sent(size, rank)

@@ -8,9 +8,11 @@ from torch import Tensor
 from torch._C._distributed_c10d import Store
 
 from manyhands.clusters.processes.heartbeat import FOREVER
+from manyhands.clusters.processes.shared.group import SharedGroup, shared_group
 from manyhands.clusters.processes.store import StoreChannel
 from manyhands.clusters.processes.wire import Wire, nccl_groups
 from manyhands.learner.mesh import Ranks
+from manyhands.utils.system.plain import wants_gloo
 
 
 class Connections:
@@ -26,17 +28,21 @@ class Connections:
         one_host: bool,
         *,
         allows_nccl: bool = True,
+        allows_shared_memory: bool = True,
     ) -> None:
         """``groups``: all other nodes that have collective operations together."""
         self._workers = workers
         self.channel = StoreChannel(store, rank)
-        self.wire = Wire(rank, device, FOREVER, one_host=one_host)
+        may_share = allows_shared_memory and device.type == "cpu" and not wants_gloo()
+        self.wire = Wire(rank, device, FOREVER, one_host=one_host, may_share=may_share)
         # All processes must take part in making each group, including those outside it.
-        self.groups: dict[Ranks, dist.ProcessGroup | None] = {
-            ranks: dist.new_group(list(ranks), timeout=FOREVER, backend="gloo") if len(ranks) > 1 else None
-            for ranks in dict.fromkeys([workers, *groups])
-        }
-        """of workers that average or add up tensors, and of the coordinators"""
+        self.groups: dict[Ranks, dist.ProcessGroup | None] = {}
+        """of workers that add up tensors, and of the coordinators; None if this process is alone, or not in it"""
+        for ranks in dict.fromkeys([workers, *groups]):
+            group = dist.new_group(list(ranks), timeout=FOREVER, backend="gloo") if len(ranks) > 1 else None
+            self.groups[ranks] = group if rank in ranks else None
+        for group in filter(None, self.groups.values()):
+            SharedGroup.attach(group, is_wanted=may_share)
         of_workers = [ranks for ranks in self.groups if set(ranks) <= set(workers)]
         self._nccl = nccl_groups(device, of_workers, FOREVER) if allows_nccl else {}
 
@@ -44,6 +50,15 @@ class Connections:
     def nccl(self) -> dist.ProcessGroup | None:
         """The NCCL group of all workers, if each has a GPU of its own."""
         return self._nccl.get(self._workers)
+
+    @property
+    def transport(self) -> str | None:
+        """What carries the tensors between the workers, as ``run.json`` names it; None for a single process."""
+        if self.nccl:
+            return "nccl"
+        if self.wire.mailbox or shared_group(self.groups[self._workers]):
+            return "shared-memory"
+        return "gloo" if dist.is_initialized() and dist.get_world_size() > 1 else None
 
     def group_for(self, ranks: Ranks, tensor: Tensor) -> dist.ProcessGroup | None:
         """The fastest connection of these nodes for a tensor."""
@@ -58,5 +73,6 @@ class Connections:
         """Free them without a word to the other processes, which must not use them any more."""
         self.wire.drop()
         for group in filter(None, (*self.groups.values(), *self._nccl.values())):
+            SharedGroup.detach(group)
             dist.destroy_process_group(group)
         self.groups, self._nccl = {}, {}

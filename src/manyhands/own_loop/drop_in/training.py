@@ -13,6 +13,7 @@ from typing import ClassVar
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from manyhands.clusters.processes.account import Timestamp
@@ -28,6 +29,7 @@ from manyhands.own_loop.drop_in.snapshots import SnapshotCheck
 from manyhands.own_loop.drop_in.states import Phase
 from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.steps.hooks import LoopHooks, uncompiled
+from manyhands.own_loop.steps.shared_reducer import SharedProcessGroup
 from manyhands.own_loop.steps.states import StepEvent
 from manyhands.own_loop.torch_private import count_collectives
 from manyhands.own_loop.watchers.watcher import instances
@@ -106,6 +108,12 @@ class DropInTraining(LoopHooks):
     @property
     def compresses(self) -> bool:
         return bool(self.hook and self.hook.is_coded)
+
+    def share_memory(self, parallel: DistributedDataParallel) -> SharedProcessGroup | None:
+        """Let the wrapper's reducer use shared memory, if the ranks have it and all gradients travel exactly."""
+        if self.hook or self._node.capabilities.has_shared_weights:
+            return None
+        return SharedProcessGroup.serve(parallel, self._node.links.groups[range(self._node.grid.world)])
 
     def kinds_of_buffers(self) -> tuple[bool, bool]:
         """Whether the model has batch statistics, and whether it has other buffers."""

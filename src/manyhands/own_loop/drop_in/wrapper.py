@@ -20,6 +20,7 @@ if TYPE_CHECKING:  # see `replacement`, for why the class imports what it needs 
     from manyhands.clusters.processes.ddp import GradientHook
     from manyhands.own_loop.balance.balancer import Balancer
     from manyhands.own_loop.drop_in.training import DropInTraining
+    from manyhands.own_loop.steps.shared_reducer import SharedProcessGroup
     from manyhands.strategies import Strategy
 
 TorchDataParallel = torch.nn.parallel.DistributedDataParallel
@@ -35,8 +36,9 @@ class DistributedDataParallel(TorchDataParallel):
     ``"all-reduce"``, they also have the same batch statistics, and any rank may evaluate alone. Rank 0 writes a run
     folder to ``out``. The ``strategy`` is one of these:
 
-    - ``"all-reduce"``: PyTorch averages the gradients as usual. It also sends the buffers, so if your model has some,
-      all ranks must evaluate together, or through ``module``.
+    - ``"all-reduce"``: PyTorch averages the gradients as usual, through shared memory if all ranks are CPU processes of
+      one machine. It also sends the buffers, so if your model has some, all ranks must evaluate together, or through
+      ``module``.
     - ``"all-reduce:compression=eden:2"``: a communication hook sends them between hosts with two bits per number.
     - ``"streaming-sgd"``: each host keeps its own gradients, and its progress travels while it computes.
     - ``"auto"`` prefers them in this order, chooses the bits or the period, and follows the link.
@@ -57,6 +59,8 @@ class DistributedDataParallel(TorchDataParallel):
     _training: DropInTraining | None = None
     _hook: GradientHook | None = None
     _balancer: Balancer | None = None
+    _shared: SharedProcessGroup | None = None
+    """if the gradients and buffers go through shared memory"""
     _leaves_buffers = False
     """whether PyTorch alone decides when they travel"""
 
@@ -100,6 +104,7 @@ class DistributedDataParallel(TorchDataParallel):
         if bucket_bytes:  # torch.compile cuts its graphs by this, and refuses less. The reducer has its own copy
             self.bucket_bytes_cap = max(self.bucket_bytes_cap, 2**20)
         self._training, self._hook = training, training.hook
+        self._shared = training.share_memory(self)
         self._has_statistics, self._has_other_buffers = training.kinds_of_buffers()
         if self._leaves_buffers:  # statistics are then buffers like any other
             self._has_statistics, self._has_other_buffers = False, True
@@ -165,6 +170,8 @@ class DistributedDataParallel(TorchDataParallel):
     def _distributed_broadcast_coalesced(self, tensors: list[Tensor], *args: Any, **kwargs: Any) -> None:
         """PyTorch calls this to send the buffers."""
         broadcast = super()._distributed_broadcast_coalesced
+        if self._shared and self._shared.own is self.process_group:
+            broadcast = self._shared.broadcast_coalesced
 
         def send() -> None:
             from manyhands.own_loop.drop_in.buffers import without_equal
@@ -228,6 +235,9 @@ class DistributedDataParallel(TorchDataParallel):
             raise UserError(f"eden has begun, and cannot go on, because {reason}: use all-reduce without compression")
 
     def _step_aside(self, reason: str) -> None:
+        if self._shared:
+            self._shared.leave(self)
+            self._shared = None
         if self._training:
             self._training.step_aside(reason)
             self._training, self.require_forward_param_sync = None, True
@@ -247,7 +257,7 @@ class DistributedDataParallel(TorchDataParallel):
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy, such as one for a moving average, is no part of the run."""
-        state = {**super().__getstate__(), "_training": None, "_hook": None, "_balancer": None}  # type: ignore[no-untyped-call]
+        state = {**super().__getstate__(), "_training": None, "_hook": None, "_balancer": None, "_shared": None}  # type: ignore[no-untyped-call]
         if self._is_hook_registered:
             state["_comm_hooks"] = []  # our hook has process groups, which cannot be copied
         return state

@@ -16,6 +16,7 @@ from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.nodes.compressor import CODED_STEPS
 from manyhands.own_loop.steps.flat import VectorWindow
 from manyhands.own_loop.steps.node import ScriptNode
+from manyhands.own_loop.steps.shared_reducer import SharedProcessGroup
 from manyhands.own_loop.steps.weights import SharedWeights
 from manyhands.own_loop.suitability import LOCAL_SGD
 from manyhands.own_loop.torch_private import at_end_of_pass, current_pass, local, pass_reaches
@@ -97,6 +98,7 @@ class AveragingBackward:
                 restoring.callback(frozen.requires_grad_().requires_grad_, False)
             self._stand_in = StandIn(self._weights)
             self._parallel = data_parallel(self._stand_in, self._group, self._hook, unused=True, as_views=True)
+        self._shared = SharedProcessGroup.serve(self._parallel, self._group)
 
     def _try_tables(self) -> None:
         """A sparse table has a dense gradient if its weight has another use too, as in a tied output layer."""
