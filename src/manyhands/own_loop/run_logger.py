@@ -14,7 +14,6 @@ from manyhands.clusters.processes.notices import notify
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.own_loop.checks import ENDLESS, initial_rate_of
-from manyhands.own_loop.safety import is_coded
 from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.torch_private import original_module
 from manyhands.runs.environment import accelerators, hardware, revision, versions
@@ -84,9 +83,9 @@ def describe(node: ScriptNode, optimizer: Optimizer, number: int, habits: Json) 
 
 
 def _transport(node: ScriptNode) -> Json:
-    """In a script, the methods for slow links have their own threads, which send over sockets."""
+    """In a script, threads send the messages of streaming SGD, and always over sockets."""
     transport = node.links.transport
-    if transport == "shared-memory" and (node.capabilities.has_shared_weights or is_coded(node)):
+    if transport == "shared-memory" and node.capabilities.has_shared_weights:
         transport = "gloo"
     return {"transport": transport} if transport else {}
 

@@ -63,6 +63,7 @@ def calibrate(
     Steps are measured with a whole core and, if the hosts have only a share of a core, also with that share. Raises
     UserError before it measures anything, see `prepare_calibration`.
     """
+    cluster = replace(cluster, transport="gloo")  # the profile is for links between hosts
     experiment = prepare_calibration(quick_task(task, data_dir), cluster, batch_sizes)
     runtime = Runtime(experiment, choose_hardware(experiment, threads=cluster.threads))
     with ProcessPool(2, cluster) as pool:

@@ -1,4 +1,4 @@
-"""How hosts exchange the messages for a part of the gradient: directly over Gloo, or with NCCL's collectives."""
+"""How hosts exchange the messages for a part of the gradient: in shared memory, over Gloo, or with NCCL."""
 
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -12,6 +12,7 @@ from torch import Tensor
 from manyhands.clusters.processes.background_swap import copy_to_host
 from manyhands.clusters.processes.channel import Channel
 from manyhands.clusters.processes.heartbeat import show_progress
+from manyhands.clusters.processes.shared.group import SharedGroup, shared_group
 from manyhands.clusters.processes.spare_threads import SpareThreads
 from manyhands.clusters.processes.wire import is_nccl, must_take_turns
 from manyhands.updates.eden_coder import Part
@@ -91,7 +92,8 @@ class CodeExchange:
 
     def __init__(self, groups: HostGroups, device: torch.device) -> None:
         self._own_host, self._between = groups.own_host, groups.between_hosts
-        self.is_in_background = device.type == "cpu" and not groups.own_host
+        self._shared = shared_group(self._between)
+        self.is_in_background = device.type == "cpu" and not groups.own_host and not self._shared
         """whether threads do all the work, so that any thread may complete it"""
         self._channels: list[tuple[object, list[Channel]]] = []
         """for each parcel of the last pass: the lengths of its messages, and a channel for each trip"""
@@ -113,6 +115,8 @@ class CodeExchange:
         """Begin to replace a part by its mean, without a wait for other ranks. Return what completes that."""
         if not (between := self._between):
             return partial(self._complete, parcel, partial(parcel.empty, sum(parcel.lengths[-1])))
+        if self._shared:
+            return partial(self._complete, parcel, partial(_share, self._shared, parcel, parcel.encode()))
         if not sends_directly(between, parcel.vector.device):
             return partial(self._complete, parcel, self._start_in_turn(between, parcel))
         travel = partial(_send_directly, between.rank(), self._channels_for(between, parcel), parcel)
@@ -162,6 +166,22 @@ class CodeExchange:
 def sends_directly(group: dist.ProcessGroup, device: torch.device) -> bool:
     """Whether the messages for gradients on this device take the path for Gloo."""
     return device.type == "cpu" or dist.get_backend(group) == "gloo"
+
+
+def _share(shared: SharedGroup, parcel: CodeParcel, message: Tensor) -> Tensor:
+    """The path for shared memory, which waits for the other ranks."""
+    if isinstance(parcel.part, SlicedPart):
+        there = parcel.part.bytes_there
+        parts, received = message.split_with_sizes(there), parcel.empty(parcel.hosts * there[shared.place])
+        rows = received.view(parcel.hosts, there[shared.place])
+        rows[shared.place] = parts[shared.place]
+        shared.all_to_all(parts, rows.unbind())
+        message = parcel.average(shared.place, received)
+    arrived = parcel.empty(sum(parcel.lengths[-1]))
+    messages = arrived.split_with_sizes(parcel.lengths[-1])
+    messages[shared.place].copy_(message)
+    shared.all_gather(messages)
+    return arrived
 
 
 def _send_directly(host: int, channels: list[Channel], parcel: CodeParcel, message: Tensor) -> Tensor:
