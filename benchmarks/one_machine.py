@@ -1,6 +1,6 @@
 """What a second process gains on one machine, through shared memory and over Gloo, beside the limit.
 
-    python benchmarks/one_machine.py tasks [ROW …]     runs of manyhands; needs MNIST and CIFAR-10, and Keras for one row
+    python benchmarks/one_machine.py tasks [ROW …]     runs of manyhands; needs MNIST, CIFAR-10 and Keras
     python benchmarks/one_machine.py scripts [ROW …]   an unchanged DDP script under launch, and distribute
     python benchmarks/one_machine.py all-reduce        the operation alone; for MPICH, install it and mpi4py
 

@@ -98,7 +98,8 @@ def time_all_reduce(repeats: int) -> dict[int, dict[str, list[float]]]:
         peers["MPICH"] = lambda vector: world.Allreduce(MPI.IN_PLACE, vector.numpy())
     else:
         dist.init_process_group("gloo")
-    assert SharedGroup.attach(group := dist.new_group(), is_wanted=True), "the ranks cannot share memory"
+    if not SharedGroup.attach(group := dist.new_group(), is_wanted=True):
+        sys.exit("the ranks cannot share memory")
     ways = {"Gloo": dist.all_reduce, "shared memory": partial(add_up, group=group), **peers}
     seconds = {}
     for numbers in NUMBERS:

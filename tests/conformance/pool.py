@@ -19,8 +19,9 @@ CLUSTER = Processes(threads=1)
 class ProcessPool(pool.ProcessPool):
     """A pool that trains specifications of simulations, for real."""
 
-    def train(self, specification: Specification, task: Task, folder: Path) -> Run:
-        return Run(lab.train(replace(specification, cluster=CLUSTER), task=task, out=folder, pool=self))
+    def train(self, specification: Specification, task: Task, folder: Path, transport="auto") -> Run:
+        cluster = replace(CLUSTER, transport=transport)
+        return Run(lab.train(replace(specification, cluster=cluster), task=task, out=folder, pool=self))
 
 
 @contextmanager

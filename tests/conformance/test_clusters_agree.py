@@ -34,8 +34,10 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import Strategy
 from manyhands.studies.conformance.runs import difference
 from manyhands.trainer.specification import Specification
+from manyhands.utils.system import shared_memory
 
 STEPS = 20
+TRANSPORTS = ("shared-memory", "gloo") if shared_memory.free_bytes() else ("gloo",)
 GetPool = Callable[[int], ProcessPool]
 RunProcesses = Callable[[str], Run]
 
@@ -47,14 +49,17 @@ def shared(name: str) -> Specification:
     )
 
 
-@pytest.fixture(scope="module")
-def run_processes(tmp_path_factory: pytest.TempPathFactory, pool: GetPool) -> RunProcesses:
-    """Each strategy is run once for all the tests here."""
+@pytest.fixture(scope="module", params=TRANSPORTS)
+def run_processes(request, tmp_path_factory: pytest.TempPathFactory, pool: GetPool) -> RunProcesses:
+    """Each strategy is run once with each transport for all the tests here."""
 
     @cache
     def run(name: str) -> Run:
         folder, specification = tmp_path_factory.mktemp("processes") / "run", shared(name)
-        return pool(specification.nodes).train(specification, task_of(name, Normed), folder)
+        transport = "gloo" if request.param == "gloo" else "auto"
+        trained = pool(specification.nodes).train(specification, task_of(name, Normed), folder, transport)
+        assert RunFolder(trained.folder).read_run().get("transport") == (None if name == "single" else request.param)
+        return trained
 
     return run
 
@@ -117,7 +122,10 @@ def assert_same_clients(ours: Run, theirs: Run) -> None:
             assert row[key] == [value if value is None else pytest.approx(value, abs=2e-5) for value in other[key]]
 
 
-@pytest.mark.fast_cases("all-reduce", "gossip", "diloco", "fedavg", "parameter-server", "pipeline")
+FAST = ("all-reduce", "gossip", "diloco", "fedavg", "parameter-server", "pipeline")
+
+
+@pytest.mark.fast_cases(*(f"{transport}-{name}" for transport in TRANSPORTS for name in FAST))
 @pytest.mark.parametrize("name", [variant for variant in SYNCHRONOUS if variant not in LOOSE])
 def test_processes_end_with_the_simulated_weights_and_bytes(
     name: str, run_processes: RunProcesses, tmp_path: Path

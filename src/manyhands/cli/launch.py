@@ -205,6 +205,7 @@ def _settings(
         grace=options.grace,
         supervision=supervision,
         agent=command.agent,
+        transport=options.transport,
     )
     if not options.address and address != joined:
         addresses.check_reachable(address, settings.interface)

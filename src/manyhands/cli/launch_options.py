@@ -12,6 +12,7 @@ from manyhands.cli.script_command import read_shares
 from manyhands.utils.bounds import Bounds, Few, Port
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import main_module, network, signals, terminal
+from manyhands.utils.system.plain import Transport
 
 Seconds = Annotated[int, Bounds(least=1, most=1_000_000)]
 
@@ -77,6 +78,9 @@ class Launch:
     """processes on this machine; default: one for each GPU, or one; give 1 if the script starts its own"""
     with_local_rank: bool = False
     """give each process the argument --local_rank=N, which older scripts need"""
+    transport: Transport = "auto"
+    """how the CPU processes of one machine exchange with --strategy or distribute: auto uses shared memory, and gloo
+    uses sockets, as PyTorch does"""
     skip_checks: bool = False
     """join without testing the connections, and train even if the ranks seem to resume from different checkpoints"""
     store_only: bool = False
@@ -179,6 +183,7 @@ def read_counts(text: str) -> range:
 
 def shared_options(options: Launch) -> list[str]:
     """The options that all hosts of a job should have."""
-    names = [name for name in ("per_host", "grace", "timeout") if getattr(options, name) != getattr(Launch, name)]
+    shared = "per_host", "transport", "grace", "timeout"
+    names = [name for name in shared if getattr(options, name) != getattr(Launch, name)]
     words = [word for name in names for word in (with_hyphens(f"--{name}"), str(getattr(options, name)))]
     return [*words, "--skip-checks"] if options.skip_checks else words

@@ -23,6 +23,7 @@ from manyhands.utils.config.loaded_source import is_edited, own_file
 from manyhands.utils.config.own_code import is_yours
 from manyhands.utils.config.own_files import loaded_files
 from manyhands.utils.errors import UserError, brief
+from manyhands.utils.system.shared_memory import room_for_tensors
 
 LARGE = 2**16
 """bytes from which on processes share the memory of a tensor"""
@@ -33,7 +34,7 @@ _Cached = type(lru_cache(print))
 
 @dataclass(frozen=True)
 class Payload:
-    """A value as multiprocessing can send it, to any number of processes. They share its large tensors."""
+    """A value as multiprocessing can send it, to any number of processes. They share its large tensors if they can."""
 
     pickled: bytes
     memory: tuple[UntypedStorage | bytes, ...]
@@ -77,8 +78,7 @@ class _Packer(cloudpickle.Pickler):  # type: ignore[misc]
     def pack(self, value: Any) -> Payload:
         self.dump(value)
         storages = [storage.cpu() for _, storage in self.storages.values()]  # type: ignore[no-untyped-call]
-        largest = sorted(storages, key=UntypedStorage.nbytes, reverse=True)[:MOST_SHARED]
-        shared = {id(storage) for storage in largest if storage.nbytes() >= LARGE}
+        shared = set(map(id, _worth_sharing(storages)))
         return Payload(self.file.getvalue(), tuple(one if id(one) in shared else _bytes(one) for one in storages))
 
     def persistent_id(self, value: Any) -> tuple[int, torch.dtype | None, str] | None:
@@ -107,6 +107,16 @@ class _Packer(cloudpickle.Pickler):  # type: ignore[misc]
             if is_outdated or not _can_be_imported(named.__module__):
                 cloudpickle.register_pickle_by_value(sys.modules[named.__module__])
         return super().reducer_override(value)
+
+
+def _worth_sharing(storages: Sequence[UntypedStorage]) -> Iterator[UntypedStorage]:
+    """The largest ones that fit. A container may have only 64 MB of shared memory."""
+    room = room_for_tensors()
+    for storage in sorted(storages, key=UntypedStorage.nbytes, reverse=True)[:MOST_SHARED]:
+        needed = 0 if storage.is_shared() else storage.nbytes()
+        if storage.nbytes() >= LARGE and needed <= room:
+            room -= needed
+            yield storage
 
 
 def _can_be_imported(name: str) -> bool:

@@ -25,6 +25,7 @@ _KERNELS = {
     "cuda-graph": "a CUDA graph",
     "torch": "PyTorch's kernels",
 }
+_TRANSPORTS = {"shared-memory": "shared memory", "gloo": "Gloo", "nccl": "NCCL"}
 
 
 class SummaryLine(NamedTuple):
@@ -84,7 +85,14 @@ def lines_of(record: Json, *, workers: bool = True, rates: bool = True) -> Itera
     if recipe_of(record.get("specification", {}).get("task", "")):
         yield SummaryLine("recipe", _recipe(record["specification"]))
     yield _device(record, is_server)
+    if transport := transport_of(record):
+        yield SummaryLine("transport", transport)
     yield from (SummaryLine("hint", hint) for hint in record.get("hints", ()))
+
+
+def transport_of(record: Json) -> str:
+    """What has carried the tensors between the real processes of a run; empty if its record does not say."""
+    return _TRANSPORTS.get(record.get("transport", ""), "")
 
 
 def _at_sites(record: Json) -> str:

@@ -63,7 +63,6 @@ def calibrate(
     Steps are measured with a whole core and, if the hosts have only a share of a core, also with that share. Raises
     UserError before it measures anything, see `prepare_calibration`.
     """
-    cluster = replace(cluster, transport="gloo")  # the profile is for links between hosts
     experiment = prepare_calibration(quick_task(task, data_dir), cluster, batch_sizes)
     runtime = Runtime(experiment, choose_hardware(experiment, threads=cluster.threads))
     with ProcessPool(2, cluster) as pool:
@@ -99,6 +98,7 @@ def prepare_calibration(task: Task, cluster: Processes, batch_sizes: Sequence[in
             f"--cpus must be at least {MIN_CPUS:g}, because half of it is measured, too; not {cluster.cpus:g}"
         )
     check_share(cluster.cpus)
+    cluster = replace(cluster, transport="gloo")  # the profile is for links between hosts
     specification = Specification(
         task=task.name, strategy=AllReduce(), cluster=cluster, workers=2, batch_size=max(batch_sizes), device="cpu"
     )

@@ -10,6 +10,7 @@ from manyhands.clusters.launch.agent_options import AgentOptions
 from manyhands.clusters.launch.store import JOB
 from manyhands.clusters.launch.supervision import Supervision
 from manyhands.utils.system import device, network
+from manyhands.utils.system.plain import TRANSPORT, Transport
 
 LAST_CALL = 5
 """seconds to wait for more hosts when there are enough"""
@@ -35,6 +36,7 @@ class HostSettings:
     has_store: bool
     grace: int
     """seconds from SIGTERM until the script is killed"""
+    transport: Transport = "auto"
     supervision: Supervision | None = None
     """if ``--ssh`` has started this host"""
     agent: AgentOptions = field(default_factory=AgentOptions)
@@ -95,6 +97,7 @@ class HostSettings:
         return {
             **interfaces,
             **order,
+            **({} if self.transport == "auto" else {TRANSPORT: self.transport}),
             "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",  # or all would keep connecting to the first rank 0
             "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": str(self.grace),
         }

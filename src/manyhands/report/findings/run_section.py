@@ -10,6 +10,7 @@ from manyhands.report.results.quantities import SCORE
 from manyhands.report.results.settings import from_folder, is_scaled
 from manyhands.runs import commands, reading
 from manyhands.runs.reading import RunView, StudyView
+from manyhands.runs.run_summary import transport_of
 from manyhands.utils.config.json_files import Json, flatten
 from manyhands.utils.errors import UserError
 
@@ -74,6 +75,8 @@ def run_section(
     error = run.record.get("error")
     record = {key: _pairs(run.record.get(key, {})) for key in ("model", "hardware", "versions")}
     computing = _pairs({key: run.record.get(key, {}) for key in ("device", "precision", "kernels")})
+    if transport := transport_of(run.record):
+        computing.append(("transport", transport))
     facts = {
         "Specification": _pairs(_known_options(run)),
         "Strategy": [(_words(key), one if isinstance(one, str) else f"{one:.4g}") for key, one in run.facts.items()],
@@ -119,6 +122,8 @@ def common(runs: Sequence[RunView], without: Sequence[str] = ()) -> list[tuple[s
         without = [*without, "partition"]
     names = {"lr": "learning rate before scaling"} if any(map(is_scaled, runs)) else {}
     pairs = _pairs({names.get(key, key): flat[0][key] for key in shared if key in MAIN_FACTORS and key not in without})
+    if transports := dict.fromkeys(filter(None, (transport_of(run.record) for run in runs))):
+        pairs.append(("transport", numbers.listed(list(transports))))
     machines = {json.dumps(run.record.get("hardware"), sort_keys=True) for run in runs}
     whose = "server" if all(run.sites for run in runs) else "machine"
     return [*pairs, *([(whose, machine(runs[0].record) or "not recorded")] if len(machines) == 1 else [])]

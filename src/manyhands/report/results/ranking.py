@@ -81,7 +81,7 @@ def rank(rows: Sequence[Row]) -> Ranking:
             reasons[row.series] = f"{numbers.count(row.series.workers, 'worker')}, {reasons[row.series]}"
     others = [replace(row, other_clock=row.series.clock != clock) for row in others]
     before = [_workers(competing), conditions_of(usual.runs[0]), f"{usual.timing} time"]
-    after = [_network(competing), _seeds(competing[0].series)]
+    after = [_network(competing) or _transport(competing), _seeds(competing[0].series)]
     return Ranking(
         rows=tuple(competing),
         apart=_grouped(others, lambda row: reasons[row.series]),
@@ -206,6 +206,11 @@ def conditions_of(run: RunView) -> str:
 def _network(rows: Sequence[Row]) -> str:
     networks = {row.series.network for row in rows if not row.series.is_baseline}
     return networks.pop() if len(networks) == 1 else ""
+
+
+def _transport(rows: Sequence[Row]) -> str:
+    transports = {row.series.transport for row in rows if not row.series.is_baseline}
+    return transports.pop() if len(transports) == 1 else ""
 
 
 def _seeds(series: Series) -> str:

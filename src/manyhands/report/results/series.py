@@ -30,6 +30,7 @@ from manyhands.report.results.computing import (
 from manyhands.report.results.status import status_of
 from manyhands.runs.format import without_memory
 from manyhands.runs.reading import BASELINE, DAMAGED, NOT_BEGUN, RunView, condition
+from manyhands.runs.run_summary import transport_of
 from manyhands.runs.statistics import Estimate, estimate
 from manyhands.utils.config.json_files import Json, flatten
 from manyhands.utils.config.values import write
@@ -131,6 +132,12 @@ class Series:
     def network(self) -> str:
         """Such as ``1 Gbit/s``; empty if it is not known, and for the baseline, which uses none."""
         return "" if self.is_baseline else numbers.network_of(self.runs[0].specification["cluster"])
+
+    @property
+    def transport(self) -> str:
+        """Such as ``shared memory``; empty unless all its runs had real processes, which have exchanged alike."""
+        first, *others = (transport_of(run.record) for run in self.runs)
+        return first if all(other == first for other in others) else ""
 
     @property
     def timed_networks(self) -> list[str]:

@@ -12,6 +12,7 @@ import tempfile
 import time
 from contextlib import suppress
 from functools import cache
+from math import inf
 from multiprocessing.synchronize import SEM_VALUE_MAX, SEMAPHORE  # type: ignore[attr-defined]
 from pathlib import Path
 from typing import Protocol
@@ -44,6 +45,11 @@ def free_bytes() -> int:
     with suppress(OSError):
         return 0 if sys.platform == "win32" else shutil.disk_usage(folder()).free
     return 0
+
+
+def room_for_tensors() -> float:
+    """The bytes that torch may move into shared memory, so that enough is left for exchanges and for a DataLoader."""
+    return free_bytes() * 3 // 4 if sys.platform == "linux" else inf
 
 
 def neighbourhood() -> str:
