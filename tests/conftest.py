@@ -155,6 +155,18 @@ def operations_are_not_recorded(request: pytest.FixtureRequest, monkeypatch: pyt
 
 
 @pytest.fixture(autouse=True)
+def shared_cores_are_not_reported(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Tests run beside each other, which must not change what a report says, unless they have ``shared_cores``."""
+    if "shared_cores" not in request.fixturenames:
+        monkeypatch.setattr("manyhands.report.findings.shared_cores.LEAST_SECONDS", float("inf"))
+
+
+@pytest.fixture
+def shared_cores() -> None:
+    """For tests of what reports say about processes that share cores."""
+
+
+@pytest.fixture(autouse=True)
 def early_evaluations_are_left_out(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """They take longer than the training of most tests. A test that wants them has the fixture ``early``."""
     if "early" not in request.fixturenames and not request.node.nodeid.startswith("tests/docs/"):

@@ -298,7 +298,7 @@ def _scaling(argv: Sequence[str]) -> int:
     from manyhands.studies.bench import scaling as measure
     from manyhands.studies.grid import resolve_strategies
     from manyhands.tasks.registry import load_task
-    from manyhands.utils.system.cores import available_cores
+    from manyhands.utils.system.cores import physical_cores
 
     cluster = options.cluster
     strategies = tuple(one for one in resolve_strategies(options.strategy, options.task) if one.name != "single")
@@ -335,7 +335,7 @@ def _scaling(argv: Sequence[str]) -> int:
         rules=options.lr_scaling or _RULES,
         warm_up=_WARM_UP if options.warm_up is None else options.warm_up,
     )
-    cluster = measure.with_equal_shares(cluster, plan.most_nodes, available_cores())
+    cluster = measure.with_equal_shares(cluster, plan.most_nodes, physical_cores())
     plan = replace(plan, base=replace(specification, cluster=cluster))
     if not task.classes and not {"accuracy", "large-batch"}.isdisjoint(plan.parts):
         raise UserError(f"{task.name} has no accuracy: use --parts strong weak overlap load")

@@ -279,12 +279,13 @@ def _length(row: Mapping[str, Any], specification: Mapping[str, Any]) -> str:
 
 
 def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
+    from manyhands.report.findings.shared_cores import about_shared_cores
     from manyhands.report.findings.summary import guarantee
     from manyhands.report.numbers import measured, network, network_of, timed
     from manyhands.report.results.clients import in_words
     from manyhands.runs.client_models import CLIENT_MODELS, INDEX
     from manyhands.runs.guessing import FOR_RARE_CLASSES
-    from manyhands.runs.reading import kept_row
+    from manyhands.runs.reading import RunView, kept_row
     from manyhands.tasks.names import is_table
     from manyhands.utils.measures import ACCURACY, primary_metric_of
 
@@ -323,6 +324,8 @@ def _show(folder: Path, output: Output, viewers: dict[str, str]) -> None:
             print(f"the last evaluation lacks the test samples of {', '.join(without)}")
         if record["clock"] == "real" and (memory := _measured_memory(run)):
             print(memory)
+        if record["clock"] == "real" and (shared := about_shared_cores([RunView.read(folder)])):
+            print(terminal.wrapped(shared[0].replace("\u00a0", " ")))
         if (folder / INDEX).exists():
             print(f"each client's own model is in {folder / CLIENT_MODELS}; model.safetensors has what they share")
         for change in record.get("changes", []):

@@ -52,6 +52,8 @@ class Ledger:
     activations are what a forward pass keeps for the backward pass"""
     peak_memory: dict[str, int] = field(default_factory=dict)
     """of a real process, as measured: the most bytes that the ``process`` had in memory, and in tensors on a ``gpu``"""
+    processor: dict[str, float] = field(default_factory=dict)
+    """of a real process, as measured: how long it ran and waited for a core; see `runs.format.ProcessorRecord`"""
     overheads: dict[str, tuple[int, float]] = field(default_factory=dict)
     """of a script, by purpose: the bytes sent and the seconds outside of the strategy. `bytes_sent` includes them"""
     measured: tuple[int, int] | None = None
@@ -157,6 +159,7 @@ class Ledger:
             },
             "memory": dict(sorted(self.memory.items())),
             **({"peak_memory": self.peak_memory} if self.peak_memory else {}),
+            **({"processor": self.processor} if self.processor else {}),
             "bytes_sent": self.bytes_sent,
             "bytes_received": self.bytes_received,
             "messages_sent": self.messages_sent,
@@ -174,6 +177,8 @@ class Ledger:
     def state(self) -> dict[str, Any]:
         """All fields, for JSON."""
         state = vars(self) | {"to": dict(sorted(self.to.items())), "staleness": dict(sorted(self.staleness.items()))}
+        if not self.processor:
+            del state["processor"]
         if overheads := state.pop("overheads"):
             state["overheads"] = dict(overheads)
         return state

@@ -676,6 +676,23 @@ class OverheadRecord(TypedDict):
     seconds: Finite
 
 
+class ProcessorRecord(TypedDict):
+    """What a real process got of the processor, in seconds of the measured time."""
+
+    elapsed: Finite
+    running: Finite
+    """of the thread that computes"""
+    queued: NotRequired[Finite]
+    """in which that thread was ready, but had no core; only on Linux"""
+    all_threads: Finite
+    threads: Count
+    """how many compute"""
+    cores: Count
+    """the physical ones on which it may run"""
+    group: Whole
+    """the same number for all processes that use the same cores"""
+
+
 class AccountRecord(TypedDict):
     rank: Whole
     role: str
@@ -687,6 +704,7 @@ class AccountRecord(TypedDict):
     staleness: NotRequired[dict[int, Whole]]
     memory: NotRequired[dict[str, Whole]]
     peak_memory: NotRequired[dict[str, Whole]]
+    processor: NotRequired[ProcessorRecord]
     overheads: NotRequired[dict[str, OverheadRecord]]
 
 

@@ -36,7 +36,7 @@ from manyhands.trainer.specification import Specification
 from manyhands.trainer.writer import Run
 from manyhands.utils.errors import LateChange, RunError, UserError, brief
 from manyhands.utils.system import launcher
-from manyhands.utils.system.cores import available_cores
+from manyhands.utils.system.cores import physical_cores
 from manyhands.utils.system.defaults import ScriptDefaults
 from manyhands.utils.system.device import gpu_count, read_device
 from manyhands.utils.system.machine_memory import keep_freed_memory
@@ -273,8 +273,8 @@ def agree_on_hardware(experiment: Experiment, place: ProcessRank, store: Store) 
 
 
 def set_threads(options: Processes, place: ProcessRank) -> None:
-    """Divide the cores of a host among its processes; an emulated host has fewer cores than the machine."""
-    torch.set_num_threads(options.threads or max(1, available_cores() // place.local_world))
+    """Divide the physical cores of a host among its processes; an emulated host has fewer cores than the machine."""
+    torch.set_num_threads(options.threads or max(1, physical_cores() // place.local_world))
 
 
 def options_of(specification: Specification) -> Processes:

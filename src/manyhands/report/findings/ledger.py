@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from manyhands.report import numbers
 from manyhands.report.charts.time import PURPOSES, memory_by_purpose
 from manyhands.report.document import Table
+from manyhands.report.findings.shared_cores import core_shares
 from manyhands.runs.files import BYTES
 from manyhands.runs.reading import BANDWIDTH_WORDS, RunView, bandwidth
 from manyhands.utils.config.json_files import Json
@@ -27,6 +28,7 @@ TIME_WORDS = (
     f"no time. algbw = S / t: {BANDWIDTH_WORDS}."
 )
 ACTING_WORDS = " Acting, the steps that a node takes in its environments, is part of its time too."
+CORE_WORDS = " Share of a core: how much of a physical core the process got while it was ready to run."
 MEMORY_WORDS = (
     "The most that the training needs at a time for each purpose. Activations: what the forward pass keeps for the "
     "backward pass."
@@ -54,7 +56,7 @@ def _times(run: RunView, nodes: Sequence[Json], key: str) -> Table:
     samples = {node.get("rank"): node.get("samples") for node in run.nodes}
     acts = any("acting" in node["seconds"] for node in nodes)
     parts = {part: name for part, name in TIME.items() if part != "acting" or acts}
-    rows = []
+    rows, shares = [], core_shares(nodes)
     for node in nodes[:MOST_NODES]:
         seconds = node["seconds"]
         exposed, moving = (
@@ -76,9 +78,16 @@ def _times(run: RunView, nodes: Sequence[Json], key: str) -> Table:
                 f"{numbers.size(rate)}/s" if (rate := bandwidth([node])) else numbers.NONE,
             ]
         )
-    header = ("Node", "Role", "Samples", *parts.values(), "Overlap", "Messages", "algbw")
-    words = TIME_WORDS + (ACTING_WORDS if acts else "") + _shown(MOST_NODES, len(nodes))
-    return Table(key=key, title=f"Ledger: time, {numbers.timing(run.clock)}", words=words, header=header, rows=rows)
+    header = ["Node", "Role", "Samples", *parts.values(), "Overlap", "Messages", "algbw"]
+    words = TIME_WORDS + (ACTING_WORDS if acts else "")
+    if any(shares):
+        header.append("Share of a core")
+        words += CORE_WORDS
+        for row, got in zip(rows, shares, strict=False):
+            row.append(numbers.percent(got.share, 0) if got else numbers.NONE)
+    words += _shown(MOST_NODES, len(nodes))
+    title = f"Ledger: time, {numbers.timing(run.clock)}"
+    return Table(key=key, title=title, words=words, header=tuple(header), rows=rows)
 
 
 def _memory(run: RunView, nodes: Sequence[Json], key: str) -> Table:

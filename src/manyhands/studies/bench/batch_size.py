@@ -10,7 +10,9 @@ from statistics import median
 import torch
 
 from manyhands import lab
+from manyhands.clusters.processes.core_clock import CoreClock
 from manyhands.learner.inspection.profiling import profile_of
+from manyhands.report.findings.shared_cores import in_words, lacking
 from manyhands.strategies import Single
 from manyhands.studies.bench.results import (
     BenchFolder,
@@ -31,7 +33,7 @@ from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
 from manyhands.utils.config.units import format_seconds
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.cores import available_cores
+from manyhands.utils.system.cores import physical_cores
 from manyhands.utils.system.device import synchronize
 from manyhands.utils.system.machine_memory import keep_freed_memory
 
@@ -91,7 +93,7 @@ def measure_batch_sizes(
     The batch sizes take turns, so that other load on the machine affects all of them.
     """
     cluster = experiment.specification.cluster.require(Processes, "this benchmark")
-    threads, before = cluster.threads or available_cores(), torch.get_num_threads()
+    threads, before = cluster.threads or physical_cores(), torch.get_num_threads()
     torch.set_num_threads(threads)
     keep_freed_memory()
     try:
@@ -104,10 +106,13 @@ def measure_batch_sizes(
             for batch in batch_sizes:
                 progress(f"warming up with batch {batch}")
                 timers.append(_Timer(runtime, batch))
+            clock = CoreClock()
             for repeat in range(repeats):
                 for timer in timers:
                     progress(f"batch {timer.batch}, repeat {repeat + 1} of {repeats}")
-                    timer.measure()
+                    with clock.running():
+                        timer.measure()
+            shared = in_words(lacking([{"processor": clock.record()}]))
     finally:
         torch.set_num_threads(before)
     bench.result.conditions = {
@@ -119,7 +124,7 @@ def measure_batch_sizes(
         "repeats": str(repeats),
     }
     table = _table(runtime, timers, peak)
-    bench.result.tables, bench.result.sentences = [table], _sentences(table.rows)
+    bench.result.tables, bench.result.sentences = [table], _sentences(table.rows) + shared
 
 
 class _Timer:

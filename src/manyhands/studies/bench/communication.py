@@ -17,6 +17,7 @@ import torch.distributed as dist
 
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import ProcessRank
+from manyhands.report.findings.shared_cores import CoreShare, in_words
 from manyhands.studies.bench.results import (
     BenchFolder,
     Progress,
@@ -33,6 +34,7 @@ from manyhands.trainer.networks import link_rate
 from manyhands.utils.config.units import format_seconds
 from manyhands.utils.errors import UserError
 from manyhands.utils.grouping import group_by
+from manyhands.utils.system.cores import physical_cores
 from manyhands.utils.system.device import CPU
 
 KIB = 1024
@@ -163,11 +165,12 @@ def measure_communication(
         for row in bench.result.tables[0].rows
     ]
     bench.result.notes = [
-        "All processes share the processor of one machine. It limits the speed, too, above all with more "
-        "processes than cores.",
+        "All processes share the processor of one machine. It limits the speed, too.",
         "Gloo implements reduce-scatter as a whole all-reduce, and each process keeps its part. This needs twice the "
         "necessary traffic.",
     ]
+    if processes > (cores := physical_cores()):  # Gloo's threads do the work, so a process's own clocks say little
+        bench.result.sentences += in_words([CoreShare(cores / processes, True, processes, cores)])
     if limit.nominal and limit.rate < 0.8 * limit.nominal:
         bench.result.sentences.append(
             f"The link reached only {percent(limit.rate / limit.nominal)} of its nominal speed, so the processor was "
@@ -212,6 +215,7 @@ def _conditions(limit: TcpLimit, options: Processes, processes: int, repeats: in
     return {
         "processes": str(processes),
         "hosts": f"{options.hosts} emulated" if options.hosts else "this machine, over loopback",
+        "device": "cpu",
         **nominal,
         "link, measured": f"{limit.rate * 8 / 1e9:.3g} Gbit/s of payload over one TCP connection",
         "link, latency": f"{format_seconds(limit.latency)} one way",

@@ -16,7 +16,8 @@ from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.report.results.computing import computing_of
 from manyhands.runs.reading import RunView, bandwidth, final, seconds
 from manyhands.studies.bench.results import BenchFolder, Progress
-from manyhands.studies.bench.step_time import Overlap, time_alone, time_overlap
+from manyhands.studies.bench.sharing import HardwareUse
+from manyhands.studies.bench.step_time import Overlap, time_alone, time_overlap, with_conditions
 from manyhands.studies.networks import INSIDE
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Cluster, Processes, Simulated
@@ -82,7 +83,7 @@ class Runner:
     def __init__(self, bench: BenchFolder, cluster: Cluster, nodes: int, task: Task, progress: Progress) -> None:
         self.bench, self.cluster, self.nodes, self.task, self.progress = bench, cluster, nodes, task, progress
         self.simulated = cluster.clock == "simulated"
-        self._stack = ExitStack()
+        self._stack, self._use = ExitStack(), HardwareUse()
         self._pool: ProcessPool | None = None
 
     def __enter__(self) -> Self:
@@ -107,7 +108,7 @@ class Runner:
 
     @property
     def conditions(self) -> dict[str, str]:
-        """The cluster in words."""
+        """The cluster in words, with the device of the runs so far."""
         if self.simulated:
             simulated = self.cluster.require(Simulated)
             profile = self.profile
@@ -120,12 +121,13 @@ class Runner:
         if real.hosts:
             shown["cluster"] = f"processes on {real.hosts} emulated hosts"
             shown["network"] = f"{real.network} for each host, in each direction"
-        return shown
+            shown["cores of each host"] = f"{real.cpus:.2g}"
+        return shown | self._use.conditions
 
     def remarks(self) -> list[str]:
         """Return sentences about conditions that a reader of the tables may not expect."""
         if not self.simulated:
-            return []
+            return self._use.sentences()
         cluster, gpu = self.cluster.require(Simulated), self.profile.gpu
         if not gpu or cluster.bandwidth != Simulated.bandwidth:
             return []
@@ -158,6 +160,8 @@ class Runner:
             raise RunError(f"{view.folder} has no ledger: {'; '.join(view.problems)}")
         total = seconds(view)
         assert total is not None
+        if not self.simulated:
+            self._use.note(run, view.record["device"]["chosen"], view.ledger["nodes"])
         return RunCost(total / _epochs(run), _epochs(run), view.ledger["nodes"], computing_of(view))
 
     def warm_up(self, run: Specification, name: str) -> None:
@@ -209,7 +213,10 @@ class Runner:
     def _call(self, function: Callable[..., Any], run: Specification, repeats: int) -> list[Any]:
         assert self._pool
         experiment: Experiment = lab.prepare(run, self.task)
-        return self._pool.call(function, experiment, repeats, nodes=run.size)
+        results = self._pool.call(with_conditions, function, experiment, repeats, nodes=run.size)
+        accounts = [account for _, account in results]
+        self._use.note(run, accounts[0]["device"], accounts)
+        return [answer for answer, _ in results]
 
     def _step_without_communication(self, run: Specification) -> float:
         """Simulate the seconds of a step if messages take no time."""

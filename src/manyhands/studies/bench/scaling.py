@@ -195,6 +195,7 @@ def measure_scaling(bench: BenchFolder, plan: ScalingPlan, task: Task, progress:
                 table = replace(table, title=f"{table.title}, batch {plan.base.batch_size}")
             bench.result.tables.append(table)
             bench.result.sentences += sentences
+            bench.result.conditions = {**bench.result.conditions, **runner.conditions}
         bench.result.sentences += runner.remarks()
 
 

@@ -4,11 +4,13 @@ exposed = t - t₀, where t is the time of a step and t₀ the time of the same 
 overlap = 1 - exposed / t_c, where t_c is the time of the same communication alone.
 """
 
+import json
 import time
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -16,11 +18,13 @@ from torch import Tensor
 from torch._C._distributed_c10d import GradBucket
 from torch.nn.parallel import DistributedDataParallel
 
+from manyhands.clusters.processes.core_clock import CoreClock
 from manyhands.clusters.processes.wire import nccl_group
 from manyhands.clusters.processes.worker_process import ProcessRank, runtime_in_use
 from manyhands.studies.bench.results import Spread
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.runtime import Runtime
+from manyhands.utils.config.json_files import Json
 from manyhands.utils.system.device import synchronize
 
 REPEAT_SECONDS = 0.3
@@ -110,6 +114,17 @@ def time_alone(place: ProcessRank, experiment: Experiment, repeats: int) -> list
     with _as_in_a_run(place, experiment) as runtime:
         steps = TimedSteps(runtime, place.rank)
         return time_in_turns({"step": steps.take}, repeats, REPEAT_SECONDS, runtime.device)["step"]
+
+
+def with_conditions(
+    place: ProcessRank, function: Callable[..., Any], experiment: Experiment, repeats: int
+) -> tuple[Any, Json]:
+    """Return the answer of `time_overlap` or `time_alone`, and this process's ``device`` and ``processor``."""
+    clock = CoreClock()
+    with clock.running():
+        answer = function(place, experiment, repeats)
+    hardware = json.loads(dist.distributed_c10d._get_default_store().get("hardware"))
+    return answer, {"device": hardware["device"]["chosen"], "processor": clock.record()}
 
 
 def _as_in_a_run(place: ProcessRank, experiment: Experiment) -> AbstractContextManager[Runtime]:

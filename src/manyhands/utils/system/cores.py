@@ -40,6 +40,26 @@ def available_cores() -> int:
     return found
 
 
+def physical_cores() -> int:
+    """The `available_cores`, with the hyperthreads of one core counted once."""
+    return min(available_cores(), own_physical_cores())
+
+
+def own_physical_cores() -> int:
+    """The number of physical cores to which the `own_cores` belong, whatever the quota."""
+    return _count_physical(tuple(own_cores()))
+
+
+@cache
+def _count_physical(logical: tuple[int, ...], devices: Path = Path("/sys/devices/system/cpu")) -> int:
+    """Only Linux says which of them belong together."""
+    import psutil
+
+    with suppress(OSError):
+        return len({(devices / f"cpu{number}/topology/thread_siblings_list").read_bytes() for number in logical})
+    return min(len(logical), psutil.cpu_count(logical=False) or len(logical))
+
+
 def confine_to(cores: Sequence[int]) -> None:
     """Run only on these cores, as one of several processes among which a command divides the machine. Needs Linux."""
     global _before_confinement
@@ -100,6 +120,14 @@ def busy_seconds() -> float:
 def thread_seconds() -> float:
     """Like `processor_seconds`, without the time of this process's other threads."""
     return time.perf_counter() if sys.platform == "win32" else time.thread_time()
+
+
+def queued_seconds() -> float | None:
+    """A clock for the time in which this thread was ready to run, but had no core or no quota left. Needs Linux."""
+    try:
+        return int(Path("/proc/thread-self/schedstat").read_bytes().split()[1]) / 1e9
+    except (OSError, ValueError, IndexError):
+        return None
 
 
 def seconds_of_others() -> float:
