@@ -73,7 +73,7 @@ def signature(function: Any) -> str:
         parameters = [one for one in inspect.signature(function).parameters.values() if one.name != "self"]
     except (TypeError, ValueError):
         return ""
-    parameters = [one for one in parameters if not (one.name.startswith("_") and one.kind == one.KEYWORD_ONLY)]
+    parameters = [one for one in parameters if one.name != "_copied_batch"]  # only dataclasses.replace passes it
     named = [one for one in parameters if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
     words = [one.name + "=" * (one.default is not one.empty) for one in named]
     if (first := next((n for n, one in enumerate(named) if one.kind == one.KEYWORD_ONLY), None)) is not None:
