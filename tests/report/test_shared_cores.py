@@ -135,7 +135,9 @@ def test_two_processes_on_one_core_get_at_most_about_half(command, one_core, tmp
     done = subprocess.run(words, capture_output=True, text=True, check=True)
     assert SAID in " ".join((done.stdout + done.stderr).split())
     if command.startswith("bench"):
-        assert json.loads((tmp_path / "out" / "result.json").read_text("utf-8"))["conditions"]["device"] == "cpu"
+        conditions = json.loads((tmp_path / "out" / "result.json").read_text("utf-8"))["conditions"]
+        assert conditions["device"] == "cpu"
+        assert "shared memory" in conditions["transport"]
     elif command.startswith("train"):
         run = RunView.read(tmp_path / "out")
         assert all(one.share < 0.75 for one in core_shares(run.ledger["nodes"]))

@@ -15,6 +15,7 @@ from manyhands.clusters.simulated.loop import clock_profile
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.report.results.computing import computing_of
 from manyhands.runs.reading import RunView, bandwidth, final, seconds
+from manyhands.runs.run_summary import transport_of
 from manyhands.studies.bench.results import BenchFolder, Progress
 from manyhands.studies.bench.sharing import HardwareUse
 from manyhands.studies.bench.step_time import Overlap, time_alone, time_overlap, with_conditions
@@ -84,6 +85,7 @@ class Runner:
         self.bench, self.cluster, self.nodes, self.task, self.progress = bench, cluster, nodes, task, progress
         self.simulated = cluster.clock == "simulated"
         self._stack, self._use = ExitStack(), HardwareUse()
+        self._transport = ""
         self._pool: ProcessPool | None = None
 
     def __enter__(self) -> Self:
@@ -117,11 +119,13 @@ class Runner:
                 network += f", {simulated.racks} racks with {simulated.uplink or simulated.bandwidth} uplinks"
             return {"cluster": "simulated", "network": network, "profile": f"{profile.name} ({profile.digest})"}
         real = self.cluster.require(Processes)
-        shown = {"cluster": "processes, over loopback", "threads per process": str(real.threads)}
+        shown = {"cluster": "processes on this machine", "threads per process": str(real.threads)}
         if real.hosts:
             shown["cluster"] = f"processes on {real.hosts} emulated hosts"
             shown["network"] = f"{real.network} for each host, in each direction"
             shown["cores of each host"] = f"{real.cpus:.2g}"
+        if self._transport:
+            shown["transport"] = self._transport
         return shown | self._use.conditions
 
     def remarks(self) -> list[str]:
@@ -162,6 +166,8 @@ class Runner:
         assert total is not None
         if not self.simulated:
             self._use.note(run, view.record["device"]["chosen"], view.ledger["nodes"])
+            if run.size > 1:
+                self._transport = transport_of(view.record)
         return RunCost(total / _epochs(run), _epochs(run), view.ledger["nodes"], computing_of(view))
 
     def warm_up(self, run: Specification, name: str) -> None:

@@ -268,8 +268,8 @@ def overlap(runs: Sequence[Specification], measured: Sequence[Overlap], simulate
         )
     how = " Simulated, with communication or computation that takes no time." if simulated else ""
     words = (
-        "Steps of all-reduce, as in strong scaling, but always with PyTorch's kernels and DistributedDataParallel: "
-        f"the native kernels hide nothing.{how}"
+        "Steps of all-reduce, as in strong scaling, but always with PyTorch's kernels and DistributedDataParallel over "
+        f"a network or sockets. The native kernels and shared memory hide nothing.{how}"
     )
     table = ResultTable(
         key="overlap", title="Communication during the backward pass", words=words, columns=OVERLAP, rows=rows
