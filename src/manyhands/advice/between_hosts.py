@@ -9,12 +9,12 @@ from manyhands.advice.evidence import MOST_WORKERS, ExtraSteps, expected_by_auto
 from manyhands.advice.stand_in import StandInModel, StrategyCost
 from manyhands.advice.step import exchange_seconds, steps_between_exchanges
 from manyhands.clusters.simulated.gpus import PAYLOAD
-from manyhands.own_loop.choosing import GPU_COMPRESSION
 from manyhands.own_loop.suitability import Usage, check_usage
 from manyhands.strategies import AllReduce, DiLoCo, LocalSGD, Strategy, StreamingDiLoCo, StreamingSGD, parse_strategy
 from manyhands.strategies.auto import (
     CHOICES,
     COMPRESSED,
+    GPU_COMPRESSION,
     AutoStrategy,
     StrategyChoice,
     TrainingConditions,

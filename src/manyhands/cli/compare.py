@@ -22,7 +22,7 @@ from manyhands.cli.flags import (
 )
 from manyhands.cli.hand_in import HandIn
 from manyhands.cli.list_reader import values_of
-from manyhands.cli.startup import hide_gpus, import_torch
+from manyhands.cli.startup import hide_gpus
 from manyhands.learner.lora import Lora
 from manyhands.learner.mesh import Mesh
 from manyhands.nodes.faults import Crash
@@ -196,7 +196,6 @@ def run(argv: Sequence[str]) -> int:
     on_cpu = options.device == "cpu" and "device" not in options.lists
     if on_cpu and not any(".py" in word for word in argv):  # your own code may name a GPU
         hide_gpus()
-    import_torch()
     plan = study_of(options, argv)
     check_no_augment(argv, (one.task for one in plan.specifications), options.output.data_dir)
     if (recipe or others) and options.optimizer and not values_of(argv, "--optimizer"):

@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from manyhands.cli.flags import FLAT, AsJson, DataDir, parse
-from manyhands.cli.startup import import_torch
 from manyhands.plugins.sites.options import SiteOptions
 from manyhands.utils.bounds import Port
 from manyhands.utils.config.own_code import file_of
@@ -52,7 +51,6 @@ def run(argv: Sequence[str]) -> int:
     options = parse(Join, argv, "manyhands join", DESCRIPTION)
     if not options.task:
         raise UserError("name the model and the data of this site with --task, e.g. --task north.csv/logistic")
-    import_torch()
 
     import torch
 

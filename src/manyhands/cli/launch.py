@@ -17,7 +17,6 @@ from manyhands.cli.launch_torchrun import count_processes, in_users_words, trans
 from manyhands.cli.reader import HELP_FLAGS, with_hyphens
 from manyhands.cli.script_command import ScriptCommand, is_in_file, read_shares, split_at_script, with_absolute_file
 from manyhands.cli.script_process import reach_children
-from manyhands.cli.startup import import_torch
 from manyhands.clusters.launch import addresses
 from manyhands.clusters.launch.fingerprint import ScriptFingerprint
 from manyhands.clusters.launch.place import SKIPS_CHECKS, StartsOwnProcesses
@@ -161,7 +160,8 @@ def _import_torch_quietly() -> None:
     """torch would print pages of C++ frames for a lost store. The script keeps its warnings."""
     if "TORCH_CPP_LOG_LEVEL" not in os.environ:
         os.environ["TORCH_CPP_LOG_LEVEL"] = "FATAL"
-        import_torch()
+        import torch  # noqa: F401
+
         del os.environ["TORCH_CPP_LOG_LEVEL"]
 
 

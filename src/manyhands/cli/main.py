@@ -6,6 +6,7 @@ import sys
 from collections.abc import Sequence
 
 from manyhands import __version__
+from manyhands.cli.startup import hide_torch_from_collector
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system import output, signals, terminal
 
@@ -64,6 +65,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if argv is None:  # this is a program of its own
         signals.on_termination(terminate)
         terminal.accept_all_characters()
+        hide_torch_from_collector()
     try:
         with terminal.silenced(not {"--quiet", "--json"}.isdisjoint(words)):
             status = _run(words)

@@ -1,9 +1,13 @@
-"""Makes commands that train start and end sooner."""
+"""Makes commands start and end sooner."""
 
 import gc
-import importlib
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+
+from manyhands.utils.system.import_hooks import during_import
 
 
 def hide_gpus() -> None:
@@ -15,17 +19,24 @@ def hide_gpus() -> None:
         os.environ["CUDA_VISIBLE_DEVICES"] = "-1"
 
 
-def import_torch() -> None:
-    """Import torch, and hide it from the garbage collector.
+def hide_torch_from_collector() -> None:
+    """When torch is imported, hide it from the garbage collector.
 
     The collector would visit all objects of torch several times during the import, and again when the program ends.
-    That takes about a second, and frees nothing.
+    That takes about a second, and frees nothing. torch imports its compiler later, when the user's objects may exist.
+    These must not be hidden, so the collector only pauses then.
     """
-    if "torch" in sys.modules or not gc.isenabled():
-        return
-    gc.disable()
-    try:
-        importlib.import_module("torch")
-        gc.freeze()
-    finally:
-        gc.enable()
+    if "torch" not in sys.modules:
+        during_import("torch", partial(_without_collector, then_hide=True))
+        during_import("torch._dynamo", partial(_without_collector, then_hide=False))
+
+
+@contextmanager
+def _without_collector(*, then_hide: bool) -> Iterator[None]:
+    with ExitStack() as undoing:
+        if gc.isenabled():
+            undoing.callback(gc.enable)
+        gc.disable()
+        yield
+        if then_hide:
+            gc.freeze()

@@ -10,7 +10,6 @@ from typing import Any
 from manyhands.cli.export import Format, check_formats, export, show_viewers
 from manyhands.cli.flags import FLAT, Output, check_no_augment, parse
 from manyhands.cli.reader import value_of
-from manyhands.cli.startup import import_torch
 from manyhands.runs.folder import SITES, RunFolder, new_run_path, read_record
 from manyhands.runs.format import LedgerRecord, RunRecord, SitesRecord, clock_of
 from manyhands.runs.run_summary import RunSummary
@@ -144,8 +143,6 @@ def _train(
     replay: Path | None = None,
     repeated: Path | None = None,
 ) -> int:
-    import_torch()
-
     from manyhands import lab
     from manyhands.studies.progress import watching
     from manyhands.tasks.registry import load_task

@@ -38,6 +38,7 @@ from manyhands.strategies import parse_strategy
 from manyhands.strategies.auto import (
     CHOICES,
     COMPRESSED,
+    GPU_COMPRESSION,
     DdpConditions,
     StrategyChoice,
     TrainingConditions,
@@ -61,8 +62,6 @@ PAUSE = 0.5
 BUSY = 0.75
 """the share of a step for which a processor works, at least, if it waits for no device"""
 ROOM_FOR_CHUNKS = 2**29
-GPU_COMPRESSION = 7e-4, 5e-10
-"""estimated seconds of an exchange, and for each weight"""
 
 
 class _Moment(NamedTuple):

@@ -46,6 +46,8 @@ SIGN_PADDING = 17
 """bytes: half a block, by which a worker's slice of the signs is longer on average"""
 SIGNS_IN_ONE_PASS, SIGNS_IN_TWO_PASSES = 0.45, 0.75
 """the time to merge and encode signs, as a share of that of e3m0. With one slice, one pass does both"""
+GPU_COMPRESSION = 7e-4, 5e-10
+"""estimated seconds of a compression on a GPU, for an exchange and for each weight"""
 STREAMING_STATE = 5
 """the bytes that streaming SGD keeps for each weight, at most, besides its messages"""
 LINK_SHARE = 0.85

@@ -137,4 +137,6 @@ class _NoRandomNumbers(TorchFunctionMode):
         options = options or {}
         if getattr(function, "__module__", "") == nn.init.__name__:
             return arguments[0] if arguments else options["tensor"]
+        if function is Tensor.normal_ and arguments[0].is_meta:  # a mode does not see kaiming_normal_ or xavier_normal_
+            return arguments[0]
         return function(*arguments, **options)
