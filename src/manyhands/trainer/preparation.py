@@ -117,11 +117,11 @@ class Preparations:
     """Prepares runs of a task that are to be compared. They share its profile, which can take longer than a short run.
 
     Their early evaluations are dense. ``keeps_loaded``: whether to keep a model that loads its weights, which then stay
-    in memory. Otherwise each run loads and profiles such a model again.
+    in memory. Otherwise each run loads and profiles such a model again. ``predicts``: whether no run will train.
     """
 
-    def __init__(self, task: Task, *, keeps_loaded: bool = True) -> None:
-        self.task, self._keeps_loaded = task, keeps_loaded
+    def __init__(self, task: Task, *, keeps_loaded: bool = True, predicts: bool = False) -> None:
+        self.task, self._keeps_loaded, self._predicts = task, keeps_loaded, predicts
         self._known: dict[tuple[object, ...], _ProfiledTask] = {}
         """by the options on which a profile depends"""
 
@@ -161,7 +161,9 @@ class Preparations:
         if known and suits_strategy and known.only_seed in (None, run.seed):
             return known.task
         factory = model_factory_for(run, _with_data(self.task, run))
-        task = _profiled(factory, run, predicts=False)
+        if self._predicts and factory.loads:  # a prediction may have many batch sizes, and each would keep a model
+            self._known.clear()
+        task = _profiled(factory, run, predicts=self._predicts)
         if self._keeps_loaded or not factory.loads:
             self._known[key] = _ProfiledTask(task, run.seed if factory.loads else None, view)
         return task

@@ -19,6 +19,7 @@ from manyhands.strategies.base import register
 from manyhands.studies.networks import parse_network
 from manyhands.tasks.partition import Dirichlet
 from manyhands.tasks.task import Task
+from manyhands.trainer import preparation
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import RunError, UserError
@@ -305,3 +306,19 @@ def test_what_differs_is_named() -> None:
     assert len(check_profile(there, "mnist/lenet5", strict=False)) >= 2
     with pytest.raises(UserError, match=r"laptop may not fit: it was measured on the task mnist/cnn.* --strict"):
         check_profile(there, "mnist/lenet5", strict=True)
+
+
+def test_the_model_is_profiled_once_for_each_batch_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes, profile_task = [], preparation.profile_task
+
+    def noting(task, factory, *, batch_size, predicts):
+        sizes.append(batch_size)
+        return profile_task(task, factory, batch_size=batch_size, predicts=predicts)
+
+    wanted = [configuration(strategy, workers) for strategy in ("all-reduce", "gossip") for workers in (2, 4)]
+    wanted.append(replace(wanted[0], batch_size=16))
+    task = make_task(256)
+    alone = [Predictor(task, NOMINAL).predict(one) for one in wanted]
+    monkeypatch.setattr(preparation, "profile_task", noting)
+    assert predict(wanted, Predictor(task, NOMINAL)).predicted == alone
+    assert sizes == [8, 16]

@@ -30,6 +30,7 @@ from manyhands.strategies.subclasses import algorithm_of
 from manyhands.tasks.task import Task, learning_by
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.networks import window_warning
+from manyhands.trainer.preparation import Preparations
 from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import RunError, UserError
 
@@ -110,6 +111,7 @@ class Predictor:
         uncertainties = {"compute": profile.compute_spread, "link": profile.link_spread}
         self._profiles = [profile, *(profile.scaled(**{part: 1 + by}) for part, by in uncertainties.items() if by)]
         """the profile itself, then a slower one for each uncertainty"""
+        self._preparations = Preparations(task, predicts=True)
         self._model: ModelInfo | None = None
         self._singles: dict[Specification, list[float]] = {}
         self._others: dict[str, Predictor] = {}
@@ -123,7 +125,7 @@ class Predictor:
             if algorithm not in self._others:
                 self._others[algorithm] = Predictor(learning_by(self.task, algorithm), self.profile)
             return self._others[algorithm].predict(configuration)
-        outline = lab.outline(specification, self.task)
+        outline = self._outline(specification)
         if configuration.per_host > 1:
             outline = outline.inform(replace(outline, in_hosts=True))
         self._model = self._model or ModelInfo.of(outline)
@@ -157,6 +159,10 @@ class Predictor:
             simulated_steps=specification.total * epoch.steps,
         )
 
+    def _outline(self, specification: Specification) -> Outline:
+        lab.warn_of_dry_run(specification)
+        return self._preparations.prepare_as(Outline, specification, is_dry_run=True)
+
     def _single(self, specification: Specification, *, divides_model: bool) -> list[float]:
         """Seconds per epoch of one worker that is not slow, for each of the profiles."""
         cluster = specification.cluster
@@ -172,7 +178,7 @@ class Predictor:
             single = replace(single, batch_size=specification.size * specification.batch_size)
         if single not in self._singles:
             assert self._model is not None
-            epoch = EpochPredictor(lab.outline(single, self.task), self._model, self.profile)
+            epoch = EpochPredictor(self._outline(single), self._model, self.profile)
             self._singles[single] = [epoch.predict(profile).seconds for profile in self._profiles]
         return self._singles[single]
 
