@@ -104,3 +104,9 @@ def test_asking_for_a_value_is_an_error(look: Callable[[Tensor], Any]) -> None:
 
 def test_a_small_tensor_can_make_one_that_is_larger_than_any_memory() -> None:
     assert as_meta(torch.zeros(2)).new_zeros(10**15).shape == (10**15,)
+
+
+@pytest.mark.slow
+def test_the_product_of_thin_matrices_can_be_larger_than_any_memory() -> None:
+    thin = as_meta(torch.zeros(10**6, 2))
+    assert (thin @ thin.T).shape == torch.mm(thin, mat2=thin.T).shape == (10**6, 10**6)

@@ -23,6 +23,7 @@ _READ_VALUES |= {"__array__", "__bool__", "__float__", "__int__", "__index__", "
 _NEED_VALUES = frozenset(
     [getattr(Tensor, name) for name in _READ_VALUES] + [torch.equal, torch.allclose, torch.nonzero]
 )
+_PRODUCTS = {"matmul", "__matmul__", "mm"}
 LARGE = 10_000_000
 """numbers for which there is no memory: torch's own meta tensors take their place"""
 _PLAIN = (int, str, EllipsisType, type(None), torch.dtype, torch.device, torch.layout, torch.memory_format)
@@ -155,6 +156,7 @@ def _compute(function: Callable[..., Any], arguments: tuple[Any, ...], options: 
     given = arguments, tuple(options.items())
     with torch._C.DisableTorchFunctionSubclass():
         large = function.__name__.startswith("new_") or _numbers(given) > LARGE  # new_zeros returns any size
+        large = large or (function.__name__ in _PRODUCTS and _product_size(*arguments, **options) > LARGE)
         arguments, named = _zeros(given, "meta" if large else "cpu")
         return _without_values(function(*arguments, **dict(named)))
 
@@ -164,6 +166,12 @@ def _numbers(value: Any) -> int:
     if isinstance(value, Tensor):
         return value.numel()
     return sum(map(_numbers, value)) if type(value) in (tuple, list) else 0
+
+
+def _product_size(*arguments: Tensor, **options: Tensor) -> int:
+    """About how many numbers a product of matrices has. That of two thin ones is much larger than they are."""
+    left, right = *arguments, *options.values()
+    return left.shape[:-1].numel() * right.shape[-1:].numel()
 
 
 def _zeros(value: Any, device: str) -> Any:
