@@ -198,6 +198,20 @@ def test_slow_models_are_measured_on_few_samples(able: None, monkeypatch: pytest
     assert max(sizes) == 2
 
 
+@pytest.mark.parametrize(("rounding", "timed"), [(0.0, 8), (0.1, 32)])
+def test_a_slow_model_is_timed_on_a_whole_batch_unless_bf16_wins_with_fewer_samples(
+    rounding: float, timed: int, able: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Simulated time: a sample takes 20 ms in fp32. In bf16 it takes half, but the weights must be rounded."""
+    checked = []
+    monkeypatch.setattr(_Probe, "seconds", lambda self, size, *_: [0.02 * size, 0.01 * size + rounding])
+    monkeypatch.setattr(_Probe, "disagreement", lambda self, size: checked.append(size))
+    monkeypatch.setattr(precision_module, "PROBE_SECONDS", 4.0 + 50 * rounding)
+    precision = chosen("auto", samples=32)
+    assert (precision.name, checked) == ("bf16", [32])
+    assert f"({timed} samples a step)" in precision.why
+
+
 def test_steps_are_timed_in_turns_and_the_first_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
     durations = iter([9.0, 9.0, 3.0, 2.0, 2.0, 3.0, *[5.0] * 40])

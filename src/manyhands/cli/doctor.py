@@ -16,7 +16,7 @@ from manyhands.utils.system.terminal import wrapped
 
 DESCRIPTION = """Show what this machine has and what is missing: hardware, versions, backends and datasets.
 
-This also measures what --device auto and --precision auto would choose, which takes about ten seconds. With a GPU, it
+This also measures what --device auto and --precision auto would choose, which takes a few seconds. With a GPU, it
 checks the compression there, which takes about a minute."""
 
 MODELS = ("mnist-mini/lenet5", "cifar10/resnet18")
@@ -66,7 +66,9 @@ def examine(data_dir: Path | None) -> dict[str, Any]:
     from manyhands.plugins.zoo.datasets.registry import inventory
     from manyhands.runs.environment import backends, hardware, versions
     from manyhands.trainer.precision_choice import has_bf16
+    from manyhands.utils.system.machine_memory import keep_freed_memory
 
+    keep_freed_memory()  # as a run does
     faults: list[str] = []
     checks = _self_checks(faults.append)  # first, because its processes need room on the GPUs
     findings: dict[str, Any] = {
@@ -156,7 +158,7 @@ def _choose(model: str) -> dict[str, dict[str, Any]]:
     from manyhands.tasks.task import Samples, Task
     from manyhands.trainer.cluster import Processes
     from manyhands.trainer.experiment import Experiment
-    from manyhands.trainer.hardware import choose_hardware
+    from manyhands.trainer.hardware import choose_device, choose_hardware, choose_precision
     from manyhands.trainer.specification import Specification
     from manyhands.utils.system.cores import available_cores
 
@@ -172,15 +174,15 @@ def _choose(model: str) -> dict[str, dict[str, Any]]:
 
     cores, threads, nodes = available_cores(), torch.get_num_threads(), Processes.default_workers
     torch.set_num_threads(max(1, cores // nodes))
-    processes = choose_hardware(experiment, nodes=nodes).to_json()
+    device, why = choose_device(experiment, at_once=1, nodes=nodes, threads=torch.get_num_threads())
     torch.set_num_threads(threads)
-    simulations = choose_hardware(experiment, at_once=cores, threads=1).to_json()
-    there = replace(specification, device=simulations["device"]["chosen"], precision="auto")
+    simulations = choose_hardware(experiment, at_once=cores, threads=1)
+    automatic = Experiment(replace(specification, precision="auto"), task)
     return {
-        "simulations": simulations["device"],
-        "processes": processes["device"],
-        "precision": choose_hardware(Experiment(there, task), threads=1).precision.to_json(),
-        "kernels": simulations["kernels"],
+        "simulations": simulations.to_json()["device"],
+        "processes": {"chosen": device.type, "why": why},
+        "precision": choose_precision(automatic, simulations.device).to_json(),
+        "kernels": simulations.kernels.to_json(),
     }
 
 

@@ -93,12 +93,18 @@ def choose_hardware(
     Raises UserError if this machine does not have the device.
     """
     specification, threads = experiment.specification, threads or torch.get_num_threads()
-    device, why = _given_device(experiment) or _measured_device(experiment, at_once, nodes, threads)
-    precision = _precision(experiment, device)
+    device, why = choose_device(experiment, at_once=at_once, nodes=nodes, threads=threads)
+    precision = choose_precision(experiment, device)
     kernels = kernels_for(experiment, precision, device, threads, may_compile=may_compile)
     hints = tuple(hints_for(experiment, device, precision))
     is_timed = isinstance(specification.cluster, Processes) and device.type == "cpu"
     return Hardware(device, why, precision, kernels, specification.gpu_algorithms, hints, threads if is_timed else None)
+
+
+@explaining_gpu_errors()
+def choose_device(experiment: Experiment, *, at_once: int, nodes: int, threads: int) -> tuple[torch.device, str]:
+    """Return only the device of `choose_hardware`, and the reason for it."""
+    return _given_device(experiment) or _measured_device(experiment, at_once, nodes, threads)
 
 
 def _given_device(experiment: Experiment) -> tuple[torch.device, str] | None:
@@ -134,7 +140,7 @@ def _measured_device(experiment: Experiment, at_once: int, nodes: int, threads: 
 
     def seconds(device: torch.device) -> float:
         """The time of a step on a device, with the kernels that the run would use there."""
-        precision, samples = _precision(experiment, device), len(batch[-1])
+        precision, samples = choose_precision(experiment, device), len(batch[-1])
         eager = step_seconds(experiment, precision, device)
         kernels = kernels_for(experiment, precision, device, threads)
         if kernels.name == "torch":
@@ -153,7 +159,9 @@ def _measured_device(experiment: Experiment, at_once: int, nodes: int, threads: 
     return _FASTER[key]
 
 
-def _precision(experiment: Experiment, device: torch.device) -> Precision:
+@explaining_gpu_errors()
+def choose_precision(experiment: Experiment, device: torch.device) -> Precision:
+    """Return only the precision of `choose_hardware`."""
     name, specimen = experiment.specification.precision, _Specimen.of(experiment, device)
     if name != "auto":
         return choose(name, lambda: experiment.architecture.meta_module, specimen.batch, specimen.loss, device)

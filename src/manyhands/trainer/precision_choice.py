@@ -155,14 +155,25 @@ class _Probe:
             return replace(fp32, why=f"auto: bf16 fails with {brief(error)}")
         pilot = sum(self.seconds(few, 0.0, [fp32, bf16]))
         size = max(few, min(self.samples, int(few * PROBE_SECONDS / pilot / 3)))
-        in_fp32, in_bf16 = self.seconds(size, PROBE_SECONDS, [fp32, bf16])
-        ratio = in_fp32 / in_bf16
-        measured = f"auto: bf16 is {ratio:.2f} times as fast as fp32 ({size} samples a step)"
+        ratio, timed = self.gain(size, is_slow=pilot * size / few > PROBE_SECONDS / PROBE_STEPS)
+        measured = f"auto: bf16 is {ratio:.2f} times as fast as fp32 ({timed} samples a step)"
         if ratio < LEAST_GAIN:
             return replace(fp32, why=measured)
         if disagreement := self.disagreement(size):
             return replace(fp32, why=f"{measured}, but {disagreement}")
         return replace(bf16, why=measured)
+
+    def gain(self, size: int, *, is_slow: bool) -> tuple[float, int]:
+        """How many times as fast bf16 is, and with how many samples that was measured: at most ``size``.
+
+        bf16 must round the weights in each step. So if it wins with few samples, it also wins with more.
+        """
+        if is_slow and (quarter := size // 4) >= 2:
+            in_fp32, in_bf16 = self.seconds(quarter, 0.0, [self.fp32, self.bf16])
+            if in_fp32 >= LEAST_GAIN * in_bf16:
+                return in_fp32 / in_bf16, quarter
+        in_fp32, in_bf16 = self.seconds(size, PROBE_SECONDS, [self.fp32, self.bf16])
+        return in_fp32 / in_bf16, size
 
     def step(self, precision: Precision, size: int) -> float:
         """Forward and backward pass on the first samples; returns the loss."""
@@ -192,11 +203,13 @@ class _Probe:
         """What bf16 computes wrongly, in words; empty if nothing."""
         wrong: list[str] = []
         names = {layer: name for name, layer in self.module.named_modules()}
+        cotangents: dict[torch.Size, Tensor] = {}
 
         def compare(layer: nn.Module, arguments: tuple[Tensor, ...], output: Tensor) -> None:
             if not arguments:  # the input is a keyword argument
                 return
-            cotangent = torch.randn_like(output)
+            if (cotangent := cotangents.get(output.shape)) is None:
+                cotangent = cotangents[output.shape] = torch.randn_like(output)
             exact = _layer(layer, arguments[0], cotangent, self.fp32)
             rounded = _layer(layer, arguments[0], cotangent, self.bf16)
             for a, b in zip(exact, rounded, strict=True):
@@ -206,11 +219,12 @@ class _Probe:
 
         layers = [layer for layer in self.module.modules() if isinstance(layer, nn.Linear | nn.modules.conv._ConvNd)]
         hooks = [layer.register_forward_hook(compare) for layer in layers]
+        *inputs, targets = (tensor[:size] for tensor in self.batch)
         with torch.no_grad():
-            self.module(*(self.bf16.layout(inputs[:size]) for inputs in self.batch[:-1]))
+            exact = float(self.loss(self.module(*map(self.bf16.layout, inputs)), targets))
         for hook in hooks:
             hook.remove()
-        exact, rounded = self.step(self.fp32, size), self.step(self.bf16, size)
+        rounded = self.step(self.bf16, size)
         if not abs(rounded - exact) <= LOSS_TOLERANCE * abs(exact):
             wrong.append(f"the loss is {rounded:.4g} instead of {exact:.4g}")
         return wrong[0] if wrong else ""
