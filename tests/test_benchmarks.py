@@ -11,6 +11,7 @@ import torch
 from torch.utils.flop_counter import FlopCounterMode
 
 import forked
+from manyhands.cli.main import COMMANDS
 
 pytestmark = pytest.mark.slow
 
@@ -37,6 +38,12 @@ def test_every_script_can_be_imported() -> None:
     done = subprocess.run([*forked.python(), __file__], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert {"speed.py", "run_manyhands.py"} <= set(done.stdout.split())
+
+
+def test_each_command_is_timed_or_has_a_reason() -> None:
+    script = "import commands; print(*{row.name for row in commands.ROWS}, *commands.LEFT_OUT)"
+    printed = subprocess.check_output([sys.executable, "-c", script], cwd=BENCHMARKS, text=True)
+    assert sorted(printed.split()) == sorted(COMMANDS)
 
 
 def test_the_shares_of_the_peak_count_the_operations_that_torch_counts(monkeypatch: pytest.MonkeyPatch) -> None:
