@@ -70,7 +70,8 @@ class _Rounds(DynamicRendezvousHandler):
     """whether the first host serves a store of its own for the ranks"""
     port_of_ranks = 0
     """that store's port; 0 for any free one"""
-    restarts = False
+    restarts = True
+    """whether the script may start again, so that hosts may meet again"""
     _store_of_ranks: Store | None = None
 
     @classmethod

@@ -50,7 +50,7 @@ def conditions_of(experiment: Experiment) -> TrainingConditions:
         weights=weights,
         gradient_bytes=weights * (2 if run.wire == "bf16" else 4),
         overlap_seconds=max(slowdowns) * _overlap_share(profile, cost) * profile.step_ns(flops, run.batch_size) / 1e9,
-        exact_buckets=max(1, len(buckets(cost.ready))),
+        exact_buckets=max(1, len(buckets(cost.ready))) if profile.overlaps else 1,
         compression_seconds=max(slowdowns) * (mean_ns + (workers - 1) * add_ns) / 1e9,
         eden_seconds=max(slowdowns) * profile.eden_ns(weights, workers) / 1e9,
         sign_seconds=max(slowdowns) * profile.vector_ns((ENCODING_BYTES + MERGING_BYTES) * weights) / 1e9,
