@@ -11,6 +11,7 @@ from manyhands import Processes, Specification, lab
 from manyhands.advice.predict import calibrate
 from manyhands.cli.main import main
 from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.updates.compression import COMPRESSIONS
 
 
 @pytest.fixture(autouse=True)
@@ -56,6 +57,7 @@ def test_a_profile_is_written_shown_and_used(
     profile = DeviceProfile.load(str(path))
     assert profile == write.call_args.args[0]
     assert profile.digest in text
+    assert profile.compression.keys() == COMPRESSIONS.keys() - {"none"}
     assert json.loads(path.read_text())["hardware"]["cores"] >= 1
     assert "κ" in text
     assert max(map(len, text.splitlines())) <= 80

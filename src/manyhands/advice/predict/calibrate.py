@@ -75,7 +75,7 @@ def calibrate(
         whole_core = replace(pool.options, cpus=1.0) if pool.hosts else None
         slices = pool.call(probes.time_slices, runtime, middle(batch_sizes), REPEATS, options=whole_core)[1]
         progress("compression")
-        compression = pool.call(time_compressions, REPEATS, options=whole_core)[0]
+        first, second = pool.call(time_compressions, REPEATS, options=whole_core)
         link = probes.LinkSpeed(pool.hosts.rate, *pool.hosts.measure()) if pool.hosts else None
         share = pool.cpus(cluster) if pool.hosts else 1.0
     steps = [_joined(node) for node in zip(*(each.steps for each in rounds), strict=True)]
@@ -84,7 +84,7 @@ def calibrate(
         for rate in rounds[0].talks
     }
     profile = _profile(runtime, share, link, steps, talks, slices, overlaps)
-    profile = replace(profile, compression=compression, compression_overlaps=True)
+    profile = replace(profile, compression=first | second, compression_overlaps=True)
     return _add_trainings(profile, experiment, rounds, middle(batch_sizes), share, cluster)
 
 
@@ -167,7 +167,7 @@ class _Round(NamedTuple):
     steps: Nodes
     """per node, with a whole core"""
     limited: Nodes
-    """with the node's share of a core, for one batch size"""
+    """with the node's share of a core, for one batch size; no measurements if it has a whole core"""
     halved: Nodes
     """with half of that share"""
     talks: dict[float, list[Json]]
@@ -185,10 +185,11 @@ def _round(runtime: Runtime, batch_sizes: Sequence[int], pool: ProcessPool) -> _
 
     batch = middle(batch_sizes)
     share = pool.cpus(pool.options) if pool.hosts else 1.0
+    unmeasured: Nodes = [[], []]
     return _Round(
         steps(tuple(batch_sizes), 1.0),
-        steps((batch,), share),
-        steps((batch,), share / 2),
+        steps((batch,), share) if share < 1 else unmeasured,
+        steps((batch,), share / 2) if share < 1 else unmeasured,
         _talks(runtime, pool),
         *(_trained(strategy, runtime.experiment, batch, pool) for strategy in (PLAIN, WRAPPED)),
     )

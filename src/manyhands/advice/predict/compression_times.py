@@ -27,9 +27,10 @@ PAUSE = 0.002
 def time_compressions(place: ProcessRank | None, repeats: int) -> Times:
     """The processor seconds of each use of each compression with its usual options; the shortest of the repeats.
 
-    Long vectors get only a seventh of the repeats.
+    Long vectors get only a seventh of the repeats. Each of the two processes takes every second compression.
     """
     names = [name for name in COMPRESSIONS if name != "none"]
+    names = names[place.rank :: 2] if place else names
     return {name: _time(COMPRESSIONS.parse(f"{name}:{COMPRESSIONS[name].usual}"), repeats) for name in names}
 
 
