@@ -311,7 +311,7 @@ def make_node(
     mean_factor: float,
     options: RunOptions,
 ) -> ScriptNode:
-    """Make the node on which the strategy runs at this rank, and start its thread."""
+    """Make the node on which the strategy runs at this rank."""
     grid = weights.ranks.grid
     rank, workers, seed = grid.rank, grid.column, int(options.seed)
     ledger = Ledger(measured_why="the script may use the network, too")

@@ -25,6 +25,7 @@ from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.shared import mailbox, segment
 from manyhands.clusters.processes.shared.group import SharedGroup, shared_group
 from manyhands.clusters.processes.wire import Kind
+from manyhands.nodes.collectives import sum_of_parts
 from manyhands.runs.run_summary import lines_of
 from manyhands.utils.errors import RunError
 from manyhands.utils.system import shared_memory
@@ -72,6 +73,10 @@ def exchange_all(place, free):
                 parts = [vector.tensor_split(place.world) for vector in everybody]
                 terms = wire.start_reduce_scatter(parts[rank], rank, group, reused).result()
                 assert all(term.equal(parts[other][rank]) for other, term in zip(ranks, terms, strict=True))
+
+                if dtype.is_floating_point:
+                    shared_group(group).reduce_scatter(parts[rank], mean := torch.empty_like(parts[rank][rank]))
+                    assert mean.equal(sum_of_parts(terms, rank) / place.world)
 
                 sizes = [length // (other + 1) for other in ranks]
                 gathered = wire.start_all_gather(everybody[rank][: sizes[rank]], sizes, rank, group, reused).result()

@@ -189,6 +189,15 @@ class ConnectedNode(Node):
 
     async def reduce_scatter(self, vector: Tensor) -> Tensor:
         parts = vector.tensor_split(len(self.workers))
+        group = self.links.groups[self.workers]
+        if (shared := shared_group(group)) and vector.dim() == 1 and vector.is_floating_point():
+            self.timer.arithmetic()
+            count(self, vector, self.workers, REDUCE_SCATTER)
+            mean = self.reused.empty(len(parts[self.place]), vector)
+            with wire.expecting(), waiting(group=group):
+                shared.reduce_scatter([part.detach() for part in parts], mean)
+            self._book_collective()
+            return mean
         terms = self._exchange(vector, [len(parts[self.place])] * len(parts), REDUCE_SCATTER)
         return sum_of_parts(terms, self.place) / len(parts)
 

@@ -5,8 +5,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequenc
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import product
-from queue import SimpleQueue
-from typing import Any, Literal, NamedTuple, TypeVar, cast
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -26,9 +25,10 @@ from manyhands.own_loop.hints import Hints
 from manyhands.own_loop.steps.flat import PIECE
 from manyhands.own_loop.steps.step_start import StepStart
 from manyhands.own_loop.steps.storage import ROUNDING_ERRORS, ScriptStorage
+from manyhands.own_loop.steps.turns import UNREAD, InlineTurns, ScriptRequest, ThreadTurns, Turns, Watch
 from manyhands.own_loop.steps.weights import SharedWeights
 from manyhands.own_loop.suitability import LOCAL_SGD
-from manyhands.strategies import Strategy
+from manyhands.strategies import AllReduce, Strategy
 from manyhands.strategies.capabilities import Capabilities
 from manyhands.tasks.sampler import Batch
 from manyhands.updates.chunks import Sliced, ranges, within
@@ -42,35 +42,11 @@ UNSETTLED = 10_000
 """the most steps whose collective operations a timer keeps until the ranks meet"""
 SAMPLES = np.zeros(1, dtype=np.int64)
 """of each batch, whose real samples only the script has"""
-UNREAD = torch.empty(0, dtype=torch.float32, device="cpu")
-"""in the place of a gradient that stays in the model, because the strategy only passes it on to its step"""
-
-
-class ScriptRequest(NamedTuple):
-    """What the strategy needs from the script to go on."""
-
-    kind: Literal["start", "local gradient", "gradient", "mean gradient", "step", "nothing"]
-    """start: that the script begins its next step. local gradient: one that only this worker's optimizer needs.
-    gradient: this worker's own. mean gradient: the mean over all workers. step: that the optimizer steps.
-    nothing: the strategy has ended, or is running"""
-    reads: bool = False
-    """whether it needs the gradient as a vector"""
-    gradient: Tensor = UNREAD
-    """with which the optimizer must step"""
-    scale: float = 1.0
-    """of the step's learning rate"""
-
-
-class _Cancelled(BaseException):
-    """Ends a strategy whose script has stopped early."""
 
 
 @dataclass(eq=False, kw_only=True, repr=False)
 class ScriptNode(ConnectedNode):
-    """The strategy and the script take turns: it runs until it has a `request`, and goes on at `take_turn`.
-
-    It needs a thread for that, because `Node.step` cannot be awaited. The two threads never run at the same time.
-    """
+    """The strategy and the script take turns: it runs until it has a `request`, and goes on at `take_turn`."""
 
     strategy: Strategy
     storage: ScriptStorage
@@ -84,8 +60,7 @@ class ScriptNode(ConnectedNode):
     """the samples in a step of this rank; 0 if the script has not told it"""
     read_rate: Callable[[], float]
     """returns the learning rate of the script's optimizer"""
-    on_turn: Callable[[threading.Thread, Callable[[Exception], None] | None], None]
-    """see `ScriptJob.watch`"""
+    on_turn: Watch
     on_exchange: Callable[[], None] = lambda: None
     """is called when the strategy has changed the weights"""
     on_extension: Callable[[], None] = lambda: None
@@ -113,8 +88,7 @@ class ScriptNode(ConnectedNode):
     overflow_placeholder: Tensor | None = None
     """zeros in the place of a gradient that has overflowed, for a step that all workers skip"""
     _used: Batch | None = None
-    _has_turn: bool = False
-    """whether the strategy is running, and not waiting for the script"""
+    _turns: Turns = field(init=False)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -123,7 +97,7 @@ class ScriptNode(ConnectedNode):
         self.reserve_first_weights()
         self._launch()
 
-    # ---- in the script's thread
+    # ---- in the script's turns
 
     def begin_step(self, *, is_before_forward: bool) -> None:
         """Let the strategy run until it needs the gradient of the next step, unless it has done so."""
@@ -174,17 +148,8 @@ class ScriptNode(ConnectedNode):
         self.timer.lap("compute", work)
         if self.part.is_used:
             self.part.open()
-        device = self.initial_weights.device
-        self.request, self._has_turn = ScriptRequest("nothing"), True
-        self.on_turn(self.thread, self.interrupt)
-        try:
-            self._answers.put((gradient, torch.cuda.current_stream(device) if device.type == "cuda" else None))
-            request = self._requests.get()
-        finally:
-            self.on_turn(self._script_thread, None)
-        if isinstance(request, BaseException):
-            raise request
-        self.request, self._has_turn = request, False
+        self.request = ScriptRequest("nothing")
+        self.request = self._turns.resume(gradient)
         if self.start.is_open:
             self.start.close(self, self.part)
         if work == "step" and self.storage.posted and self.grid.ranks_per_worker > 1:
@@ -212,12 +177,13 @@ class ScriptNode(ConnectedNode):
         return self.request.kind in ("local gradient", "gradient", "mean gradient")
 
     def _launch(self) -> None:
-        """Start the strategy's thread, which waits for the script's next step."""
-        self.thread = threading.Thread(target=self._run, name=self.strategy.name, daemon=True)
-        self._requests = SimpleQueue[ScriptRequest | BaseException]()
-        self._answers = SimpleQueue[tuple[Tensor | None, torch.cuda.Stream | None]]()
-        self.thread.start()
-        self.request, self.start = cast(ScriptRequest, self._requests.get()), StepStart()
+        """Make the strategy ready for the script's next step."""
+        strategy, device = self.strategy, self.initial_weights.device
+        if type(strategy) is AllReduce and strategy == AllReduce() and not self.initial_weights.is_mps:
+            self._turns = InlineTurns(partial(strategy.worker, self))
+        else:
+            self._turns = ThreadTurns(self._run, strategy.name, device, self._script_thread, self.on_turn)
+        self.request, self.start = ScriptRequest("start"), StepStart()
 
     def restore(self, numbers: Mapping[str, Any], tensors: Mapping[str, Tensor]) -> None:
         """Let the strategy start again from a checkpoint. No message may be on its way."""
@@ -329,42 +295,21 @@ class ScriptNode(ConnectedNode):
             return result
         raise UserError(f"{self.strategy.name} awaits something that is not a call of its node")
 
-    def interrupt(self, error: Exception) -> None:
-        """Let `take_turn` raise this error, and leave the strategy in its wait. Any thread may call this."""
-        self._requests.put(error)
-
     def cancel(self) -> None:
         """End the strategy wherever it waits for the script."""
-        self._answers.put((None, None))
-        if not self._has_turn:  # otherwise it may wait for a lost rank
-            self.thread.join()
+        self._turns.cancel()
 
-    # ---- in the strategy's thread
+    # ---- in the strategy's turns
 
     def _run(self) -> None:
-        try:
-            self._ask(ScriptRequest("start"))
-            self._complete(self.strategy.worker(self))
-            self._requests.put(ScriptRequest("nothing"))
-        except _Cancelled:
-            pass
-        except BaseException as error:
-            self._requests.put(error)
+        self._complete(self.strategy.worker(self))
 
-    def _ask(self, request: ScriptRequest, batch: Batch | None = None) -> Tensor:
-        """Give the script its turn, and return its answer. ``batch``: the one whose gradient is wanted."""
-        if batch is not None:
-            if batch is self._used:
-                raise self.cannot("computes two gradients of one batch")
-            self._used = batch
-        self._requests.put(request)
-        answer, stream = self._answers.get()
-        if answer is None:
-            raise _Cancelled
-        if stream:  # each thread has its own
-            torch.cuda.set_device(stream.device)
-            torch.cuda.set_stream(stream)
-        return answer
+    async def _ask(self, request: ScriptRequest, batch: Batch) -> Tensor:
+        """Let the script compute the gradient of a batch, and return its answer."""
+        if batch is self._used:
+            raise self.cannot("computes two gradients of one batch")
+        self._used = batch
+        return await self._turns.ask(request)
 
     async def steps(self) -> AsyncIterator[int]:
         """Yield the number of each step, and again if the script has dropped it. Nobody waits after an epoch."""
@@ -379,10 +324,11 @@ class ScriptNode(ConnectedNode):
             if acts_early:
                 self.start.open(self)
             yield self.done
+            await self._turns.end_step()
             if acts_early:
                 self.start.clear()
             if self.done < self.last_step:
-                self._ask(ScriptRequest("start"))
+                await self._turns.ask(ScriptRequest("start"))
 
     def next_batch(self, step: int | None = None) -> Batch:
         """Return a batch that has only its numbers, because the script reads the samples."""
@@ -459,22 +405,23 @@ class ScriptNode(ConnectedNode):
         return self.read_rate()
 
     async def prepare_step(self, batch: Batch) -> Callable[..., None]:
-        return partial(self.step, self._ask(ScriptRequest("local gradient"), batch))
+        return partial(self.step, await self._ask(ScriptRequest("local gradient"), batch))
 
     async def _gradient(self, batch: Batch) -> Tensor:
-        return self._ask(ScriptRequest("gradient", reads=True), batch)
+        return await self._ask(ScriptRequest("gradient", reads=True), batch)
 
     async def _overlapped_mean_gradient(self, batch: Batch) -> Tensor:
         if self.initial_weights.is_mps:  # DDP cannot reach such gradients
             return await super()._overlapped_mean_gradient(batch)
-        return self._ask(ScriptRequest("mean gradient", reads=not self.capabilities.steps_with_mean_gradient), batch)
+        reads = not self.capabilities.steps_with_mean_gradient
+        return await self._ask(ScriptRequest("mean gradient", reads=reads), batch)
 
     def step(self, gradient: Tensor, scale: float = 1.0) -> None:
-        self._ask(ScriptRequest("step", gradient=gradient, scale=scale))
+        self._turns.ask_for_step(ScriptRequest("step", gradient=gradient, scale=scale))
 
     async def _end_round(self) -> None:
         if self.completed * self.plan.steps_per_epoch < self.last_step:
-            self._ask(ScriptRequest("start"))
+            await self._turns.ask(ScriptRequest("start"))
 
     # A step that is skipped must not use up the errors that compression has kept.
 

@@ -18,10 +18,11 @@ from torch.optim import Optimizer
 
 from manyhands.own_loop.steps import rewind
 from manyhands.own_loop.steps.ddp import GradientMean
-from manyhands.own_loop.steps.node import UNREAD, ScriptNode
+from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.steps.overflows import Overflows
 from manyhands.own_loop.steps.states import StepEvent as Event
 from manyhands.own_loop.steps.states import StepState as State
+from manyhands.own_loop.steps.turns import UNREAD
 from manyhands.own_loop.watchers.probes import LoadWatcher
 from manyhands.own_loop.watchers.watcher import StepView, StepWatcher
 from manyhands.strategies import Strategy

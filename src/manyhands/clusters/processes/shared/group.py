@@ -5,7 +5,7 @@ reads their boxes. A rank uses two boxes in turn. So it overwrites a box only af
 entered before it had finished reading.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from enum import IntEnum
 from functools import partial
@@ -103,19 +103,33 @@ class SharedGroup:
 
     def all_to_all(self, parts: Sequence[Tensor], received: Sequence[Tensor]) -> None:
         """Give each other rank its part, and fill ``received`` at its place. All ranks have parts of the same sizes."""
+        for place, pieces in self._scatter(parts):
+            for other in self.segment.others:
+                received[other][place].copy_(pieces[other])
+
+    def reduce_scatter(self, parts: Sequence[Tensor], mean: Tensor) -> None:
+        """Like `all_to_all`, but fill one vector with the mean. As in a ring, the next rank's term comes first."""
+        first = self.place + 1
+        for place, pieces in self._scatter(parts):
+            _sum([*pieces[first:], *pieces[:first]], out=mean[place]).div_(self.size)
+
+    def _scatter(self, parts: Sequence[Tensor]) -> Iterator[tuple[slice, list[Tensor]]]:
+        """Yield, for each round, a place in this rank's part, and what each rank has there."""
         self._catch_up()
         own = parts[self.place]
         label = _label(Operation.ALL_TO_ALL, sum(map(len, parts)), own)
-        room = self._box_bytes // own.itemsize // self.size
+        room = self._box_bytes // own.itemsize // (self.size - 1)
         for start in range(0, max(map(len, parts)), room):
-            boxes = self._next_boxes(own.dtype)
-            for place in self.segment.others:
-                piece = parts[place][start : start + room]
-                boxes[self.place].narrow(0, place * room, len(piece)).copy_(piece)
+            boxes, place = self._next_boxes(own.dtype), slice(start, start + room)
+            for row, other in enumerate(self.segment.others):
+                piece = parts[other][place]
+                boxes[self.place].narrow(0, row * room, len(piece)).copy_(piece)
             self._meet(label)
-            for place in self.segment.others:
-                piece = received[place][start : start + room]
-                piece.copy_(boxes[place].narrow(0, self.place * room, len(piece)))
+            pieces = [own[place]] * self.size
+            for other in self.segment.others:
+                row = self.place - 1 if other < self.place else self.place
+                pieces[other] = boxes[other].narrow(0, row * room, len(pieces[self.place]))
+            yield place, pieces
 
     def start_sum(self, vector: Tensor, timeout: float = inf) -> Future[None] | None:
         """`add_up` for a caller that must not wait; see `_start`."""
