@@ -29,6 +29,9 @@ class MeshCalls(Protocol):
 
     async def load(self, batch: Batch) -> Tensors: ...
     async def all_gather(self, tensor: Tensor, sizes: Sequence[int]) -> list[Tensor]: ...
+    async def _gather_weights(
+        self, share: Tensor, sizes: Sequence[int], room: Callable[[], Tensor]
+    ) -> list[Tensor]: ...
     async def _add_up(self, tensor: Tensor, axis: Axis) -> Tensor: ...
     async def _add_up_positions(self, tensor: Tensor) -> Tensor: ...
     async def _gather_positions(self, tensor: Tensor) -> Tensor: ...
@@ -275,8 +278,10 @@ class ModelPart:
     async def gather_weights(self, number: int) -> None:
         """Gather the weights of a chunk from the workers, which own a shard each, unless this node has them already."""
         if not self.stage.has_weights(number):
-            started = self._prefetched.pop(number, None)
-            results = started or [partial(self.cluster.all_gather, *share) for share in self._shares(number)]
+            if not (results := self._prefetched.pop(number, None)):
+                trained, *frozen = self._shares(number)
+                results = [partial(self.cluster._gather_weights, *trained, partial(self.stage.room_for, number))]
+                results += [partial(self.cluster.all_gather, *share) for share in frozen]
             self.stage.set_weights(number, *[await result() for result in results])
             self._note_weights()
 

@@ -891,6 +891,10 @@ class Node(ClusterCalls):
         """Gather a tensor from each worker, and return ``combine(tensors)``. Simulated workers get the same object."""
         return combine(await self.all_gather(tensor))
 
+    async def _gather_weights(self, share: Tensor, sizes: Sequence[int], room: Callable[[], Tensor]) -> list[Tensor]:
+        """`all_gather` for the shares of a chunk. They will be copied into ``room()``, unless they are views of it."""
+        return await self.all_gather(share, sizes)
+
     async def _start_all_gather(self, tensor: Tensor, sizes: Sequence[int]) -> Started[list[Tensor]]:
         return partial(done, await self.all_gather(tensor, sizes))
 

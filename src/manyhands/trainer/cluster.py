@@ -222,7 +222,7 @@ class Processes(Cluster):
         self._check_hosts()
 
     def for_baseline(self) -> Self:
-        return replace(self, slow=(), hosts=min(self.hosts, 1))
+        return replace(self, slow=(), hosts=min(self.hosts, 1), transport="auto")
 
     @property
     def allows_shared_memory(self) -> bool:

@@ -1,7 +1,8 @@
 """The calls with which a node in its own process communicates, whatever computes its gradients."""
 
 import time
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import ClassVar
@@ -17,7 +18,7 @@ from manyhands.clusters.processes.connections import Connections
 from manyhands.clusters.processes.ddp import count, count_numbers
 from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.clusters.processes.memory import ReusedVectors
-from manyhands.clusters.processes.shared.group import shared_group
+from manyhands.clusters.processes.shared.group import SharedGroup, shared_group
 from manyhands.clusters.processes.wire import Abandoned, Exchange, Kind, MessageHeader, add_up
 from manyhands.learner.mesh import Axis, Ranks
 from manyhands.nodes.collectives import ALL_GATHER, NATIVE, REDUCE_SCATTER, Collective, HalfRing, Native, sum_of_parts
@@ -189,14 +190,10 @@ class ConnectedNode(Node):
 
     async def reduce_scatter(self, vector: Tensor) -> Tensor:
         parts = vector.tensor_split(len(self.workers))
-        group = self.links.groups[self.workers]
-        if (shared := shared_group(group)) and vector.dim() == 1 and vector.is_floating_point():
-            self.timer.arithmetic()
-            count(self, vector, self.workers, REDUCE_SCATTER)
+        if self._shares_memory and vector.dim() == 1 and vector.is_floating_point():
             mean = self.reused.empty(len(parts[self.place]), vector)
-            with wire.expecting(), waiting(group=group):
+            with self._in_shared_memory(vector, REDUCE_SCATTER) as shared:
                 shared.reduce_scatter([part.detach() for part in parts], mean)
-            self._book_collective()
             return mean
         terms = self._exchange(vector, [len(parts[self.place])] * len(parts), REDUCE_SCATTER)
         return sum_of_parts(terms, self.place) / len(parts)
@@ -207,6 +204,27 @@ class ConnectedNode(Node):
         if not (sizes and self.setup.groups):  # a strategy may change its tensor; `gather_weights` makes its own copy
             gathered[self.place] = gathered[self.place].clone()
         return gathered if sizes else [each.view(tensor.shape) for each in gathered]
+
+    async def _gather_weights(self, share: Tensor, sizes: Sequence[int], room: Callable[[], Tensor]) -> list[Tensor]:
+        if not self._shares_memory or self.compressor.wire:
+            return await super()._gather_weights(share, sizes, room)
+        shares = list((vector := room()).split_with_sizes(list(sizes)))
+        shares[self.place].copy_(share)
+        with self._in_shared_memory(vector, ALL_GATHER) as shared:
+            shared.all_gather(shares)
+        return shares
+
+    @contextmanager
+    def _in_shared_memory(self, whole: Tensor, collective: HalfRing) -> Iterator[SharedGroup]:
+        """Count and book an operation of all workers on a vector, which the block does without `wire`'s copies."""
+        group = self.links.groups[self.workers]
+        shared = shared_group(group)
+        assert shared
+        self.timer.arithmetic()
+        count(self, whole, self.workers, collective)
+        with wire.expecting(), waiting(group=group):
+            yield shared
+        self._book_collective()
 
     async def _add_up_positions(self, tensor: Tensor) -> Tensor:
         ranks = self.setup.groups["tensor"]

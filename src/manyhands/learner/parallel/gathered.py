@@ -37,14 +37,19 @@ class Gathered:
         self._common: Tensor | None = None
 
     def fill(self, number: int, shares: Sequence[Tensor]) -> Tensor:
-        """The vector of a chunk, with the shares of all workers in it."""
+        """The vector of a chunk, with the shares of all workers in it. They may be there already."""
+        vector = self.room_for(number)
+        for place, share in zip(vector.split_with_sizes([len(share) for share in shares]), shares, strict=True):
+            place.copy_(share)
+        return vector
+
+    def room_for(self, number: int) -> Tensor:
+        """The vector of a chunk, with its memory."""
         if number not in self.vectors:
             self.vectors[number] = self._new(number)
         vector = self.vectors[number]
-        if number not in self._in_turns:
+        if number not in self._in_turns and vector.untyped_storage().nbytes() < vector.nbytes:
             vector.untyped_storage().resize_(vector.nbytes)
-        for place, share in zip(vector.split_with_sizes([len(share) for share in shares]), shares, strict=True):
-            place.copy_(share)
         return vector
 
     def _new(self, number: int) -> Tensor:

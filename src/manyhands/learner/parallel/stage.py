@@ -104,6 +104,8 @@ class Stage:
         """where this worker's share of each chunk is among its own parameters"""
         self._here = set[int]()
         """the chunks whose weights are gathered now"""
+        self._bound = set[int]()
+        """those whose parameters have ever had them"""
         self._in_turns = range(self.lends, len(chunks) if one_at_a_time else 0)
         self._gathered = Gathered(self.sizes, torch.float32, device, self._in_turns)
         self.frozen = FrozenShares(matrices, sharing, device, self._in_turns)
@@ -185,12 +187,17 @@ class Stage:
         """Whether all weights of a chunk are here."""
         return not self.gathers or number in self._here
 
+    def room_for(self, number: int) -> Tensor:
+        """The vector to which `set_weights` copies the shares. A cluster that gathers them into it saves that copy."""
+        return self._gathered.room_for(number)
+
     def set_weights(self, number: int, shares: Sequence[Tensor], frozen: Sequence[Tensor] = ()) -> None:
         """Put the gathered weights of a chunk in place. The autograd graphs of earlier passes use them, too."""
         assert number not in self._in_turns or self._here.isdisjoint(self._in_turns), "another chunk is still here"
         self._here.add(number)
-        is_new, vector = number not in self._gathered.vectors, self._gathered.fill(number, shares)
-        if is_new or not self.traits.known:
+        vector = self._gathered.fill(number, shares)
+        if number not in self._bound or not self.traits.known:
+            self._bound.add(number)
             self.bind(number, vector)
         if frozen:
             self.frozen.bind(number, frozen)
