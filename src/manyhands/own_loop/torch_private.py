@@ -186,12 +186,13 @@ def give_reducer(parallel: nn.Module, group: dist.ProcessGroup) -> None:
 
 def broadcast_coalesced(group: dist.ProcessGroup, tensors: list[Tensor], bucket_bytes: int, source: int) -> None:
     """Send tensors as DDP sends its buffers."""
-    dist._broadcast_coalesced(group, tensors, bucket_bytes, source)
+    dist._broadcast_coalesced(group, tensors, bucket_bytes, source)  # type: ignore[attr-defined]
 
 
 def work_of(future: "torch.futures.Future[list[Tensor]]") -> dist.Work:
     """What an operation of a process group returns."""
-    return torch._C._distributed_c10d._create_work_from_future(future)
+    work: dist.Work = torch._C._distributed_c10d._create_work_from_future(future)  # type: ignore[attr-defined]
+    return work
 
 
 def timeout_of(group: dist.ProcessGroup) -> float | None:

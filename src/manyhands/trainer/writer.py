@@ -78,6 +78,8 @@ class NodeReport:
     """what chance has decided at the node since its last report, if that is recorded for a replay"""
     snapshots: Sequence[Snapshot] = ()
     """of a coordinator that keeps them until the epoch ends; their weights are the tensors ``snapshot/STEP``"""
+    fallback: str = ""
+    """of a node in another process: why it has given up the run's kernels, if it has"""
 
     def to_json(self, *, traced: bool) -> Json:
         """The report without its tensors, for another process; ``traced``: with the trace, which can be large."""
@@ -89,6 +91,7 @@ class NodeReport:
             "client": self.client.state() if self.client else None,
             "order": self.order,
             "snapshots": self.snapshots,
+            "fallback": self.fallback,
         }
 
     @classmethod
@@ -105,6 +108,7 @@ class NodeReport:
             client=AtClient.from_state(data["client"]) if data["client"] else None,
             order=data["order"],
             snapshots=[Snapshot(*snapshot) for snapshot in data["snapshots"]],
+            fallback=data["fallback"],
         )
 
 
@@ -164,14 +168,15 @@ class RunWriter:
             if before in ("native", "winograd", "dense"):  # compiled steps have said so already
                 terminal.warn([f"the run goes on without its native kernels, and rounds differently ({now.why})"])
 
-    def _note_fallbacks(self) -> None:
-        """Correct ``run.json`` if the run has given up a faster way to compute."""
-        fallbacks, folder = self._runtime.fallbacks, self.recorder.folder
+    def _note_fallbacks(self, reports: Sequence[NodeReport]) -> None:
+        """Correct ``run.json`` if the run, or one of its processes, has given up a faster way to compute."""
+        fallbacks, folder = replace(self._runtime.fallbacks), self.recorder.folder
+        fallbacks.kernels = fallbacks.kernels or next((report.fallback for report in reports if report.fallback), "")
         if fallbacks.kernels != self._noted.kernels:
             folder.update_run(kernels=Kernels(name="torch", why=fallbacks.kernels).to_json())
         if fallbacks.executor != self._noted.executor:
             folder.update_run(executor={"name": "threads", "why": fallbacks.executor})
-        self._noted = replace(fallbacks)
+        self._noted = fallbacks
 
     def resume(self) -> Checkpoint:
         """Return the newest checkpoint, and go back to it. The cluster must then restore its nodes from it."""
@@ -374,7 +379,7 @@ class RunWriter:
 
     def _note_course(self, completed: int, reports: Sequence[NodeReport]) -> None:
         """Record the ways to compute that the run has given up, and what chance has decided at its nodes."""
-        self._note_fallbacks()
+        self._note_fallbacks(reports)
         if orders := {rank: report.order for rank, report in enumerate(reports) if report.order is not None}:
             self.recorder.record_order(completed, orders)
 

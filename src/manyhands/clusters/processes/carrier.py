@@ -76,7 +76,11 @@ class ProcessCarrier:
         return finish
 
     def _swap(self, parts: Sequence[Tensor]) -> wire.Exchange:
-        return self.messages.start_swap(dict(zip(self.node.workers, parts, strict=True)), self.group, self.reused)
+        """Gloo writes to its sockets in this call, as far as their buffers allow, which is no computing."""
+        self.timer.arithmetic()
+        exchange = self.messages.start_swap(dict(zip(self.node.workers, parts, strict=True)), self.group, self.reused)
+        self.timer.lap("exposed", "all-reduce")
+        return exchange
 
     def _count(self, like: Tensor, numbers: int, collective: Native | HalfRing) -> None:
         count_numbers(self.node, numbers, like.itemsize, self.node.workers, collective)

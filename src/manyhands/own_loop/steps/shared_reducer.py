@@ -25,7 +25,7 @@ class SharedProcessGroup(dist.ProcessGroup):
     """
 
     def __init__(self, own: dist.ProcessGroup, of_run: dist.ProcessGroup) -> None:
-        super().__init__(own.rank(), own.size())  # type: ignore[call-overload]
+        super().__init__(own.rank(), own.size())  # type: ignore[call-arg]
         self.own, self._of_run, self._timeout = own, of_run, timeout_of(own) or inf
 
     @classmethod
@@ -48,15 +48,15 @@ class SharedProcessGroup(dist.ProcessGroup):
         is_plain = len(tensors) == 1 and tensors[0].is_cpu and not tensors[0].is_sparse and tensors[0].is_contiguous()
         return shared_group(self._of_run) if is_plain else None
 
-    @torch.compiler.disable
-    def allreduce(self, tensors: list[Tensor], options: Any) -> dist.Work:  # type: ignore[override]
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def allreduce(self, tensors: list[Tensor], options: Any) -> dist.Work:
         if not (shared := self._carrier_of(tensors)):
             return self.own.allreduce(tensors, options)
         assert options.reduceOp == dist.ReduceOp.SUM
         return work_of(torch_future(shared.start_sum(tensors[0].detach().view(-1), self._timeout), tensors))
 
-    @torch.compiler.disable
-    def broadcast(self, tensors: list[Tensor], options: Any) -> dist.Work:  # type: ignore[override]
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def broadcast(self, tensors: list[Tensor], options: Any) -> dist.Work:
         if not (shared := self._carrier_of(tensors)):
             return self.own.broadcast(tensors, options)
         pending = shared.start_broadcast(tensors[0].data.view(-1), options.rootRank, self._timeout)

@@ -3,7 +3,7 @@
 Names exist only until all processes have opened them. After that, the system frees everything with the last process.
 """
 
-import _multiprocessing
+import _multiprocessing  # type: ignore[import-not-found]
 import os
 import shutil
 import subprocess
@@ -76,7 +76,8 @@ def reserve(file: int, start: int, size: int) -> None:
 
 def create_semaphore(name: str) -> Semaphore:
     """A new one, at zero. The class in `multiprocessing` wraps the same type, but only a child can open that."""
-    return _multiprocessing.SemLock(SEMAPHORE, 0, SEM_VALUE_MAX, f"/{name}", False)
+    semaphore: Semaphore = _multiprocessing.SemLock(SEMAPHORE, 0, SEM_VALUE_MAX, f"/{name}", False)
+    return semaphore
 
 
 def open_semaphore(name: str) -> Semaphore:

@@ -54,7 +54,7 @@ class SharedGroup:
     def __init__(self, segment: Segment) -> None:
         self.segment, self.place, self.size = segment, segment.place, len(segment.ranks)
         self._slots = segment.memory.view(2, self.size, -1)
-        self._labels = memoryview(segment.memory.numpy()).cast("q")
+        self._labels = segment.memory.numpy().data.cast("q")
         self._label_step = self._slots.shape[2] // 8
         self._boxes: dict[torch.dtype, list[list[Tensor]]] = {}
         self._box_bytes = self._slots.shape[2] - LABEL
@@ -111,7 +111,7 @@ class SharedGroup:
         """Like `all_to_all`, but fill one vector with the mean. As in a ring, the next rank's term comes first."""
         first = self.place + 1
         for place, pieces in self._scatter(parts):
-            _sum([*pieces[first:], *pieces[:first]], out=mean[place]).div_(self.size)
+            _divide(_sum([*pieces[first:], *pieces[:first]], out=mean[place]), self.size)
 
     def _scatter(self, parts: Sequence[Tensor]) -> Iterator[tuple[slice, list[Tensor]]]:
         """Yield, for each round, a place in this rank's part, and what each rank has there."""
@@ -172,7 +172,7 @@ class SharedGroup:
 
     def _add_up(self, vector: Tensor, divisor: int) -> None:
         label, room = _label(Operation.ALL_REDUCE, len(vector), vector), self._box_bytes // vector.itemsize
-        for piece in (vector,) if len(vector) <= room else vector.split(room):
+        for piece in (vector,) if len(vector) <= room else torch.split(vector, room):
             boxes = [box[: len(piece)] for box in self._next_boxes(piece.dtype)]
             boxes[self.place].copy_(piece)
             self._meet(label)
@@ -194,7 +194,7 @@ class SharedGroup:
 
     def _broadcast(self, vector: Tensor, source: int) -> None:
         label = _label(Operation.BROADCAST, len(vector), vector)
-        for piece in vector.split(self._box_bytes // vector.itemsize):
+        for piece in torch.split(vector, self._box_bytes // vector.itemsize):
             box = self._next_boxes(piece.dtype)[source][: len(piece)]
             if self.place == source:
                 box.copy_(piece)
@@ -251,8 +251,10 @@ def _sum(terms: Sequence[Tensor], out: Tensor) -> Tensor:
 
 
 def _divide(vector: Tensor, divisor: int) -> None:
-    if divisor != 1:
+    if divisor & (divisor - 1):
         vector.div_(divisor)
+    elif divisor > 1:
+        vector.mul_(1 / divisor)  # the same bits for a power of two, in half the time
 
 
 _TYPES = {dtype: crc32(str(dtype).encode()) % 2**16 for dtype in vars(torch).values() if isinstance(dtype, torch.dtype)}
