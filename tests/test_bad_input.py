@@ -251,7 +251,7 @@ def test_replay_refuses_what_it_cannot_repeat(refused: Refused) -> None:
 
 
 def test_unknown_command(refused: Refused) -> None:
-    refused(["trian"], "unknown command 'trian': choose from compare, ")
+    refused(["trian"], "unknown command 'trian': choose from compare, train")
 
 
 # ---- data
