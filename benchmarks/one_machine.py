@@ -21,23 +21,27 @@ from statistics import median
 from tempfile import TemporaryDirectory
 
 import manyhands as mh
+from manyhands.clusters.processes.connected_node import ConnectedNode
 from manyhands.clusters.processes.pool import ProcessPool
+from manyhands.clusters.processes.shared.group import shared_group
 
 HERE = Path(__file__).parent
 RANKS = HERE / "one_machine_ranks.py"
 PROJECT_3 = {"batch_size": 64, "samples": 12_800, "kernels": "torch"}
+ZERO = {"task": "mnist-mini/cnn", "samples": 2048, "strategy": "zero", "kernels": "torch"}
 TASKS = {
     "project-2": {"task": "cifar10/quicknet:width=32", "batch_size": 100, "samples": 4000},
     "project-3": {"task": f"{HERE.parent}/examples/torch_mnist.py:task", **PROJECT_3},
     "project-3-keras": {"task": f"{HERE.parent}/examples/keras_mnist.py:task", **PROJECT_3},
     "mnist/cnn": {"task": "mnist/cnn", "samples": 6400},
-    "mnist/mlp": {"task": "mnist/mlp", "samples": 60_000},
-    "mnist/lenet5": {"task": "mnist/lenet5", "samples": 25_600},
+    "mnist/mlp": {"task": "mnist/mlp", "samples": 60_000, "optimizer": "adamw"},
     "cifar10/resnet20": {"task": "cifar10/resnet20", "samples": 1024},
-    "zero": {"task": "mnist-mini/cnn", "samples": 2048, "strategy": "zero", "kernels": "torch"},
-    "pipeline": {"task": "mnist-mini/cnn", "samples": 2048, "strategy": "pipeline", "kernels": "torch"},
+    "zero": ZERO,
+    "zero-16": {**ZERO, "batch_size": 16},
+    "zero-128": {**ZERO, "batch_size": 128, "samples": 3840},
     "gossip": {"task": "mnist/cnn", "samples": 6400, "strategy": "gossip"},
 }
+SLICED = ("mnist/cnn", "mnist/mlp")
 SCRIPTS = ("small-cnn", "cnn", "batch-norm", "mlp")
 
 
@@ -45,6 +49,24 @@ class NoExchange(mh.Strategy):
     async def worker(self, node: mh.Node) -> None:
         async for batch in node.batches():
             node.step(await node.gradient(batch))
+
+
+class SlicedUpdate(mh.Strategy):
+    """Each process updates only its half of the weights. manyhands does not, because this shows too little gain."""
+
+    async def worker(self, node: mh.Node) -> None:
+        halves = node.parameters.tensor_split(2)
+        own = halves[node.place]
+        state, mean = node.optimizer.init(own), own.clone()
+        async for batch in node.batches():
+            gradient = await node.gradient(batch)
+            if not (isinstance(node, ConnectedNode) and (shared := shared_group(node.links.groups[node.workers]))):
+                node.step(gradient)  # in a simulated trial
+                continue
+            node.applied("optimizer")
+            shared.reduce_scatter(gradient.tensor_split(2), mean)
+            node.optimizer.step_all(own, mean, state, node.lr, None, [own.shape])
+            shared.all_gather(halves)
 
 
 def show(row: str, seconds: Mapping[str, Sequence[float]]) -> None:
@@ -70,6 +92,8 @@ def time_tasks(rows: Sequence[str], repeats: int) -> None:
                 "shared memory": two,
                 "Gloo": replace(two, cluster=replace(cluster, transport="gloo")),
             }
+            if row in SLICED:
+                ways["slices"] = replace(two, strategy=SlicedUpdate())
             seconds: dict[str, list[float]] = {way: [] for way in ways}
             for _ in range(1 + repeats):
                 for way, specification in ways.items():

@@ -62,6 +62,8 @@ def running_on_hosts(folder, function, *arguments, disks="ab", per_host=1, impor
     files, world = _write_call(folder, function, arguments), len(disks) * per_host
     with ExitStack() as ending:
         shared = {"MASTER_PORT": free_port(), "WORLD_SIZE": world, "LOCAL_WORLD_SIZE": per_host}
+        if len(disks) > 1:  # they stand for machines, which could not share their memory
+            shared["MANYHANDS_TRANSPORT"] = "gloo"
         ranks = []
         for rank in range(world):
             host, local_rank = divmod(rank, per_host)

@@ -34,7 +34,7 @@ from manyhands.own_loop.startup import RunOptions, start_run
 from manyhands.own_loop.steps.hooks import Arguments, uncompiled
 from manyhands.own_loop.torch_private import compiles_ddp_itself, is_ignored_by_ddp
 from manyhands.strategies import Strategy
-from manyhands.strategies.auto import AutoStrategy, bucket_bytes
+from manyhands.strategies.auto import AUTO, AutoStrategy, bucket_bytes
 from manyhands.strategies.capabilities import capabilities_of
 from manyhands.updates.eden import USUAL_BUCKET, Eden, coded_bucket_bytes
 from manyhands.utils.errors import UserError
@@ -147,6 +147,7 @@ def start_training(
         hints=hints,
         worker_class=DropInWorker,
         first_tensors=first_tensors,
+        transport="auto" if str(strategy) in (AUTO, ALL_REDUCE) else "gloo",  # the others are for links
         allows_nccl=dist.get_backend(group) != "gloo",
     )
     worker, logger = start_run(model, NoOptimizer(), options)

@@ -110,9 +110,7 @@ class DropInTraining(LoopHooks):
         return bool(self.hook and self.hook.is_coded)
 
     def share_memory(self, parallel: DistributedDataParallel) -> SharedProcessGroup | None:
-        """Let the wrapper's reducer use shared memory, if the ranks have it and all gradients travel exactly."""
-        if self.hook or self._node.capabilities.has_shared_weights:
-            return None
+        """Let the wrapper's reducer use shared memory, if all ranks have it."""
         return SharedProcessGroup.serve(parallel, self._node.links.groups[range(self._node.grid.world)])
 
     def kinds_of_buffers(self) -> tuple[bool, bool]:
