@@ -18,8 +18,8 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from manyhands import lab
 from manyhands.clusters.processes import heartbeat
+from manyhands.clusters.processes.exchanges import add_up, nccl_group
 from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.wire import add_up, nccl_group
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.learner.mesh import Mesh
 from manyhands.optim.optimizers import SGD

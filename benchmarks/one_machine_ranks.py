@@ -13,8 +13,8 @@ import torch.distributed as dist
 from torch import nn
 
 import manyhands as mh
+from manyhands.clusters.processes.exchanges import add_up
 from manyhands.clusters.processes.shared.group import SharedGroup
-from manyhands.clusters.processes.wire import add_up
 from manyhands.utils.system.machine_memory import keep_freed_memory
 from manyhands.utils.system.network import LOOPBACK, loopback_interface
 

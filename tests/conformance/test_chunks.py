@@ -107,7 +107,7 @@ def test_a_last_part_that_only_one_slice_has_draws_no_random_numbers(processes, 
 def test_local_sgd_sends_its_weights_and_statistics_in_parts(workers: int, processes, tmp_path: Path) -> None:
     specification = specify("local-sgd", workers, samples=48, kernels="torch")
     simulated = train(specification, toy(Normed), tmp_path / "simulated")
-    real = processes.train(specification, toy(Normed), tmp_path / "real")
+    real = processes.train(specification, toy(Normed), tmp_path / "real", transport="gloo")
     assert distance(simulated.weights, real.weights) < 1e-6
     assert sent(real) == pytest.approx(sent(simulated), rel=0.01)
     assert real.ledger["nodes"][0]["messages_sent"] > 4 * simulated.ledger["nodes"][0]["messages_sent"]

@@ -18,10 +18,10 @@ from toys import Shallow, toy
 from emulated_gpu import Event, emulated_gpu, faults, the_gpu
 from emulated_nccl import own_gpus
 from manyhands import lab
-from manyhands.clusters.processes import heartbeat, wire
+from manyhands.clusters.processes import exchanges, heartbeat
+from manyhands.clusters.processes.exchanges import add_up, nccl_group
 from manyhands.clusters.processes.memory import ReusedVectors
 from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.wire import add_up, nccl_group
 from manyhands.learner.mesh import Mesh
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
@@ -239,7 +239,7 @@ class SlowLink:
 
         patch.setattr(torch.cuda, "Event", LateEvent)
         patch.setattr(heartbeat, "_queued", heartbeat._Queued())
-        for module in (heartbeat, wire):
+        for module in (heartbeat, exchanges):
             patch.setattr(module, "NCCL_BYTES", PIECE)
         for name in vars(dist).copy():
             if name.startswith(("all_reduce", "broadcast", "all_to_all", "all_gather", "reduce_scatter")):
@@ -273,22 +273,22 @@ def transfer(name, vector, rank, group):
             add_up(vector, group)
             return [vector], [VECTORS.sum(0)]
         case "broadcast":
-            wire.broadcast(vector.view(4, -1).T, 2, group)
+            exchanges.broadcast(vector.view(4, -1).T, 2, group)
             return [vector], [VECTORS[2]]
         case "bucket":
             with heartbeat.waiting(group=group):
-                wire.future_sum(vector, group)
+                exchanges.future_sum(vector, group)
             return [vector], [VECTORS.sum(0)]
         case "sum":
-            return wire.start_sum(vector, group).result(), [VECTORS.sum(0)]
+            return exchanges.start_sum(vector, group).result(), [VECTORS.sum(0)]
         case "rows":
-            return wire.start_rows(vector.view(4, -1), *place).result(), VECTORS.view(4, 4, -1)[:, rank]
+            return exchanges.start_rows(vector.view(4, -1), *place).result(), VECTORS.view(4, 4, -1)[:, rank]
         case "all_gather":
             right = [row[:length] for row, length in zip(VECTORS, LENGTHS, strict=True)]
-            return wire.start_all_gather(vector[: LENGTHS[rank]], LENGTHS, *place).result(), right
+            return exchanges.start_all_gather(vector[: LENGTHS[rank]], LENGTHS, *place).result(), right
         case "reduce_scatter":
             right = [VECTORS.sum(0).split(LENGTHS)[rank]]
-            return wire.start_reduce_scatter(vector.split(LENGTHS), *place).result(), right
+            return exchanges.start_reduce_scatter(vector.split(LENGTHS), *place).result(), right
 
 
 def over_a_slow_link(place, name):

@@ -7,7 +7,7 @@ import torch.distributed as dist
 
 from manyhands import Strategy
 from manyhands.clusters.emulated_hosts.errors import CannotEmulate
-from manyhands.clusters.processes import wire
+from manyhands.clusters.processes import exchanges
 from manyhands.clusters.processes.worker_process import describe_failure
 from manyhands.utils.config.json_files import read_json
 from manyhands.utils.config.own_code import in_one_line
@@ -41,7 +41,7 @@ def test_only_an_error_of_nccl_keeps_more_than_its_first_line(message, line):
 def test_every_message_about_a_failure_of_nccl_has_its_cause(monkeypatch):
     monkeypatch.setattr(dist, "get_rank", lambda: 0)
     error = dist.DistBackendError(f"{NCCL}\n{CLASS}\nLast error:\n{CAUSE}")
-    with pytest.raises(wire.PeerLost, match=CAUSE), wire.expecting():
+    with pytest.raises(exchanges.PeerLost, match=CAUSE), exchanges.expecting():
         raise error
     assert CAUSE in describe_failure(error, 0)
     assert CAUSE in in_one_line(error)

@@ -21,11 +21,12 @@ from manyhands.clusters.processes import interfaces
 from manyhands.clusters.processes.backend import give_up
 from manyhands.clusters.processes.connected_node import ConnectedNode
 from manyhands.clusters.processes.connections import Connections
+from manyhands.clusters.processes.exchanges import PeerLost, expecting
 from manyhands.clusters.processes.heartbeat import FOREVER, NOTICE, beat_of, waiting
 from manyhands.clusters.processes.notices import notify
 from manyhands.clusters.processes.peers import NAP, Ending, Peers
 from manyhands.clusters.processes.rendezvous import meet
-from manyhands.clusters.processes.wire import PeerLost, expecting, restoring_switch_interval
+from manyhands.clusters.processes.wire import restoring_switch_interval
 from manyhands.clusters.processes.worker_process import ProcessRank, describe_failure, form_group, is_loss
 from manyhands.own_loop.clock import RunClock
 from manyhands.own_loop.grace import Grace

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import torch
 
-from manyhands.clusters.processes.wire import add_up
+from manyhands.clusters.processes.exchanges import add_up
 from manyhands.own_loop.worker_ranks import WorkerRanks
 from manyhands.utils.system.device import synchronize
 

@@ -12,9 +12,9 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from manyhands.clusters.processes.connections import Connections
+from manyhands.clusters.processes.exchanges import expecting
 from manyhands.clusters.processes.notices import inform
 from manyhands.clusters.processes.peers import Ending
-from manyhands.clusters.processes.wire import expecting
 from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.trace import NodeTrace
 from manyhands.own_loop.accounts import Overheads, Purpose, by_worker

@@ -4,7 +4,7 @@ import torch
 from torch import Tensor
 
 from manyhands.clusters.processes.connections import Connections
-from manyhands.clusters.processes.wire import add_up, broadcast
+from manyhands.clusters.processes.exchanges import add_up, broadcast
 from manyhands.learner.mesh import Ranks
 from manyhands.own_loop.grid import RankGrid
 from manyhands.own_loop.job import ScriptJob

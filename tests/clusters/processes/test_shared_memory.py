@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 
 import manyhands as mh
-from manyhands.clusters.processes import wire
+from manyhands.clusters.processes import exchanges
 from manyhands.clusters.processes.connections import Connections
 from manyhands.clusters.processes.memory import ReusedVectors
 from manyhands.clusters.processes.pool import ProcessPool
@@ -64,14 +64,14 @@ def exchange_all(place, free):
         for length in LENGTHS:
             for dtype in (torch.float32, torch.float64, torch.bfloat16, torch.int64):
                 first, *others = everybody = [numbers_of(other, length, dtype) for other in ranks]
-                wire.add_up(total := everybody[rank].clone(), group)
+                exchanges.add_up(total := everybody[rank].clone(), group)
                 assert total.equal(sum(others, first)), (length, dtype)
 
-                wire.broadcast(copy := everybody[rank].clone(), ranks[-1], group)
+                exchanges.broadcast(copy := everybody[rank].clone(), ranks[-1], group)
                 assert copy.equal(everybody[-1])
 
                 parts = [vector.tensor_split(place.world) for vector in everybody]
-                terms = wire.start_reduce_scatter(parts[rank], rank, group, reused).result()
+                terms = exchanges.start_reduce_scatter(parts[rank], rank, group, reused).result()
                 assert all(term.equal(parts[other][rank]) for other, term in zip(ranks, terms, strict=True))
 
                 if dtype.is_floating_point:
@@ -79,9 +79,11 @@ def exchange_all(place, free):
                     assert mean.equal(sum_of_parts(terms, rank) / place.world)
 
                 sizes = [length // (other + 1) for other in ranks]
-                gathered = wire.start_all_gather(everybody[rank][: sizes[rank]], sizes, rank, group, reused).result()
+                gathered = exchanges.start_all_gather(
+                    everybody[rank][: sizes[rank]], sizes, rank, group, reused
+                ).result()
                 assert all(gathered[other].equal(everybody[other][: sizes[other]]) for other in ranks)
-        wire.add_up(columns := torch.arange(6.0).view(2, 3).t(), group, place.world)
+        exchanges.add_up(columns := torch.arange(6.0).view(2, 3).t(), group, place.world)
         assert columns.equal(torch.arange(6.0).view(2, 3).t())
     return True
 
@@ -137,7 +139,7 @@ def transport_with(place, trouble):
     with TROUBLES[trouble]() if place.rank == 1 else nullcontext():
         pairs = range(2), range(0, 3, 2)
         links = Connections(range(3), pairs, torch.device("cpu"), place.rank, dist.HashStore(), True)
-    wire.add_up(total := torch.ones(1), links.groups[range(3)])
+    exchanges.add_up(total := torch.ones(1), links.groups[range(3)])
     outcome = links.transport, int(total), [bool(shared_group(links.groups[pair])) for pair in pairs]
     links.close()
     return outcome
@@ -153,7 +155,7 @@ def test_only_the_groups_of_a_rank_that_cannot_share_use_gloo(pool, trouble):
 
 def disagree(place):
     with connected(place) as (_, group):
-        wire.add_up(torch.ones(3 + place.rank), group)
+        exchanges.add_up(torch.ones(3 + place.rank), group)
 
 
 def test_ranks_in_different_operations_get_no_result(pool):
@@ -168,10 +170,10 @@ def start_in_another_order(place):
         vectors = [torch.full((5,), place.rank + 1.0), torch.full((7,), 10.0)]
         if place.rank:
             dist.barrier()
-        futures = [wire.future_sum(vector, group) for vector in vectors]
+        futures = [exchanges.future_sum(vector, group) for vector in vectors]
         if not place.rank:
             dist.barrier()
-        wire.add_up(later := torch.ones(1), group)
+        exchanges.add_up(later := torch.ones(1), group)
         return [float(future.wait()[0][0]) for future in futures], float(later)
 
 
@@ -204,7 +206,7 @@ def die_in_exchange(place, operation):
 
             SharedGroup._enter = enter_or_die
         if operation == "sum":
-            wire.add_up(torch.ones(10**6), group)
+            exchanges.add_up(torch.ones(10**6), group)
         elif place.rank == 1:
             os.kill(os.getpid(), signal.SIGKILL)
         else:
@@ -226,8 +228,8 @@ def outlive_peer(place):
             threading.Event().wait()
         SharedGroup.detach(group)
     else:
-        with pytest.raises(wire.PeerLost, match="node 0 waits for the other nodes: Connection closed by peer"):
-            wire.add_up(torch.ones(1), group)
+        with pytest.raises(exchanges.PeerLost, match="node 0 waits for the other nodes: Connection closed by peer"):
+            exchanges.add_up(torch.ones(1), group)
     dist.barrier()
     if place.rank:
         os.kill(child, signal.SIGKILL)

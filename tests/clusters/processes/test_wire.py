@@ -15,15 +15,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from manyhands.clusters.processes.wire import (
-    SMALL,
-    Kind,
-    PeerLost,
-    Wire,
-    _decode,
-    _describe,
-    _encode,
-)
+from manyhands.clusters.processes.exchanges import PeerLost
+from manyhands.clusters.processes.wire import SMALL, Kind, Wire, _decode, _describe, _encode
 from manyhands.utils.system.network import loopback_interface
 
 LIMIT = timedelta(seconds=120)

@@ -9,9 +9,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from manyhands.clusters.processes.exchanges import Exchange
 from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.clusters.processes.memory import ReusedVectors
-from manyhands.clusters.processes.wire import BACKGROUND_SWAP, Exchange, Wire, in_thread
+from manyhands.clusters.processes.wire import BACKGROUND_SWAP, Wire, in_thread
 from manyhands.learner.mesh import Ranks
 from manyhands.utils.system.device import synchronize
 

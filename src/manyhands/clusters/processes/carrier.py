@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import torch.distributed as dist
 from torch import Tensor
 
-from manyhands.clusters.processes import wire
+from manyhands.clusters.processes import exchanges, wire
 from manyhands.clusters.processes.account import Timer
 from manyhands.clusters.processes.ddp import count_numbers
 from manyhands.clusters.processes.memory import ReusedVectors
@@ -40,7 +40,7 @@ class ProcessCarrier:
         if is_over_sockets and len(self.node.workers) == 2:  # a ring would send the same bytes, but pause in between
             exchange = self._swap([vector] * 2)
         else:
-            exchange = wire.start_sum(vector, self.group)
+            exchange = exchanges.start_sum(vector, self.group)
 
         async def finish() -> Tensor:
             total, *others = self._wait(exchange)
@@ -55,7 +55,7 @@ class ProcessCarrier:
         if rows.is_cpu:
             exchange = self._swap(rows.unbind())
         else:
-            exchange = wire.start_rows(rows, self.node.place, self.group, self.reused)
+            exchange = exchanges.start_rows(rows, self.node.place, self.group, self.reused)
 
         async def finish() -> Sequence[Tensor]:
             return self._wait(exchange)
@@ -68,14 +68,14 @@ class ProcessCarrier:
         if message.is_cpu:
             exchange = self._swap([message] * len(sizes))
         else:
-            exchange = wire.start_all_gather(message, sizes, self.node.place, self.group, self.reused)
+            exchange = exchanges.start_all_gather(message, sizes, self.node.place, self.group, self.reused)
 
         async def finish() -> Iterable[Piece]:
             return combine(self._wait(exchange))
 
         return finish
 
-    def _swap(self, parts: Sequence[Tensor]) -> wire.Exchange:
+    def _swap(self, parts: Sequence[Tensor]) -> exchanges.Exchange:
         """Gloo writes to its sockets in this call, as far as their buffers allow, which is no computing."""
         self.timer.arithmetic()
         exchange = self.messages.start_swap(dict(zip(self.node.workers, parts, strict=True)), self.group, self.reused)
@@ -85,7 +85,7 @@ class ProcessCarrier:
     def _count(self, like: Tensor, numbers: int, collective: Native | HalfRing) -> None:
         count_numbers(self.node, numbers, like.itemsize, self.node.workers, collective)
 
-    def _wait(self, exchange: wire.Exchange) -> list[Tensor]:
+    def _wait(self, exchange: exchanges.Exchange) -> list[Tensor]:
         self.timer.arithmetic()
         result = exchange.result()
         self.book()

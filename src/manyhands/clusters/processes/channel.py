@@ -12,8 +12,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from manyhands.clusters.processes.exchanges import expecting
 from manyhands.clusters.processes.heartbeat import waiting
-from manyhands.clusters.processes.wire import expecting
 
 FIRST_TAG = 2**30 + 1
 """far from the tags that a script would use"""

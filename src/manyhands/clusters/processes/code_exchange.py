@@ -11,10 +11,10 @@ from torch import Tensor
 
 from manyhands.clusters.processes.background_swap import copy_to_host
 from manyhands.clusters.processes.channel import Channel
+from manyhands.clusters.processes.exchanges import is_nccl, must_take_turns
 from manyhands.clusters.processes.heartbeat import show_progress
 from manyhands.clusters.processes.shared.group import SharedGroup, shared_group
 from manyhands.clusters.processes.spare_threads import SpareThreads
-from manyhands.clusters.processes.wire import is_nccl, must_take_turns
 from manyhands.updates.eden_coder import Part
 from manyhands.updates.eden_slices import SlicedPart
 from manyhands.utils.system.tensors import to_device

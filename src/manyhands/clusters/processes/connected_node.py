@@ -10,16 +10,17 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from manyhands.clusters.processes import wire
+from manyhands.clusters.processes import exchanges
 from manyhands.clusters.processes.account import Stopwatch, Timer, Timestamp, Transfer
 from manyhands.clusters.processes.background_swap import BackgroundSwaps
 from manyhands.clusters.processes.carrier import ProcessCarrier
 from manyhands.clusters.processes.connections import Connections
 from manyhands.clusters.processes.ddp import count, count_numbers
+from manyhands.clusters.processes.exchanges import Exchange, add_up
 from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.clusters.processes.memory import ReusedVectors
 from manyhands.clusters.processes.shared.group import SharedGroup, shared_group
-from manyhands.clusters.processes.wire import Abandoned, Exchange, Kind, MessageHeader, add_up
+from manyhands.clusters.processes.wire import Abandoned, Kind, MessageHeader
 from manyhands.learner.mesh import Axis, Ranks
 from manyhands.nodes.collectives import ALL_GATHER, NATIVE, REDUCE_SCATTER, Collective, HalfRing, Native, sum_of_parts
 from manyhands.nodes.message import NOTHING, Message, Tensors
@@ -216,13 +217,13 @@ class ConnectedNode(Node):
 
     @contextmanager
     def _in_shared_memory(self, whole: Tensor, collective: HalfRing) -> Iterator[SharedGroup]:
-        """Count and book an operation of all workers on a vector, which the block does without `wire`'s copies."""
+        """Count and book an operation of all workers on a vector, which the block does without further copies."""
         group = self.links.groups[self.workers]
         shared = shared_group(group)
         assert shared
         self.timer.arithmetic()
         count(self, whole, self.workers, collective)
-        with wire.expecting(), waiting(group=group):
+        with exchanges.expecting(), waiting(group=group):
             yield shared
         self._book_collective()
 
@@ -270,8 +271,8 @@ class ConnectedNode(Node):
         count_numbers(self, whole, vector.itemsize, ranks, collective)
         place, group = ranks.index(self.rank), self.links.group_for(ranks, vector)
         if collective == ALL_GATHER:
-            return wire.start_all_gather(vector, sizes, place, group, self.reused)
-        return wire.start_reduce_scatter(vector.tensor_split(len(ranks)), place, group, self.reused)
+            return exchanges.start_all_gather(vector, sizes, place, group, self.reused)
+        return exchanges.start_reduce_scatter(vector.tensor_split(len(ranks)), place, group, self.reused)
 
     def _in_background(
         self, vector: Tensor, sizes: Sequence[int], collective: HalfRing, name: str

@@ -7,10 +7,11 @@ import torch.distributed as dist
 from torch import Tensor
 from torch._C._distributed_c10d import Store
 
+from manyhands.clusters.processes.exchanges import nccl_groups
 from manyhands.clusters.processes.heartbeat import FOREVER
 from manyhands.clusters.processes.shared.group import SharedGroup, shared_group
 from manyhands.clusters.processes.store import StoreChannel
-from manyhands.clusters.processes.wire import Wire, nccl_groups
+from manyhands.clusters.processes.wire import Wire
 from manyhands.learner.mesh import Ranks
 from manyhands.utils.system.plain import wants_gloo
 

@@ -17,10 +17,10 @@ from torch.nn.parallel import DistributedDataParallel
 from manyhands.clusters.processes.account import Timer, Timestamp, Transfer
 from manyhands.clusters.processes.code_exchange import HostGroups
 from manyhands.clusters.processes.coded_mean import CodedMean
+from manyhands.clusters.processes.exchanges import expecting, future_sum
 from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.clusters.processes.memory import trim_heap
 from manyhands.clusters.processes.spare_threads import SpareThreads
-from manyhands.clusters.processes.wire import expecting, future_sum
 from manyhands.learner.learner import Learner
 from manyhands.learner.mesh import Ranks
 from manyhands.nodes.coded_traffic import as_collective

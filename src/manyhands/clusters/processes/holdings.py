@@ -6,8 +6,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from manyhands.clusters.processes.exchanges import add_up
 from manyhands.clusters.processes.node import ProcessNode
-from manyhands.clusters.processes.wire import add_up
 from manyhands.learner.parallel.empty_weights import absent
 from manyhands.learner.parallel.plan import ParallelPlan
 from manyhands.strategies.all_reduce import AllReduce

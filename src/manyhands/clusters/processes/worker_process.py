@@ -22,10 +22,10 @@ from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
 from manyhands.clusters.emulated_hosts.hosts import INTERFACE, Host
 from manyhands.clusters.payload import Payload
 from manyhands.clusters.processes.driver import Driver
+from manyhands.clusters.processes.exchanges import PeerLost
 from manyhands.clusters.processes.heartbeat import FOREVER, beating, waiting
 from manyhands.clusters.processes.memory import forget_peaks
 from manyhands.clusters.processes.store import ProgressWriter
-from manyhands.clusters.processes.wire import PeerLost
 from manyhands.runs.folder import RunFolder
 from manyhands.trainer.cluster import Processes
 from manyhands.trainer.experiment import Experiment
@@ -46,7 +46,7 @@ from manyhands.utils.system.processes import end_with_parent
 from manyhands.utils.system.signals import ignore_interrupts
 
 BACKEND = "gloo"
-"""connects all processes, and takes tensors from the processor's memory; see `wire.nccl_group` for GPUs"""
+"""connects all processes, and takes tensors from the processor's memory; see `exchanges.nccl_group` for GPUs"""
 
 
 @dataclass(frozen=True)

@@ -18,8 +18,8 @@ from torch.optim import Optimizer
 
 from manyhands.clusters.processes.account import Timestamp
 from manyhands.clusters.processes.ddp import GradientHook, count_gathered, count_numbers, sparse_bytes
+from manyhands.clusters.processes.exchanges import must_take_turns
 from manyhands.clusters.processes.notices import inform_on_host
-from manyhands.clusters.processes.wire import must_take_turns
 from manyhands.nodes.collectives import NATIVE
 from manyhands.nodes.layout import NORMS
 from manyhands.own_loop.balance.balancer import Balancer

@@ -170,8 +170,6 @@ class DistributedDataParallel(TorchDataParallel):
     def _distributed_broadcast_coalesced(self, tensors: list[Tensor], *args: Any, **kwargs: Any) -> None:
         """PyTorch calls this to send the buffers."""
         broadcast = super()._distributed_broadcast_coalesced
-        if self._shared and self._shared.own is self.process_group:
-            broadcast = self._shared.broadcast_coalesced
 
         def send() -> None:
             from manyhands.own_loop.drop_in.buffers import without_equal
@@ -184,7 +182,10 @@ class DistributedDataParallel(TorchDataParallel):
             if not needed:
                 return
             with self._training.broadcasting(needed) if self._training else nullcontext():
-                broadcast(needed, *args, **kwargs)  # type: ignore[no-untyped-call]
+                if self._shared and self._shared.own is self.process_group:
+                    self._shared.broadcast_coalesced(needed, *args, **kwargs)
+                else:
+                    broadcast(needed, *args, **kwargs)  # type: ignore[no-untyped-call]
 
         if self._training:
             self._training.call_uncompiled(send)
@@ -235,12 +236,14 @@ class DistributedDataParallel(TorchDataParallel):
             raise UserError(f"eden has begun, and cannot go on, because {reason}: use all-reduce without compression")
 
     def _step_aside(self, reason: str) -> None:
-        if self._shared:
-            self._shared.leave(self)
-            self._shared = None
         if self._training:
             self._training.step_aside(reason)
-            self._training, self.require_forward_param_sync = None, True
+            self._leave_run()
+
+    def _leave_run(self) -> None:
+        if self._shared:
+            self._shared.leave(self)
+        self._training, self._shared, self.require_forward_param_sync = None, None, True
 
     def _step_aside_for_graph(self) -> None:
         """A replay runs no Python, so it could neither count its step nor draw new rotations."""
@@ -253,7 +256,7 @@ class DistributedDataParallel(TorchDataParallel):
             if self._balancer:
                 self._balancer.lose_run("it uses join()")
             self._training.end()
-            self._training, self.require_forward_param_sync = None, True
+            self._leave_run()
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy, such as one for a moving average, is no part of the run."""

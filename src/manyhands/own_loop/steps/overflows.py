@@ -7,7 +7,7 @@ from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from manyhands.clusters.processes.wire import add_up
+from manyhands.clusters.processes.exchanges import add_up
 from manyhands.own_loop.checks import looks_scaled, parameters_of
 from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.steps.weights import values_of

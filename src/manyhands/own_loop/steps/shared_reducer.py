@@ -13,8 +13,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
+from manyhands.clusters.processes.exchanges import torch_future
 from manyhands.clusters.processes.shared.group import SharedGroup, shared_group
-from manyhands.clusters.processes.wire import torch_future
 from manyhands.own_loop.torch_private import broadcast_coalesced, give_reducer, timeout_of, work_of
 
 

@@ -19,7 +19,7 @@ from torch._C._distributed_c10d import GradBucket
 from torch.nn.parallel import DistributedDataParallel
 
 from manyhands.clusters.processes.core_clock import CoreClock
-from manyhands.clusters.processes.wire import nccl_group
+from manyhands.clusters.processes.exchanges import nccl_group
 from manyhands.clusters.processes.worker_process import ProcessRank, runtime_in_use
 from manyhands.studies.bench.results import Spread
 from manyhands.trainer.experiment import Experiment

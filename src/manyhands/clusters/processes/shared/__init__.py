@@ -7,5 +7,6 @@
 | `mailbox.py` | messages |
 
 A process reads what another has written only after it has acquired a semaphore that the writer has released since. So
-the order of memory operations is the system's concern, also on ARM. `wire.py` chooses between these paths and Gloo.
+the order of memory operations is the system's concern, also on ARM.
+`wire.py` and `exchanges.py` choose between these paths and Gloo.
 """
