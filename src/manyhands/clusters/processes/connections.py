@@ -73,7 +73,8 @@ class Connections:
     def drop(self) -> None:
         """Free them without a word to the other processes, which must not use them any more."""
         self.wire.drop()
-        for group in filter(None, (*self.groups.values(), *self._nccl.values())):
+        for group in filter(None, self.groups.values()):
             SharedGroup.detach(group)
+        for group in filter(None, (*self.groups.values(), *self._nccl.values())):
             dist.destroy_process_group(group)
         self.groups, self._nccl = {}, {}
