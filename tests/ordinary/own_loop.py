@@ -49,7 +49,9 @@ def _mean(models, shares):
     }
 
 
-def own_loop(specification, task, build, step=classify, optimizer=sgd, scheduler=None, by_epoch=False, samples=48):
+def own_loop(
+    specification, task, build, step=classify, optimizer=sgd, scheduler=None, by_epoch=False, samples=48, sums=False
+):
     """The final state of one model for each worker; ``step(model, rows)`` is the loss."""
     start = StartingPoint(specification, task).model.state_dict()
     rows = torch.arange(samples).float()[:, None], torch.zeros(samples, dtype=torch.int64)
@@ -89,7 +91,7 @@ def own_loop(specification, task, build, step=classify, optimizer=sgd, scheduler
                 for copies in zip(*(model.parameters() for model in models), strict=True):
                     found = [one.grad for one in copies if one.grad is not None]
                     for one in copies if found and len(copies) > 1 else ():
-                        one.grad = sum(found[1:], found[0]) / len(copies)
+                        one.grad = sum(found[1:], found[0]) / (1 if sums else len(copies))
                 for worker in range(point.workers):
                     update(worker)
         for one in schedulers if by_epoch else ():

@@ -203,9 +203,9 @@ def test_a_loss_gets_a_warning_just_if_divided_batches_differ_from_fit(loss, mas
 def test_a_regulariser_does_not_hide_that_a_loss_is_a_sum(keras, cases):
     model = cases.with_layers(keras.layers.Dense(4, kernel_regularizer=keras.regularizers.L2(1.0)))
     model.compile("sgd", batch_losses(keras)["sum"])
-    task = prepare(specify(), task_of(cases, model)).task
-    assert task.traits.sums
-    assert "is a sum and the model has regularisers" in str(task.notes)
+    assert prepare(specify("single"), task_of(cases, model)).task.traits.sums
+    with pytest.raises(UserError, match="adds a sum over the samples to a term"):
+        prepare(specify("all-reduce"), task_of(cases, model))
 
 
 def test_noise_in_a_loss_is_not_taken_for_coupled_samples(keras, cases):

@@ -119,7 +119,7 @@ def test_accumulation_gives_the_step_and_the_test_loss_of_whole_batches(case, wa
     task = Task(model=build, **fields)
     monkeypatch.setattr("manyhands.learner.learner.Learner.tested_at_once", 5)
     found = trained(specify(way, batch_size=1, accumulate=12), task, tmp_path / "run")
-    assert_same(found, own_loop(specify(way, batch_size=12), task, build, step))
+    assert_same(found, own_loop(specify(way, batch_size=12), task, build, step, sums=case.startswith("a sum")))
     saved = build()
     saved.load_state_dict(found)
     wanted = step(saved, torch.arange(48, 64)).item() / (16 if case.startswith("a sum") else 1)
@@ -306,6 +306,32 @@ def test_a_lightning_module(way, tmp_path):
     assert_same(trained(specify(way), task, tmp_path / "run"), wanted)
     (note,) = RunView.read(tmp_path / "run").record["warnings"]
     assert note.endswith("does not call on_train_epoch_end of Regression")
+
+
+@pytest.mark.parametrize("how", ["forward", "update"])
+def test_a_lightning_module_that_logs_objects_has_its_accuracy(how, tmp_path):
+    import lightning
+    from torchmetrics import MeanMetric
+
+    class Classifier(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layers, self.mean = mlp(), MeanMetric()
+
+        def training_step(self, batch, batch_idx):
+            return F.cross_entropy(self.layers(batch[0]), batch[1])
+
+        def validation_step(self, batch, batch_idx):
+            getattr(self.mean, how)(self.training_step(batch, batch_idx))
+            self.log("val/loss", self.mean)
+
+    labels = X[:, :3].argmax(1)
+    task = Task(model=Classifier, train=(X[:48], labels[:48]), test=(X[48:], labels[48:]), test_batch_size=5)
+    module = Classifier()
+    module.load_state_dict(trained(specify("single"), task, tmp_path))
+    row, logits = RunView.read(tmp_path).history[-1], module.layers(X[48:]).detach()
+    assert row["test_accuracy"] == pytest.approx(float((logits.argmax(1) == labels[48:]).float().mean()))
+    assert row["test_loss"] == pytest.approx(float(F.cross_entropy(logits, labels[48:])))
 
 
 def test_the_result_of_a_lightning_trainer(tmp_path):

@@ -44,8 +44,8 @@ def test_a_client_is_saved_with_only_its_own_layers(tmp_path, capsys):
     assert load_file(run / "clients" / "1.safetensors").keys() == {"2.weight", "2.bias"}
     assert lab.evaluate(run, task=TASK, client="south").loss == pytest.approx(losses(run, "south").mean().item())
     assert final_state(run, 1)["2.bias"].equal(final_state(run, "south")["2.bias"])
-    final_state(run)
-    assert "only the shared part" in capsys.readouterr().err
+    with pytest.raises(UserError, match=r"only the shared part .*: name a client"):
+        final_state(run)
     with pytest.raises(UserError, match="no client 'west': its clients are north, south"):
         final_state(run, "west")
     (run / "clients" / "1.safetensors").write_bytes(b"half")

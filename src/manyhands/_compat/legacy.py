@@ -20,7 +20,7 @@ from manyhands.tasks.data import ClientDatasets, class_names
 from manyhands.tasks.names import is_table, names_data, parse_name
 from manyhands.tasks.plugins import zoo
 from manyhands.tasks.registry import load_task, recorded_task
-from manyhands.tasks.schema import FORMAT, stored_schema
+from manyhands.tasks.schema import BY_PEOPLE, stored_schema
 from manyhands.tasks.sources import Items
 from manyhands.tasks.task import Guess, Metric, Task
 from manyhands.trainer.cluster import Sites
@@ -73,7 +73,7 @@ class Legacy:
         if not (isinstance(specification.cluster, Sites) and is_table(specification.task)):
             return specification
         schema = stored_schema(self.record)
-        return specification if schema and schema.format == FORMAT else specification.resolved()
+        return specification if schema and schema.format >= BY_PEOPLE else specification.resolved()
 
     def restore_task(self, specification: Specification, task: Task | None, data_dir: Path | None) -> Task | None:
         """The task with the samples, layers and metric of the stored run; None if it can be loaded as usual."""
@@ -85,8 +85,9 @@ class Legacy:
         may_differ = specification.test_samples or selects or not at_sites
         if task is None and may_differ and file_of(specification.task):
             task = load_task(specification.task, data_dir, augment=specification.augment)
-        if task is None and not at_sites and _has_characters(specification.task):
-            task = load_task(specification.task, data_dir)
+        takes_first = self._began_before(revisions.SUBSETS) and (specification.samples or specification.test_samples)
+        if task is None and not at_sites and (takes_first or _has_characters(specification.task)):
+            task = load_task(specification.task, data_dir, augment=specification.augment)
         if task is None:
             return None
 
@@ -105,7 +106,7 @@ class Legacy:
             task = _with_first_tests(task, specification.test_samples)
         if self._began_before(revisions.TEST_LOADERS) and task.collate and not at_sites:
             task = _with_one_collate(task)
-        task = self.restore_scores_and_wrappers(task)
+        task = self.restore_scores_and_wrappers(replace(task, draws_subsets=not takes_first))
         options = self.record["specification"]
         if self._began_before(revisions.AUGMENTED_OBJECTS) and options.get("augment") and not task.augmentation:
             task = replace(task, augment_option="ignored")
@@ -158,6 +159,7 @@ class Legacy:
             mixed_clock=lacks(revisions.GPU_CLOCK),
             whole_compression=lacks(revisions.CHUNKED),
             overlaps=True if self._began_before(revisions.REAL_OVERLAP) else None,
+            averages_sums=lacks(revisions.ADDED_SUMS),
             asked_kernels=self.record["specification"].get("kernels", ""),
             dense_evaluation=evaluations["dense"],
             eager_evaluation=evaluations["eager"],

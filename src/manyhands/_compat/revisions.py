@@ -447,6 +447,27 @@ def _hid_too_much(specification: Specification, task: "Task", model: "nn.Module"
     return specification.kernels == "auto" and weights <= 2_000_000
 
 
+def _averaged_sums(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    """Workers averaged the gradients of a summed loss. If they added them up, a parameter server got a weight too."""
+    strategy = specification.strategy
+    has_added = specification.loss_mean == "global" or specification.total_batch or traits_of(strategy).pools_data
+    if has_added and strategy.name != "parameter-server":
+        return False
+    joins = strategy.averages_gradients or strategy.sends_gradients or strategy.name == "post-local-sgd"
+    joins = joins or bool(specification.mesh) or _own_strategy(specification, task, model)
+    return bool(task.traits and task.traits.sums) and joins and specification.size > 1
+
+
+def _split_suspects(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    return bool(task.encoding and task.encoding.has_suspects)
+
+
+def _missed_logged_objects(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    from manyhands.learner.lightning import is_lightning
+
+    return is_lightning(model) and any(hasattr(layer, "_forward_cache") for layer in model.modules())
+
+
 IN_BLOCKS = 4
 """a run that began before this revision goes on with one block, because the shares in its checkpoints are of that"""
 OBSERVED_SCALING = 9
@@ -489,6 +510,10 @@ CONVOLUTIONAL_HEADS = 50
 """a run that began before this revision keeps its linear layer as the head, because its clients have trained that"""
 REAL_OVERLAP = 51
 """a run that began before this revision goes on sending during the backward pass, so that its times can be compared"""
+SUBSETS = 52
+"""a run that began before this revision keeps its first samples, because it has trained and been tested on them"""
+ADDED_SUMS = 53
+"""a run that began before this revision goes on averaging, because its learning rate was chosen for that"""
 
 REVISIONS: dict[int, Revision] = {
     1: Revision("only averages statistics, such as those of batch norm", _changed_statistics),
@@ -548,6 +573,10 @@ REVISIONS: dict[int, Revision] = {
     SEEN_WRAPPERS: Revision("gives your code the model with its wrappers", _corrects("kept wrappers")),
     CONVOLUTIONAL_HEADS: Revision("takes a final convolution as the head of a model", _missed_final_convolutions),
     REAL_OVERLAP: Revision("hides simulated communication only if real workers can", _hid_too_much),
+    SUBSETS: Revision("draws --samples and --test-samples from all over sorted data", _corrects("subset")),
+    ADDED_SUMS: Revision("adds up the workers' gradients of a summed loss", _averaged_sums),
+    54: Revision("keeps the rows of a column that may name people on one side of the split", _split_suspects),
+    55: Revision("finds the loss and the accuracy if a LightningModule logs objects", _missed_logged_objects),
 }
 
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 from manyhands.tasks.names import is_table
-from manyhands.tasks.schema import FORMAT, Schema, stored_schema
+from manyhands.tasks.schema import BY_PEOPLE, FORMAT, Schema, stored_schema
 from manyhands.tasks.task import Samples, Task
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
@@ -36,12 +36,15 @@ def with_stored_columns(record: Json, task: Task) -> Task:
         return task
     from manyhands.plugins.tabular.model import TableModel
 
-    task = replace(task, encoding=replace(task.encoding, people=None))  # its validation data were single rows
+    if not schema or schema.format < BY_PEOPLE or task.encoding.has_suspects:
+        task = replace(task, encoding=replace(task.encoding, people=None))  # its validation data were single rows
     assert task.encoding
     if schema:
         return _with_earlier_schema(task, schema) if isinstance(task.original_model, TableModel) else task
     if isinstance(task.original_model, TableModel):
-        if (task.encoding.corrected or task.encoding.revised) and (stored := stored_table(record, task.name)):
+        if (task.encoding.corrected or task.encoding.revised or task.encoding.has_suspects) and (
+            stored := stored_table(record, task.name)
+        ):
             return _with_table_of(task, stored)
         return replace(task, encoding=replace(task.encoding, earlier=True))
     if not task.encoding.orders:
@@ -64,7 +67,8 @@ def _with_earlier_schema(task: Task, schema: Schema) -> Task:
     assert task.encoding
     if task.schema.format == schema.format:
         return task
-    if is_table(task.name) and (task.encoding.revised or task.schema != schema):
+    has_other_rows = task.encoding.has_suspects or (task.encoding.revised and schema.format < BY_PEOPLE)
+    if is_table(task.name) and (has_other_rows or task.schema != schema):
         return _with_table_of(task, table_task(task.name, schema))
     return replace(task, schema=replace(task.schema, format=schema.format))
 

@@ -91,7 +91,7 @@ class AdviceOptions:
     augment: bool = False
     """crop and flip the training images at random"""
     samples: Count | None = None
-    """train on the first N samples of the dataset; default: all"""
+    """train on N samples that stand for the dataset; default: all"""
     seed: Whole = 0
     """seed of all random numbers"""
 

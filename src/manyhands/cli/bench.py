@@ -158,7 +158,7 @@ class Scaling:
     """repeats of each timed run, interleaved, for the median and the quartiles"""
     samples: FirstSamples = None
     test_samples: Count | None = None
-    """evaluate on the first N test samples, which is not timed but takes time after each run; default: all"""
+    """evaluate on N test samples, which is not timed but takes time after each run; default: all"""
     seed: tuple[Whole, ...] = (0, 1, 2, 3, 4)
     """random seeds, for the comparison of accuracies"""
     accuracy_epochs: Count = _EPOCHS

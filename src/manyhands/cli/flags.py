@@ -24,7 +24,7 @@ POSITIONAL = {"positional": True}
 # Options that several commands have, each with its help.
 AsJson = Annotated[bool, "print one JSON object instead of text"]
 TaskName = Annotated[str, "dataset and model, e.g. cifar10/resnet18:norm=group, or your own: FILE.py:NAME"]
-FirstSamples = Annotated[Count | None, "train on the first N samples of the dataset; default: all"]
+FirstSamples = Annotated[Count | None, "train on N samples that stand for the dataset; default: all"]
 DataDir = Annotated[Path | None, "folder of the datasets; default: MANYHANDS_DATA, then the user's cache"]
 StrategyTexts = Annotated[
     tuple[str, ...],

@@ -73,7 +73,7 @@ def run(argv: Sequence[str]) -> int:
     except RuntimeError:
         raise UserError(f"{options.run / 'model.safetensors'} does not fit {name}: it has different tensors") from None
     if has_own_models(folder.read_run()):
-        terminal.warn([only_shared(options.run)])
+        raise UserError(f"{only_shared(options.run)}: load a client's model with manyhands.load_model")
     start = torch.from_numpy(encode(options.prompt, card))
     context, characters = card.input_shape[0], len(card.classes)
     codes = continue_text(module, start, length, context, options.temperature, options.seed, characters)

@@ -42,7 +42,7 @@ class Reproduce:
     rounds: Count | None = None
     """rounds of federated strategies"""
     samples: Count | None = None
-    """train on the first N samples of the dataset"""
+    """train on N samples that stand for the dataset"""
     jobs: Count | None = None
     """runs to compute side by side; default: one per core"""
     save: bool = False

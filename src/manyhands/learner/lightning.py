@@ -3,6 +3,7 @@
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -105,6 +106,9 @@ class TrainerStandIn:
         )
 
     def log(self, name: str, value: Any, *_: Any, **__: Any) -> None:
+        if isinstance(of_batch := getattr(value, "_forward_cache", None), Tensor):  # an object of torchmetrics
+            value._forward_cache = None  # the next step may only update it
+            value = of_batch.clone()
         if isinstance(value, Tensor):
             self.logged[name] = value.detach() if value.requires_grad else value
 
@@ -140,18 +144,31 @@ def _set_up(model: nn.Module) -> nn.Module:
 
 def step(model: nn.Module, batch: Any) -> Any:
     """In evaluation mode, ``validation_step`` or ``test_step`` if it returns or logs a loss; else ``training_step``."""
+    results = (attempt(model, batch) for attempt in steps_of(model))
+    return next((result for result in results if result is not None), None)
+
+
+def steps_of(model: nn.Module) -> list[Callable[[nn.Module, Any], Any]]:
+    """Return the functions that `step` tries, until one returns something."""
+    module = inner_model(model)
+    names = [name for name in ("validation_step", "test_step") if not module.training and _is_own(module, name)]
+    return [*(partial(_evaluation_loss, name) for name in names), _training_step]
+
+
+def _evaluation_loss(method: str, model: nn.Module, batch: Any) -> Tensor | None:
+    trainer = trainer_of(model)
+    assert trainer
+    trainer.logged.clear()
+    returned = _call(getattr(inner_model(model), method), batch, trainer.batch_idx)
+    named = trainer.logged | (dict(returned) if isinstance(returned, Mapping) else {})
+    losses = [named[key] for key in sorted(named, key=len) if "loss" in key.lower()]
+    return next((one for one in (*losses, returned) if isinstance(one, Tensor) and one.numel() == 1), None)
+
+
+def _training_step(model: nn.Module, batch: Any) -> Any:
     module: Any = inner_model(model)
     trainer = trainer_of(module)
     assert trainer
-    if not module.training:
-        for name in ("validation_step", "test_step"):
-            if _is_own(module, name):
-                trainer.logged.clear()
-                returned = _call(getattr(module, name), batch, trainer.batch_idx)
-                named = trainer.logged | (dict(returned) if isinstance(returned, Mapping) else {})
-                losses = [named[key] for key in sorted(named, key=len) if "loss" in key.lower()]
-                if scalars := [one for one in (*losses, returned) if isinstance(one, Tensor) and one.numel() == 1]:
-                    return scalars[0]
     return _call(module.training_step, batch, trainer.batch_idx)
 
 

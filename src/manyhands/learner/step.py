@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from manyhands.learner import lightning
 from manyhands.learner.loss import OwnLoss
 from manyhands.learner.loss_calls import LossCalls, LossPair
 from manyhands.learner.precision import Precision
@@ -99,9 +100,12 @@ class TaskStep:
         if self.task.update and model.training:
             return self._try_update(model, batch, look)
         if self.task.step:
-            calls = LossCalls() if look else None
-            with calls or nullcontext(), outputs_of(model, look) as outputs:
-                returned = self.task.step(model, batch)
+            for step in lightning.steps_of(model) if self.task.step is lightning.step else [self.task.step]:
+                calls = LossCalls() if look else None  # only the calls of the step that gives the loss count
+                with calls or nullcontext(), outputs_of(model, look) as outputs:
+                    returned = step(model, batch)
+                if returned is not None:
+                    break
             return self._of_step(returned, calls, outputs)
         if self._is_direct:
             return self.compare(model(*batch[:-1]), batch[-1], look=look)

@@ -309,7 +309,8 @@ class Node(ClusterCalls):
         """Compute the gradient on this worker's ``batch``, and return the mean over all workers, float32 [T].
 
         With the default ``collective``, and with ``eden`` or no compression, communication can overlap with the
-        backward pass, as in DDP. Otherwise it starts after that pass.
+        backward pass, as in DDP. Otherwise it starts after that pass. So it does if the loss is a sum over the batch,
+        and the result is then the sum of all gradients.
         """
         can_overlap = self._can_overlap(collective) and batch.factor == 1  # then it is 1 for all workers
         if not (can_overlap or self.compressor.is_exact or self.setup.groups):  # error feedback must see no overflow

@@ -20,7 +20,7 @@ class Weighting:
     factor: float = 1.0
     """how much this worker counts in the means of all workers; the average worker has 1"""
     global_mean: bool = False
-    """whether gradients count by the weights of their losses: ``--loss-mean global``"""
+    """whether gradients count by the weights of their losses: with ``--loss-mean global``, or if these are sums"""
     sums: bool = False
     """whether the loss is a sum over a batch, so that the gradient of all batches is the sum of theirs"""
 

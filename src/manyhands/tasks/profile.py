@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import torch
 
@@ -101,6 +101,9 @@ class Traits:
     """whether the loss of each sample is known"""
     sums: bool = False
     """whether the loss grows with the number of samples"""
+    indivisible: Literal["mixed", "coupled"] | None = None
+    """why the parts of a batch do not give its gradient. ``mixed``: the loss is a sum over the samples plus another
+    term. ``coupled``: a sample's share depends on the others, as in a contrastive loss"""
     weighs: bool = False
     """whether the weight of a batch's loss may not follow from its size, as with padding or class weights"""
     has_test_loss: bool = True

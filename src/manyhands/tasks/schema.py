@@ -18,8 +18,10 @@ from manyhands.utils.errors import UserError
 
 SCHEMA = "schema.json"
 """the name of the file beside a model"""
-FORMAT = 2
-"""of new schemas. A run with format 1 splits its table by rows, keeps subheaders, and does not clip its gradients"""
+FORMAT = 3
+"""of new schemas. A run with format 2 splits its table by rows unless it is certain that a column names people"""
+BY_PEOPLE = 2
+"""a run with a lower format always splits its table by rows, keeps subheaders, and does not clip its gradients"""
 LARGEST = 3.4e38
 """of the numbers in a table, which become float32"""
 
@@ -206,6 +208,8 @@ class Encoding:
     """whether those releases and this one make different samples"""
     revised: bool = False
     """whether schemas of format 1 and later ones give different samples"""
+    has_suspects: bool = False
+    """whether a column that only seems to name people keeps their rows together, as it does from format 3 on"""
     people: NDArray[np.int64] | None = field(default=None, compare=False, repr=False)
     """for each training sample, the number of its person, if some have several"""
     orders: tuple[tuple[str, int, int, tuple[int, ...]], ...] = ()

@@ -30,6 +30,7 @@ from manyhands.tasks.rollouts import Acting
 from manyhands.tasks.schema import Encoding, Schema
 from manyhands.tasks.shapes import copy_of, takes_inputs, without_weights
 from manyhands.tasks.sources import NO_DATA, Indices, Items, NoData, Samples, Source
+from manyhands.tasks.subsets import first_of_each, fixed_draw, look_shuffled
 from manyhands.tasks.wrappers import inner_model
 from manyhands.utils import seeds
 from manyhands.utils.config.keywords import explaining_keywords
@@ -39,7 +40,7 @@ from manyhands.utils.measures import ACCURACY, LOSS, Measure
 
 __all__ = ["Augmentation", "Metric", "PerSample", "Samples", "Task", "Traits"]
 
-Correction = Literal["classes", "accents", "labels", "pairs", "wrappers", "kept wrappers"]
+Correction = Literal["classes", "accents", "labels", "pairs", "wrappers", "kept wrappers", "subset"]
 
 
 class Guess(tuple[Any, ...]):
@@ -100,7 +101,7 @@ class Task:
     the model returns, or the cross-entropy"""
     reduction: Literal["mean", "sum"] | None = None
     """whether your loss or step returns the ``mean`` or the ``sum`` over a batch. By default, the run finds this out by
-    calling your function"""
+    calling your function. If it is neither, ``mean`` allows a run to average the losses of a batch's parts"""
     metrics: tuple[Measure, ...] = ()
     """the metrics to compute. Each is a torchmetrics object, a `Metric`, or a function that takes all outputs and
     targets. Reports and ``--until`` use the first metric. Default: the accuracy if there are classes, otherwise the
@@ -150,7 +151,9 @@ class Task:
     """what was changed in the data: the numbers of classes, or accents that were characters of their own. ``labels``:
     the targets count as labels, although they are no plain class numbers. ``pairs``: the loss gets other classes than
     the outputs and labels show. ``wrappers``: the model is saved without them. ``kept wrappers``: it trains
-    with them"""
+    with them. ``subset``: its samples are drawn, because the first ones do not stand for all"""
+    draws_subsets: bool = field(default=True, repr=False)
+    """false for a stored run whose ``--samples`` and ``--test-samples`` are the first ones, however they are sorted"""
     unwraps: bool = field(default=True, repr=False)
     """false for a stored run that saves its model with the wrapper of ``torch.compile`` or ``DataParallel``"""
     shows_wrappers: bool = field(default=True, repr=False)
@@ -462,10 +465,32 @@ class Task:
         If each client has its own dataset, each keeps the same share of it.
         """
         if self.clients:
-            places = _first_of_each(self.groups, count)
+            places = first_of_each(self.groups, count)
             return self._with_train(self.train.select(places), places)
         train = self.train.first(count)
         return self._with_train(train, np.arange(len(train)))
+
+    def subset(self, count: int) -> "Task":
+        """A copy of the task with ``count`` training samples that stand for all, the same in every run."""
+        if (places := self._drawn(self.train, self.groups, count)) is None:
+            return self.first(count)
+        return self._with_train(self.train.select(places), places, corrected=(*self.corrected, "subset"))
+
+    def test_subset(self, count: int) -> "Task":
+        """A copy of the task with ``count`` test samples that stand for all, the same in every run."""
+        if (places := self._drawn(self.test, self.test_groups, count)) is None:
+            return self.first_tests(count)
+        groups = None if self.test_groups is None else self.test_groups[places]
+        return replace(self, test=self.test.select(places), test_groups=groups, corrected=(*self.corrected, "subset"))
+
+    def _drawn(self, samples: Source, groups: Indices | None, count: int) -> Indices | None:
+        """The positions of a subset of some samples; None if it is their first ones."""
+        if self.acting or not self.draws_subsets:
+            return None
+        are_clients = bool(self.clients) and groups is not None
+        clients = groups if groups is not None and are_clients else np.zeros(len(samples), np.int64)
+        kinds = [kind for kind in (samples.labels(), None if are_clients else groups) if kind is not None]
+        return None if look_shuffled(samples, count, clients, kinds) else fixed_draw(count, clients, kinds)
 
     def with_samples(self, train: Indices, test: Indices, validation: Indices | None) -> "Task":
         """A copy of the task with the samples at these positions, which may repeat. They belong to no clients."""
@@ -495,7 +520,7 @@ class Task:
     def first_tests(self, count: int) -> "Task":
         """A copy of the task with the first ``count`` test samples, or all if there are fewer."""
         if self.clients and self.test_groups is not None:
-            places = _first_of_each(self.test_groups, count)
+            places = first_of_each(self.test_groups, count)
             return replace(self, test=self.test.select(places), test_groups=self.test_groups[places])
         groups = None if self.test_groups is None else self.test_groups[:count]
         return replace(self, test=self.test.first(count), test_groups=groups)
@@ -735,13 +760,6 @@ def _check_can_be_copied(optimizers: Sequence[torch.optim.Optimizer], model: obj
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     if not all(parameter in parameters for group in groups for parameter in group["params"]):
         raise UserError("the optimizer has parameters of another model: write optimizer=lambda model: …")
-
-
-def _first_of_each(groups: Indices, count: int) -> Indices:
-    """The positions of ``count`` samples: the first ones of each group, and the same share of each."""
-    sizes, order = np.bincount(groups), np.argsort(groups, kind="stable")
-    progress = (np.arange(len(groups)) - (sizes.cumsum() - sizes)[groups[order]]) / sizes[groups[order]]
-    return np.sort(order[np.argsort(progress, kind="stable")[:count]])
 
 
 def _check_alike(train: Samples, other: Samples, name: str) -> None:

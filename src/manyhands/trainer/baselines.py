@@ -16,6 +16,7 @@ from manyhands.learner.precision import FP32
 from manyhands.runs.guessing import POOR_RESULT as POOR_RESULT
 from manyhands.runs.guessing import beats_frequencies, entropy, tells_classes_apart
 from manyhands.tasks.batches import is_flat
+from manyhands.tasks.labels import are_distributions
 from manyhands.tasks.metrics import Metric
 from manyhands.tasks.sources import Samples, Source
 from manyhands.trainer.callback import Row
@@ -180,13 +181,24 @@ class _Comparison:
             shares = (task.coding.classes_of(targets) == 1).float().mean(0)
             return self._constant("guessing by the frequencies of the labels", task.coding.guess(shares))
         if example.is_floating_point():
-            fits = outputs.numel() == example.numel()
-            return self._constant("always guessing the mean", targets.nanmean(0).reshape(shape)) if fits else None
+            return self._guess_mean(targets.reshape(-1, *shape)) if outputs.numel() == example.numel() else None
         axis = -1 if shape[:-1] == example.shape[1:] else 0  # [tokens, classes] or [classes, height, width]
         counts = targets[targets >= 0].bincount(minlength=shape[axis])[: shape[axis]] + 1
         log_frequencies = (counts.float() / counts.sum()).log().cpu()
         scores = log_frequencies.new_zeros(shape).movedim(axis, -1) + log_frequencies
         return self._constant(_BY_FREQUENCY, scores.movedim(-1, axis).contiguous())
+
+    def _guess_mean(self, targets: Tensor) -> _Baseline | None:
+        """The mean of real targets [n, …], in the form in which the loss takes outputs.
+
+        A loss that prefers the largest targets to their mean takes something else, as ``KLDivLoss`` takes logarithms.
+        """
+        mean, largest = targets.nanmean(0), targets.nan_to_num(-torch.inf).amax(0)
+        if self._evaluate_constant(largest).value(LOSS) < self._evaluate_constant(mean).value(LOSS):
+            if not are_distributions(targets):
+                return None
+            mean = mean.clamp(min=1e-30).log()
+        return self._constant("always guessing the mean", mean)
 
     def _constant(self, name: str, outputs: Tensor) -> _Baseline | None:
         value = self._evaluate_constant(outputs).value(self._metric)

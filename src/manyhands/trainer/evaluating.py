@@ -39,7 +39,8 @@ def final_state(
     """The ``state_dict`` of a run's model, or of the model of a ``client``, by its name or number.
 
     If clients have no weights of their own, all have the run's model. The other arguments are as in `evaluate`, and
-    matter only if the clients' weights are in a checkpoint alone. Raises UserError if the model is missing.
+    matter only if the clients' weights are in a checkpoint alone. Raises UserError if the model is missing, or if
+    clients have their own models and none is named.
     """
     run = RunFolder(Path(folder))
     if not (run.path / "run.json").exists():  # a site's folder has no record
@@ -51,8 +52,7 @@ def final_state(
             _check_client(run, record, client)
         return run.read_model()
     if client is None:
-        terminal.warn([f"{only_shared(run.path)}: name a client"], always=True)
-        return run.read_model()
+        raise UserError(f"{only_shared(run.path)}: name a client, such as --client 0, or client=0 in Python")
     models = _client_models(run, task, data_dir, trust)
     return models.state(rank_of(client, models.names))
 

@@ -36,6 +36,8 @@ class ResumeOverrides:
     """whether the nominal device takes the time of compressing whole vectors, not chunks"""
     overlaps: bool | None = None
     """whether simulated workers send during the backward pass; None: if real ones would"""
+    averages_sums: bool = False
+    """whether workers average the gradients of a summed loss, unless an option says that they add them up"""
     asked_kernels: str = ""
     """the run's ``--kernels``, which decides that. A resumed run's specification has those that it has chosen"""
     dense_evaluation: bool = False

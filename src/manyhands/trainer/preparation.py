@@ -29,6 +29,7 @@ from manyhands.trainer import checks, equivalence_checks
 from manyhands.trainer.backend import backend_of
 from manyhands.trainer.earlier_runs import generation_of
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.loss_parts import check_parts_of_batch
 from manyhands.trainer.overrides import ResumeOverrides
 from manyhands.trainer.own_strategy import runs_own_code
 from manyhands.trainer.placement import holds_shares
@@ -211,6 +212,8 @@ def _checked(
     equivalence_checks.check_synced_norms(experiment)
     checks.check_strategy(experiment)
     members.check()
+    if trains:
+        check_parts_of_batch(experiment)
     if trains and not experiment.synced_norms:
         checks.check_batches(experiment)
     return experiment
@@ -227,11 +230,11 @@ def _with_data(task: Task, specification: Specification) -> Task:
     if (samples := specification.samples) and not task.acting:
         if samples > len(task.train):
             raise UserError(f"--samples {samples} is more than the {len(task.train)} training samples of {task.name}")
-        task = task.first(samples)
+        task = task.subset(samples)
     if samples := specification.test_samples:
         if samples > len(task.test):
             raise UserError(f"--test-samples {samples} is more than the {len(task.test)} test samples of {task.name}")
-        task = task.first_tests(samples)
+        task = task.test_subset(samples)
     if specification.validation and task.validation is not None:
         raise UserError(f"{task.name} has validation data already: remove --validation")
     if specification.validation:

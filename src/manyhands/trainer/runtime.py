@@ -50,6 +50,7 @@ from manyhands.tasks.task import Task
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.hardware import PLAIN_CPU, Hardware
 from manyhands.trainer.kernel_choice import learner_class
+from manyhands.trainer.loss_parts import takes_global_mean
 from manyhands.trainer.own_strategy import duties_of, runs_own_code
 from manyhands.trainer.record_privacy import mechanism_of, record_privacy
 from manyhands.trainer.traits import traits_of
@@ -220,8 +221,7 @@ class Runtime:
         fit = LossFit() if experiment.placement.divided else learner.traits.loss_fit
         common, effects = self._common_setup(learner), Counter[str]()
         warned: set[str] = set()
-        is_plain_mean = not (learner.traits.weighs or learner.traits.sums)
-        global_mean = spec.loss_mean == "global" or bool(experiment.total_batch and not is_plain_mean)
+        global_mean = takes_global_mean(experiment, learner.traits)
 
         def warn(meter: WorkMeter, warning: str) -> None:
             if warning not in warned:

@@ -133,13 +133,14 @@ class Training:
     loss: OrText[CrossEntropy] = _CROSS_ENTROPY
     loss_mean: Literal["workers", "global"] = "workers"
     """how to average the workers' gradients. With "workers", every worker counts the same, as in DDP. With "global",
-    each worker counts in proportion to the tokens or class weights in its batch"""
+    each worker counts in proportion to the tokens or class weights in its batch. The gradients of a loss that is a sum
+    are added up"""
     pretrained: str = ""
     """start with the final weights of the run in this folder, or with those in this .safetensors or .pth file"""
     samples: Count | None = None
-    """train on the first N samples of the dataset; default: all"""
+    """train on N samples that stand for the dataset; default: all"""
     test_samples: Count | None = None
-    """evaluate on the first N test samples of the dataset; default: all"""
+    """evaluate on N samples that stand for the test data; default: all"""
     faults: OrText[tuple[Fault, ...]] = ()
     """make some workers send harmful updates, drop out or crash. The choices are"""
     augment: bool = unstated(False)

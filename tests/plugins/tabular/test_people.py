@@ -1,13 +1,14 @@
 """A person with several rows is on one side of the split, and counts once at a site, in any language."""
 
 import json
+from dataclasses import replace
 
 import numpy as np
 import pandas as pd
 import pytest
 
 from manyhands import Specification, lab, load_task
-from manyhands.plugins.tabular.task import open_table
+from manyhands.plugins.tabular.task import open_table, table_task
 from manyhands.utils.errors import UserError
 
 
@@ -36,7 +37,8 @@ def people_in_both(options=""):
 
 
 @pytest.mark.parametrize(
-    ("key", "people", "options"), [("patient_id", 6, ""), ("患者番号", 30, ""), ("", 30, "person=Nachname")]
+    ("key", "people", "options"),
+    [("patient_id", 6, ""), ("患者番号", 30, ""), ("", 30, "person=Nachname"), ("", 30, "")],
 )
 def test_the_test_has_other_people(key, people, options):
     write(key, people)
@@ -47,7 +49,6 @@ def test_the_test_has_other_people(key, people, options):
 @pytest.mark.parametrize(
     ("key", "options", "words"),
     [
-        ("", "", "add person=Nachname"),
         ("patient_id", "groups=patient_id", "add person=patient_id"),
         ("patient_id", "test=a.csv", "30 of the people in 'patient_id' are also in the training data"),
     ],
@@ -67,6 +68,15 @@ def test_the_validation_has_other_people(name):
     trained, validated = (set(part.inputs[:, 0].tolist()) for part in (task.train, task.validation))
     assert not trained & validated
     assert len(validated) == round(0.2 * len(trained | validated))
+
+
+def test_suspected_people_stay_together_in_the_validation_but_not_in_a_stored_run():
+    write("")
+    task = load_task("a.csv/logistic")
+    validated = task.with_validation(0.2)
+    assert set(validated.train.inputs[:, 0].tolist()).isdisjoint(validated.validation.inputs[:, 0].tolist())
+    stored = table_task("a.csv/logistic", replace(task.schema, format=2))
+    assert set(stored.train.inputs[:, 0].tolist()) >= set(stored.test.inputs[:, 0].tolist())
 
 
 def test_people_can_be_named_only_in_their_first_row():
@@ -162,7 +172,8 @@ def test_a_table_can_be_sorted_by_the_classes_of_the_server():
 @pytest.mark.parametrize("option", ["categories", "targets"])
 def test_a_site_can_name_categories_that_look_like_people(option):
     visits(LISTED, town=secrets(LISTED), size=LISTED * 7 % 12, height=LISTED * 5 % 12)
-    assert json.dumps(open_table(f"a.csv/logistic:{option}=town").summary()).count("Secret") == 12
+    held_out = option == "categories"  # the rows of one town are the test, because the towns may be people
+    assert json.dumps(open_table(f"a.csv/logistic:{option}=town").summary()).count("Secret") == 12 - held_out
 
 
 def test_an_amount_that_tells_people_apart_stays_an_input():

@@ -3,7 +3,7 @@
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from fnmatch import fnmatchcase
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -14,6 +14,7 @@ from manyhands.learner.adapters import Adapter, Factor
 from manyhands.learner.counting import uncompiled
 from manyhands.learner.evaluation_step import EvaluationStep
 from manyhands.learner.inspection.activations import storage_of
+from manyhands.learner.inspection.divisibility import why_indivisible
 from manyhands.learner.inspection.flops import Count, counting_flops
 from manyhands.learner.inspection.testing import is_sum
 from manyhands.learner.inspection.watch import StepWatch, global_generators, variables
@@ -25,6 +26,7 @@ from manyhands.learner.step import TaskStep
 from manyhands.tasks.batches import on_device
 from manyhands.tasks.keras_models import AdaptedModel
 from manyhands.tasks.layers.dropout import Dropout
+from manyhands.tasks.own_parts import is_all_built_in
 from manyhands.tasks.profile import EXAMPLES, FEW, Feature, State, Traits
 from manyhands.tasks.sources import Items, Samples, listed_labels
 from manyhands.tasks.task import Task
@@ -237,6 +239,7 @@ class ModelProbe:
             touches_gradients=touches,
             differentiates=differentiates,
             sums=sums,
+            indivisible=None if self._dry else _indivisible(step, module),
             weighs=not (sums or self._dry) and _weighs(step, module, features),
             evaluation_flops=None if task.test_step else count.total or None,
         )
@@ -361,6 +364,19 @@ def _sums(step: TaskStep, module: nn.Module) -> bool:
     sums = is_sum(loss_of_copies)
     module.zero_grad()
     return sums
+
+
+def _indivisible(step: TaskStep, module: nn.Module) -> Literal["mixed", "coupled"] | None:
+    """See `Traits.indivisible`. Only a loss with code of the user's can be."""
+    task = step.task
+    assert task.traits
+    is_usual = not task.traits.own_loss and (task.loss is None or is_known(task.loss))
+    if is_usual or task.traits.per_sample or task.acting or task.update or task.reduction == "mean":
+        return None
+    if is_all_built_in(task):
+        return None
+    has_room = min(task.traits.evaluation_batch, task.traits.logits_batch) >= 4 * EXAMPLES
+    return why_indivisible(step, module, FEW if has_room else 1)
 
 
 def _has_trained_weights(layer: nn.Module) -> bool:

@@ -22,7 +22,6 @@ _FOR_ONE_OUTPUT = (
     "keras.losses.SparseCategoricalCrossentropy(ignore_class=…)"
 )
 _FOR_SEVERAL_OUTPUTS = "with several outputs, each loss must compute one value per sample, without a mask"
-_REPEATS_REGULARISERS = f"the Keras loss is a sum and the model has regularisers, {_UNLIKE_FIT}: use a mean"
 
 
 def counted_positions(model: Any, targets: Any, outputs: Any) -> Tensor | None:
@@ -52,7 +51,7 @@ def with_reduction(task: Task, module: KerasModule, *, has_regularisers: bool) -
         advice = _FOR_SEVERAL_OUTPUTS if len(keras.tree.flatten(targets)) > 1 else _FOR_ONE_OUTPUT
         return replace(task, notes=(*task.notes, f"{_COUPLES_SAMPLES}: {advice}"))
     if reduction == "sum" and has_regularisers:
-        return replace(task, reduction=task.reduction or "sum", notes=(*task.notes, _REPEATS_REGULARISERS))
+        return replace(task, reduction=task.reduction or "sum")
     return task
 
 

@@ -10,7 +10,7 @@ from math import ceil
 from manyhands.optim.optimizers import SGD
 from manyhands.optim.schedule import Linear
 from manyhands.plugins.tabular.model import TableModel
-from manyhands.tasks.schema import FORMAT
+from manyhands.tasks.schema import BY_PEOPLE
 from manyhands.tasks.task import Task
 from manyhands.trainer.record_privacy import record_privacy
 from manyhands.trainer.specification import DEFAULT_EPOCHS, Specification
@@ -37,7 +37,7 @@ def with_table_defaults(specification: Specification, task: Task) -> Specificati
     if task.encoding and task.encoding.earlier:
         return specification
     assert task.schema
-    is_earlier = task.schema.format < FORMAT
+    is_earlier = task.schema.format < BY_PEOPLE
     longer, strategy = specification, specification.strategy
     if (strategy.averages_gradients and strategy.unit == "epoch") or (strategy.name == "single" and not is_earlier):
         longer = _with_enough_steps(specification, task, model, decays=not (is_earlier or task.schema.classes))

@@ -27,7 +27,7 @@ from manyhands.plugins.tabular.totals import without_totals
 from manyhands.plugins.tabular.words import as_option, is_number, loose, places_among
 from manyhands.tasks.names import HUB, NO_TABLE, parse_name, whole_option
 from manyhands.tasks.plugins import zoo
-from manyhands.tasks.schema import FORMAT, Column, Encoding, Schema
+from manyhands.tasks.schema import BY_PEOPLE, FORMAT, Column, Encoding, Schema
 from manyhands.tasks.spelling import listed
 from manyhands.tasks.suffixes import SUFFIXES
 from manyhands.tasks.task import Samples, Task
@@ -175,7 +175,8 @@ class TableFiles:
     """
 
     def __init__(self, named: TaskName, files: Sequence[Path], given: Schema | None, rules: int) -> None:
-        self._named, self._options, self.given, self._is_earlier = named, named.options, given, rules < FORMAT
+        self._named, self._options, self.given = named, named.options, given
+        self._rules, self._is_earlier = rules, rules < BY_PEOPLE
         self._own_options = TaskName.parse(named.whole).options
         read = [read_as(file, named.options, keeps_subheaders=self._is_earlier) for file in files]
         self._has_subheaders = any(rows.has_subheaders for rows in read)
@@ -358,7 +359,7 @@ class TableFiles:
             or "identifier" in schema.skipped.values()
             or any(column.type in ("category", "date") for column in schema.inputs)
         )
-        people = self._people if self._people and self._people.is_certain else None
+        people = self._kept_together(schema.target.name)
         return replace(
             TableModel(self._named.model, schema).task(self._named.whole, self._options),
             train=trained,
@@ -367,7 +368,8 @@ class TableFiles:
             test_groups=groups[1],
             encoding=Encoding(
                 corrected=corrected,
-                revised=self._has_subheaders or (bool(people) and not tested),
+                revised=self._has_subheaders or (bool(people and people.is_certain) and not tested),
+                has_suspects=bool(people and not people.is_certain),
                 people=people.numbers[train] if people and not self._is_earlier else None,
             ),
         )
@@ -434,18 +436,24 @@ class TableFiles:
             self._splits[target] = train, shuffled, tested
         return self._splits[target]
 
+    def _kept_together(self, target: str) -> People | None:
+        """The people whose rows stay on one side of a split. In doubt they do, which can only make the test harder."""
+        table, people = self._files[0], self._people
+        if people is None or people.is_certain:
+            return people
+        is_other = people.column in (table.find([target]), table.find([self._options.get("groups", "")]))
+        return None if self._rules < FORMAT or is_other or is_measured(table, people.column) else people
+
     def _held_out(self, rows: Places, target: str) -> tuple[Places, Places]:
         """Split rows into training and test, which gets one in ten people, or else one in ten rows."""
-        table, people = self._files[0], None if self._is_earlier else self._people
-        if people and not people.is_certain and is_measured(table, people.column):
-            people = None
+        table, people = self._files[0], None if self._is_earlier else self._kept_together(target)
         if people and people.column != target and people.most_rows(rows) > 1:
             subject = f"{table.file}: several rows have the same '{people.column}'"
             is_stated = "person" in self._options
             are_clients = people.column == table.find([self._options.get("groups", "")])  # each tests its own rows
-            if not is_stated and (are_clients or not people.is_certain):
+            if are_clients and not is_stated:
                 option = table.option_for(people.column)
-                warn([f"{subject}, in both training and test: if it names people, add person={option}"])
+                warn([f"{subject}, in both training and test: to test on other clients, add person={option}"])
             elif people.most_rows(rows) == len(rows):
                 warn([f"{subject}, in both training and test: to test on another person, add test=FILE"])
             else:
@@ -589,5 +597,6 @@ def _joint_encoding(sites: Sequence[Task]) -> Encoding:
     return replace(
         encodings[0],
         revised=any(encoding.revised for encoding in encodings),
+        has_suspects=any(encoding.has_suspects for encoding in encodings),
         people=np.concatenate(people) if any(encoding.people is not None for encoding in encodings) else None,
     )

@@ -1,0 +1,104 @@
+"""Chooses the samples of ``--samples`` and ``--test-samples``, which must stand for all samples.
+
+They are the first ones if the data look shuffled, and otherwise a fixed draw. A needless draw does no harm, so data
+that cannot be judged get one too.
+"""
+
+from collections.abc import Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from manyhands.tasks.batches import tensors_in
+from manyhands.tasks.sources import Indices, Source
+from manyhands.utils import seeds
+
+COMPARED = 64
+"""samples that are read from the beginning of the data, and from the rest"""
+_NUMBERS = 256
+"""of each tensor of a sample that are compared"""
+_DEVIATIONS = 4.5
+"""standard deviations that chance does not explain, even among hundreds of numbers"""
+
+
+def first_of_each(groups: Indices, count: int) -> Indices:
+    """Return the positions of ``count`` samples: the first ones of each group, and the same share of each."""
+    sizes, order = np.bincount(groups), np.argsort(groups, kind="stable")
+    progress = (np.arange(len(groups)) - (sizes.cumsum() - sizes)[groups[order]]) / sizes[groups[order]]
+    return np.sort(order[np.argsort(progress, kind="stable")[:count]])
+
+
+def look_shuffled(samples: Source, count: int, clients: Indices, kinds: Sequence[Indices]) -> bool:
+    """Whether the first ``count`` samples, taken from all clients alike, stand for all.
+
+    ``clients`` has the number of each sample's client. ``kinds`` has what else is known of each, such as its class.
+    """
+    if count >= len(samples):
+        return True
+    if any(_come_in_runs(kind, clients) for kind in kinds):
+        return False
+    first = first_of_each(clients, max(count, min(COMPARED, len(samples) // 2)))
+    rest = np.setdiff1d(np.arange(len(samples)), first)
+    beginning, others = ([_numbers_of(samples, place) for place in _spread(part)] for part in (first, rest))
+    width = min(map(len, beginning + others))
+    rows = np.array([numbers[:width] for numbers in beginning + others])
+    return width > 0 and not _differ(rows, len(beginning))
+
+
+def fixed_draw(count: int, clients: Indices, kinds: Sequence[Indices]) -> Indices:
+    """Return the positions of ``count`` random samples, in which each client and kind keeps its share.
+
+    The draw is the same for every seed, and a larger one contains each smaller one.
+    """
+    strata = np.unique(np.column_stack([clients, *kinds]), axis=0, return_inverse=True)[1].ravel()
+    generator = seeds.stream("subset")
+    shuffled, sizes = generator.permutation(len(strata)), np.bincount(strata)
+    order = shuffled[np.argsort(strata[shuffled], kind="stable")]
+    own = strata[order]
+    # Without a random start, each of many small strata would get a sample before any large one got its second.
+    progress = (np.arange(len(order)) - (sizes.cumsum() - sizes)[own] + generator.random(len(sizes))[own]) / sizes[own]
+    for kind in (*kinds[:1], clients):  # no client and no class is left without a sample
+        by_progress = np.argsort(progress, kind="stable")
+        progress[by_progress[np.unique(kind[order][by_progress], return_index=True)[1]]] -= 1
+    return np.sort(order[np.argsort(progress, kind="stable")[:count]])
+
+
+def _come_in_runs(kind: Indices, clients: Indices) -> bool:
+    """Whether a client's sample is of the same kind as its predecessor more often than chance explains."""
+    order = np.argsort(clients, kind="stable")
+    are_neighbours = np.diff(clients[order]) == 0
+    changes = np.count_nonzero(are_neighbours & (np.diff(kind[order]) != 0))
+    pairs, sizes = np.unique(np.column_stack([clients, kind]), axis=0, return_counts=True)
+    repeats = float((sizes * (sizes - 1) / np.bincount(clients)[pairs[:, 0]]).sum())
+    expected = np.count_nonzero(are_neighbours) - repeats
+    deviation = np.sqrt(max(0.0, min(expected, max(repeats, 1.0))))
+    return bool(changes < max(expected / 2, expected - _DEVIATIONS * deviation))
+
+
+def _spread(places: Indices) -> Indices:
+    """Return up to `COMPARED` of these positions. They are drawn: even steps could follow a cycle of classes."""
+    return np.sort(seeds.stream("compared samples").permutation(places)[:COMPARED])
+
+
+def _numbers_of(samples: Source, place: int) -> NDArray[np.float64]:
+    """Return the size, the mean and some values of each tensor of a sample."""
+    numbers = [np.empty(0)]
+    for tensor in tensors_in(samples.read(np.array([place]), 0)):
+        values = tensor.detach().to_dense().flatten().cpu().real.double().nan_to_num().numpy()
+        chosen = values[np.linspace(0, len(values) - 1, min(_NUMBERS, len(values))).astype(np.int64)]
+        numbers.append(np.r_[len(values), values.sum() / max(1, len(values)), np.resize(chosen, _NUMBERS)])
+    return np.concatenate(numbers)
+
+
+def _differ(rows: NDArray[np.float64], first: int) -> bool:
+    """Whether the ``first`` rows have higher or lower values than the others in any column (Mann-Whitney test)."""
+    ranks = np.column_stack(
+        [
+            np.searchsorted(ordered, column, "left") + np.searchsorted(ordered, column, "right")
+            for ordered, column in zip(np.sort(rows, axis=0).T, rows.T, strict=True)
+        ]
+    )
+    deviation = ranks.std(0) * np.sqrt((len(rows) - first) / (first * (len(rows) - 1)))
+    is_beyond_chance = abs(ranks[:first].mean(0) - ranks.mean(0)) > _DEVIATIONS * deviation + 1e-9
+    is_apart = (rows[:first].max(0) < rows[first:].min(0)) | (rows[:first].min(0) > rows[first:].max(0))
+    return bool(is_beyond_chance.any() or (is_apart.any() and min(first, len(rows) - first) >= 4))

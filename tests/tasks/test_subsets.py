@@ -1,0 +1,98 @@
+"""``--samples`` and ``--test-samples`` stand for all samples, however these are sorted."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import Dataset
+
+from manyhands import Specification, Task, lab, load_task
+from manyhands._compat import revisions
+from manyhands._compat.legacy import Legacy
+from manyhands.runs.folder import RunFolder
+
+INPUTS = torch.randn(400, 5, generator=torch.Generator().manual_seed(0))
+SORTED = torch.arange(4).repeat_interleave(100)
+SHUFFLED = SORTED[torch.randperm(400, generator=torch.Generator().manual_seed(0))]
+
+
+class Unlisted(Dataset):
+    """Shows its labels only in its items."""
+
+    def __init__(self, classes):
+        self._classes = classes
+
+    def __len__(self):
+        return 400
+
+    def __getitem__(self, place):
+        return INPUTS[place], self._classes[place]
+
+
+def task_of(data, **options):
+    return Task(model=nn.Linear(5, 4), train=data, test=data, **options)
+
+
+def test_sorted_classes_keep_their_shares():
+    task = task_of((INPUTS, SORTED))
+    assert task.subset(40).train.targets.bincount().tolist() == [10] * 4
+    assert task.test_subset(4).test.targets.tolist() == [0, 1, 2, 3]
+
+
+def test_a_rare_class_at_the_end_is_kept():
+    labels = (torch.arange(400) >= 397).long()
+    assert task_of((INPUTS, labels)).subset(20).train.targets.bincount().tolist() == [19, 1]
+
+
+def test_a_larger_draw_contains_a_smaller_one():
+    small, large = (set(task_of((INPUTS, SORTED)).subset(count).train.inputs[:, 0].tolist()) for count in (30, 90))
+    assert small < large
+
+
+@pytest.mark.parametrize("count", [20, 300])
+def test_sorted_amounts_and_inputs_are_drawn_from_all_over(count):
+    by_input = INPUTS[INPUTS[:, 3].argsort()]
+    assert task_of((by_input, SHUFFLED)).subset(count).train.inputs[:, 3].max() > 0.9
+    amounts = torch.linspace(0, 1, 400)[:, None].expand(-1, 4)
+    assert task_of((INPUTS, amounts), loss=nn.MSELoss()).subset(count).train.targets.max() > 0.8
+
+
+def test_a_dataset_need_not_list_its_labels():
+    assert set(task_of(Unlisted(SORTED)).subset(40).train.targets.tolist()) == {0, 1, 2, 3}
+
+
+def test_sorted_groups_are_all_kept():
+    assert np.bincount(task_of((INPUTS, SHUFFLED), groups=SORTED.numpy()).subset(40).groups).min() >= 8
+
+
+def test_each_client_keeps_its_share_and_its_classes():
+    subset = task_of({"north": (INPUTS, SORTED), "south": (INPUTS[::2], SORTED[::2])}).subset(60)
+    assert np.bincount(4 * subset.groups + subset.train.labels()).tolist() == [10] * 4 + [5] * 4
+
+
+@pytest.mark.parametrize("count", [2, 40, 399])
+@pytest.mark.parametrize("labels", [SHUFFLED, torch.arange(400) % 4])
+def test_mixed_data_keep_their_first_samples(labels, count):
+    for data in ((INPUTS, labels), Unlisted(labels)):
+        subset = task_of(data).subset(count)
+        assert subset.train.inputs.equal(INPUTS[:count])
+        assert not subset.corrected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [8, 100, 500, 2000])
+def test_the_bundled_digits_keep_their_first_samples(count):
+    assert not load_task("mnist-mini/logistic").subset(count).test_subset(count // 4).corrected
+
+
+@pytest.mark.slow
+def test_a_run_from_before_the_draw_keeps_its_first_samples(tmp_path):
+    task, options = task_of((INPUTS, SORTED)), Specification(strategy="single", epochs=1, samples=40, test_samples=40)
+    record = RunFolder(lab.train(options, task=task, out=tmp_path)).read_run()
+    assert revisions.SUBSETS in record["source"]["revisions"]
+    earlier = record | {"source": record["source"] | {"revisions": []}}
+    for stored, classes in ((record, 4), (earlier, 1)):
+        restored = lab.prepare(options, Legacy(stored).restore_task(options, replace(task), None)).task
+        assert len(restored.train.targets.unique()) == len(restored.test.targets.unique()) == classes
