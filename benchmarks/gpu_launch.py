@@ -5,6 +5,7 @@ If there is only one, both hosts share it, and use Gloo. Each run is compared wi
 
 import json
 import os
+import secrets
 import socket
 import subprocess
 import sys
@@ -58,11 +59,12 @@ def launch(options: tuple[str, ...], device: str) -> list[dict[str, Any]]:
     """Run the script on two hosts, and return what each has written. Their output becomes that of this process."""
     with socket.create_server(("127.0.0.1", 0)) as unused:
         port = str(unused.getsockname()[1])
+    key = secrets.token_hex()
     roles = ("--hosts", "2", "--address", "127.0.0.1"), ("--join", "127.0.0.1")
     with tempfile.TemporaryDirectory() as folder, ExitStack() as ending:
         script, hosts = [str(SCRIPT), folder, device.partition(":")[0], _backend(device)], []
         for number, role in enumerate(roles):
-            command = [*PYTHON, "-m", "manyhands", "launch", *role, "--port", port, *options, *script]
+            command = [*PYTHON, "-m", "manyhands", "launch", *role, "--port", port, "--key", key, *options, *script]
             host = ending.enter_context(subprocess.Popen(command, env=os.environ | _variables(number, device)))
             ending.callback(host.terminate)
             hosts.append(host)

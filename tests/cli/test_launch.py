@@ -104,7 +104,7 @@ def test_two_hosts_meet_at_one_address_and_save_before_they_end(start: Start) ->
         host.shows(re.escape("one of 2 with ['--quiet', '--hosts', 'a b', '-h']"))
         host.shows("use a trusted network")
     sockets = first.process.net_connections() + second.process.net_connections()
-    assert [end.laddr.ip for end in sockets if end.status == "LISTEN"] == ["127.0.0.1"] * 2  # of agents, and of ranks
+    assert {end.laddr.ip for end in sockets if end.status == "LISTEN"} == {"127.0.0.1"}
 
     second.process.terminate()
     second.shows("saving")
@@ -221,15 +221,22 @@ def a_silent_store_ends_the_script(start: Start) -> None:
     host.shows("has saved")
 
 
-def the_printed_torchrun_command_joins_the_job(start: Start) -> None:
-    first = start(f"{FIRST} --hosts 2 train.py all-reduce 1", TRAINING)
-    printed = start(first.join.replace("--join", "--print --join")).shows(r"(env .* torchrun .*)\n")
-    second = start(printed.replace("--local-addr 127.0.0.1", "--local-addr 127.0.0.2"), TRAINING)  # not rank 0
+def only_a_host_with_the_key_takes_a_seat(start: Start) -> None:
+    first = start(f"{FIRST} --hosts 2 --quiet train.py")
+    key = re.search(r"--key (\w+)", first.join)
+    start(first.join.replace(key[0], "")).ends(2, "lacks the key of the job at 127.0.0.1")
+    second = start(f"env MANYHANDS_KEY={key[1]} {first.join.replace(key[0], '')}")
     for host in (first, second):
         host.shows("one of 2")
-        host.allow("done")
-    for host in (first, second):
+    assert "MANYHANDS_KEY" not in second.process.children()[0].environ()
+
+
+def an_open_store_is_at_the_address_of_rank_0(start: Start) -> None:
+    script = f"import os; print('at', os.environ['MASTER_ADDR']){PLAIN_DDP}"
+    first = start("manyhands launch --address 127.0.0.2 --port 0 --hosts 2 --open-store train.py", script)
+    for host in (start(first.join.replace("--join", "--address 127.0.0.3 --join"), script), first):
         host.ends(0)
+        host.shows("at 127.0.0.2\nDDP of torch")
 
 
 def a_module_gets_its_strategy_on_both_hosts(start: Start) -> None:
@@ -268,7 +275,8 @@ def one_host_stays_on_loopback_and_says_one_line(start: Start) -> None:
         a_joiner_with_another_strategy_stays_out,
         a_joiner_with_another_model_stays_out,
         a_silent_store_ends_the_script,
-        the_printed_torchrun_command_joins_the_job,
+        only_a_host_with_the_key_takes_a_seat,
+        an_open_store_is_at_the_address_of_rank_0,
         a_module_gets_its_strategy_on_both_hosts,
         one_host_stays_on_loopback_and_says_one_line,
     ],
@@ -316,6 +324,7 @@ def refusal(
         ("--hosts 2 --shares 1,nan train.py", "such as 3,1"),
         ("--hosts 3 --shares 3,1 train.py", "2 numbers for 3 hosts"),
         ("--hosts 2 --copy train.py", "add --ssh"),
+        ("--join 10.0.0.1 --print train.py", "add --hosts"),
         ("--ssh lab1 --join 10.0.0.1 train.py", "--ssh cannot be combined with --join"),
         pytest.param("--ssh lab1 --env ABSENT train.py", "your shell has no 'ABSENT'", marks=pytest.mark.unix),
         ("--hosts 1:2 --shares 3,1 train.py", "a fixed number"),
@@ -354,12 +363,12 @@ def test_a_port_that_is_closed_or_taken_gets_one_line(refusal: Callable[[str], s
 def test_other_gpus_strategies_or_versions_get_one_line(
     refusal: Callable[[str], str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    server = store.serve(network.LOOPBACK, 0)
-    job = store.JobStore(network.LOOPBACK, server.port)
+    server = store.StoreServer(network.LOOPBACK, 0, "secret")
+    job = store.JobStore(network.LOOPBACK, server.port, "secret")
     job.admit("auto", has_gpus=True)
     job.announce(range(2, 3))
     monkeypatch.setattr(store.JobStore, "compare_clocks", lambda _: None)
-    join = f"--join 127.0.0.1 --port {server.port} train.py"
+    join = f"--join 127.0.0.1 --port {server.port} --key secret train.py"
     monkeypatch.setattr(device, "gpu_count", lambda: 0)
     assert "would train on CPUs, but the job trains on GPUs" in refusal(join)
     monkeypatch.setattr(device, "gpu_count", lambda: 2)
@@ -417,11 +426,10 @@ def test_printed_commands_pass_the_arguments_unharmed(given, runner, interfaces,
     command = [*given, "--log", "a b", "--r=16", "--h", "-m", "x", "--", "", "it's $HOME"]
     assert main(["launch", "--hosts", "2", "--print", *command]) == 0
     for_torchrun, said = capsys.readouterr()
-    for_slurm = re.search("srun .*", said)[0].replace("$SLURM_NNODES", "2")
-    for line in (for_torchrun, re.sub(r"\$\(.*?\)", "first", for_slurm)):
-        words = shlex.split(line)
-        options = get_args_parser().parse_args(words[words.index("torchrun") + 1 :])
-        assert config_from_args(options)[2] == ["-u", *runner, *command]
+    words = shlex.split(for_torchrun)
+    options = get_args_parser().parse_args(words[words.index("torchrun") + 1 :])
+    assert config_from_args(options)[2] == ["-u", *runner, *command]
+    assert shlex.split(re.search("MANYHANDS_KEY=.* srun .* manyhands launch (.*)", said)[1])[-len(command) :] == command
     assert shlex.split(re.search("manyhands launch --join .*", said)[0])[-len(command) :] == command
 
 

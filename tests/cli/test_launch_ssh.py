@@ -129,7 +129,7 @@ def test_a_login_that_reads_its_input_gets_no_order(room, start):
 def test_a_firewall_at_the_users_machine_is_named(room, start):
     rules = "table ip t {\n chain in {\n type filter hook input priority 0\n iif != lo tcp sport != 22 drop\n }\n}"
     subprocess.run([*room.enter.split(), "nft", "-f", "-"], input=rules, text=True, check=True)
-    start(f"--ssh lab1 {PATIENT} --open-store train.py").ends(2, "lab1: cannot connect back to your machine")
+    start("--ssh lab1 --wait 9999 --timeout 9999 train.py").ends(2, "usually it is the firewall there")
 
 
 def test_each_host_that_cannot_take_part_is_named_with_its_remedy(room, start):

@@ -50,7 +50,7 @@ def read(folder, monkeypatch):
 @pytest.fixture
 def start(tmp_path):
     with terminals_in(tmp_path) as start:
-        yield lambda flags, script=PLACE: start(f"manyhands launch {flags}", script)
+        yield lambda flags, script=PLACE: start(f"env HOME={tmp_path} manyhands launch {flags}", script)
 
 
 @pytest.mark.slow
@@ -202,10 +202,32 @@ def test_hosts_with_the_same_command_meet_and_restart_together_but_another_job_s
     first.allow("fail")
     first.shows("waiting for 1 more")
     start(f"{flags} --rdzv-id 2 train.py").ends(2, "has --rdzv-id 1, not 2")
+    start(f"{flags} --rdzv-id 1 --key other train.py").ends(2, "set MANYHANDS_KEY to the same secret on all hosts")
     second = start(f"{flags} --rdzv-id 1 train.py")
     for host in (first, second):
         assert host.process.wait() == 0, host.output
         host.shows("WORLD_SIZE=2", times=2)
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+def test_the_line_for_slurm_gives_its_hosts_a_new_key(start, tmp_path):
+    """Here, srun starts two hosts, each with its own home."""
+    tools = {
+        "scontrol": "echo localhost",
+        "srun": 'shift; HOME=$PWD/a "$@" & HOME=$PWD/b "$@" && wait $! && echo "key $MANYHANDS_KEY"',
+    }
+    for name, commands in tools.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{commands}")
+        (tmp_path / name).chmod(0o755)
+    line = start(f"--hosts 2 --address 127.0.0.1 --port {ports.free_port()} --print train.py").shows("MANYHANDS_KEY=.*")
+    (tmp_path / "jobs").mkdir()
+    with terminals_in(tmp_path / "jobs") as start_shell:
+        commands = f"PATH={tmp_path}:$PATH SLURM_NNODES=2 SLURM_CPUS_PER_TASK=1; {line}"
+        job = start_shell(shlex.join(["sh", "-c", commands]), PLACE)
+        job.ends(0)
+    job.shows("WORLD_SIZE=2", times=2)
+    assert len(job.shows(r"key (\S+)\n$")) == 20
 
 
 @pytest.mark.slow

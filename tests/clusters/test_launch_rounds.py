@@ -8,7 +8,7 @@ from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import C10dRen
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import RendezvousTimeout
 
 from manyhands.clusters.launch.agent import _Rounds
-from manyhands.clusters.launch.store import JOB, connect, serve
+from manyhands.clusters.launch.store import JOB, JobStore, StoreServer
 from manyhands.utils.system.network import LOOPBACK
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
@@ -18,9 +18,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux]
 def two_hosts(monkeypatch):
     """The rounds of two hosts that have met in an elastic job."""
     monkeypatch.setenv("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
-    server = serve(LOOPBACK, 0)
+    job = JobStore(LOOPBACK, StoreServer(LOOPBACK, 0, "key").port, "key")
     timeout = RendezvousTimeout(last_call=timedelta(milliseconds=1))
-    stores = [connect(LOOPBACK, server.port) for _ in range(2)]
+    stores = [job.new_connection() for _ in range(2)]
     hosts = [
         _Rounds.from_backend(JOB, store, C10dRendezvousBackend(store, JOB), 2, 3, LOOPBACK, timeout) for store in stores
     ]

@@ -59,6 +59,7 @@ class Machine:
     def start(self, commands: str) -> None:
         commands = commands.replace("--local-addr 10.0.0.1", f"--local-addr 10.0.0.{self._number + 1}")
         variables = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "OMP_NUM_THREADS": "1"}
+        variables["MANYHANDS_KEY"] = re.search(r"--key (\w+)", SECOND)[1]  # so that the first host prints this one
         self._hosts.power_on(self._number)
         with self.log.open("a") as log:
             self.shell = subprocess.Popen(

@@ -27,7 +27,14 @@ def test_slurm_runs_the_same_command_in_each_task(capsys: pytest.CaptureFixture[
     subprocess.run(["bash", "-n"], input=text, text=True, check=True)
     assert "#SBATCH --array=1-6\n" in text, "two strategies and the baseline, with two seeds each"
     assert {"#SBATCH --time", "#SBATCH --mem"} <= {line.partition("=")[0] for line in text.splitlines()}
-    assert shlex.split(text.splitlines()[-1]) == ["srun", "manyhands", *ARGUMENTS, "--out", "my runs"]
+    assert shlex.split(text.splitlines()[-1]) == [
+        "srun",
+        "--cpus-per-task=2",
+        "manyhands",
+        *ARGUMENTS,
+        "--out",
+        "my runs",
+    ]
 
 
 def test_the_kubernetes_job_fits_the_published_schema(capsys: pytest.CaptureFixture[str]) -> None:

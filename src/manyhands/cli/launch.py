@@ -17,7 +17,7 @@ from manyhands.cli.launch_torchrun import count_processes, in_users_words, trans
 from manyhands.cli.reader import HELP_FLAGS, with_hyphens
 from manyhands.cli.script_command import ScriptCommand, is_in_file, read_shares, split_at_script, with_absolute_file
 from manyhands.cli.script_process import reach_children
-from manyhands.clusters.launch import addresses
+from manyhands.clusters.launch import addresses, gate
 from manyhands.clusters.launch.fingerprint import ScriptFingerprint
 from manyhands.clusters.launch.place import SKIPS_CHECKS, StartsOwnProcesses
 from manyhands.clusters.launch.supervision import Supervision
@@ -31,9 +31,9 @@ if TYPE_CHECKING:
 DESCRIPTION = """Run your script on several machines. With --hosts 1, it runs only here.
 
 --ssh starts it here and on the machines that you name, and starts it again if a machine is lost. Without --ssh, the
-machine with --hosts prints a command for the others, and runs the store, a small server through which the machines find
-each other. The machines test their connections and compare their scripts. torchrun's agent then starts one process for
-each GPU.
+machine with --hosts prints a command with the job's key for the others, and runs the store, a small server through
+which the machines find each other. The machines test their connections and compare their scripts. torchrun's agent then
+starts one process for each GPU.
 
 Put the options before the script, and the script's own arguments after it. launch also takes torchrun's flags.
 
@@ -42,7 +42,7 @@ class DistributedDataParallel. With --balance, its DataLoader gives a slower mac
 
 Ctrl-C and SIGTERM reach the script as SIGTERM, so that it can save. A second Ctrl-C kills it."""
 NO_HOSTS = "before the script, give --hosts N on the first machine and --join ADDRESS on the others, or --ssh HOSTS"
-TRUST = "PyTorch neither authenticates nor encrypts its connections: use a trusted network, or a VPN"
+TRUST = "Gloo and NCCL neither authenticate nor encrypt their connections: use a trusted network, or a VPN"
 OWN_STORE = "a script that calls init_process_group listens at all addresses: if the firewall asks, deny access"
 
 
@@ -56,15 +56,26 @@ def run(argv: Sequence[str]) -> int:
 
 def _run(options: Launch, command: ScriptCommand, argv: Sequence[str]) -> int:
     signals.ignore_repeated_termination()
+    supervision = Supervision.claim()
+    options = _with_key(options, command, supervision)
     with output.dropped_if_lost():
         if options.ssh:
             from manyhands.cli.launch_ssh import supervise
 
             supervise(options, command, argv)
             return 0
-        if supervision := Supervision.claim():
+        if supervision:
             return _run_supervised(options, command, supervision)
         return _run_here(options, command, None)
+
+
+def _with_key(options: Launch, command: ScriptCommand, supervision: Supervision | None) -> Launch:
+    """Leave the key empty if nothing gives one. The script does not inherit the variable."""
+    key_of_shell = os.environ.pop(gate.VARIABLE, "")
+    key = supervision.role.key if supervision else options.key or key_of_shell
+    if not key and command.agent.has_endpoint:  # all hosts start at once, so none can print a key for the others
+        key = gate.key_of_user()
+    return replace(options, key=key)
 
 
 def _run_here(options: Launch, command: ScriptCommand, supervision: Supervision | None) -> int:
@@ -190,7 +201,7 @@ def _settings(
         _override_loopback(options)
         addresses.check_chosen_interfaces()
     store = (joined or address, options.port)
-    if supervision and supervision.role.has_closed_store:
+    if supervision:
         store = (network.LOOPBACK, supervision.tunnel_port)
     settings = HostSettings(
         script=command.name,
@@ -202,6 +213,7 @@ def _settings(
         interface=addresses.interface_of(address),
         store=store,
         has_store=not joined,
+        has_open_store=options.open_store,
         grace=options.grace,
         supervision=supervision,
         agent=command.agent,
@@ -237,20 +249,21 @@ def _check_ranks(settings: "HostSettings") -> None:
 def _begin(options: Launch, command: ScriptCommand, supervision: Supervision | None) -> None:
     from manyhands.clusters.launch.checks import HostChecks
     from manyhands.clusters.launch.host import JobHost
-    from manyhands.clusters.launch.store import JobStore, PortInUse, serve
+    from manyhands.clusters.launch.store import JobStore, PortInUse, StoreServer
     from manyhands.utils.system import device
 
     settings = _settings(options, command, read_counts(options.hosts), supervision)
     needs_no_known_port = settings.is_alone and options.port == Launch.port  # so that several such jobs can run
+    key = options.key or gate.new_key()
     try:
-        server = serve(settings.store[0], 0 if needs_no_known_port else options.port)
+        server = StoreServer(settings.store[0], 0 if needs_no_known_port else options.port, key)
     except PortInUse:
         if not command.agent.may_join:
             raise
         _join(replace(options, join=settings.address), command, supervision)
         return
     settings = replace(settings, store=(settings.store[0], server.port))
-    store = JobStore(*settings.store)
+    store = JobStore(*settings.store, key)
     checks = None
     if settings.command:
         checks = HostChecks(settings, store, store.admit(settings.strategy, has_gpus=device.gpu_count() > 0))
@@ -258,7 +271,7 @@ def _begin(options: Launch, command: ScriptCommand, supervision: Supervision | N
     if settings.command and not network.store_has_libuv():
         options.say(OWN_STORE)
     if not settings.is_alone:
-        _invite(options, settings, command)
+        _invite(options, settings, command, key)
     store.announce(settings.hosts, command.agent.run_id)
     if supervision:
         supervision.tell_store(settings.address, server.port)
@@ -275,8 +288,8 @@ def _begin(options: Launch, command: ScriptCommand, supervision: Supervision | N
         _begin(replace(options, per_host=1, port=0), command, supervision)
 
 
-def _invite(options: Launch, settings: "HostSettings", command: ScriptCommand) -> None:
-    if settings.has_closed_store:
+def _invite(options: Launch, settings: "HostSettings", command: ScriptCommand, key: str) -> None:
+    if settings.supervision:
         options.say(f"the store is reached only through ssh; the ranks use {settings.address}, on {settings.interface}")
     else:
         endpoint = addresses.endpoint(*settings.store)
@@ -287,18 +300,16 @@ def _invite(options: Launch, settings: "HostSettings", command: ScriptCommand) -
     options.say(TRUST)
     if settings.address != network.LOOPBACK and (rule := firewall.rule_of_active_firewall(settings.address)):
         options.say(f"if this machine's firewall keeps a host out, run: {rule.replace(settings.address, 'ADDRESS')}")
-    if not (options.quiet or settings.supervision or command.agent.has_endpoint):
+    if not options.key or not (options.quiet or settings.supervision or command.agent.has_endpoint):
         options.say("on each other machine, run:")
-        print(_command_for_others(options, settings, command), flush=True)
+        print(_command_for_others(options, settings, command, ["--key", key]), flush=True)
 
 
-def _command_for_others(options: Launch, settings: "HostSettings", command: ScriptCommand) -> str:
+def _command_for_others(options: Launch, settings: "HostSettings", command: ScriptCommand, more: list[str]) -> str:
     address, port = settings.store
-    words = ["manyhands", "launch", "--join", address, *shared_options(options)]
+    words = ["manyhands", "launch", "--join", address, *shared_options(options), *more]
     if port != Launch.port:
         words += ["--port", str(port)]
-    if options.print:
-        words += ["--hosts", options.hosts, "--print"]
     return shell.join([*words, *replace(command, name=command.name or "SCRIPT").words()])
 
 
@@ -308,10 +319,10 @@ def _join(options: Launch, command: ScriptCommand, supervision: Supervision | No
 
     if terminal.is_watched():
         options.say(f"connecting to {options.join}")
-    request = JoinRequest(options.join, options.port, options.wait, supervision)
+    request = JoinRequest(options.join, options.port, options.key, options.wait, supervision)
     store = request.store
     with nullcontext() if supervision else request.telling_refusal():
-        hosts = request.read_hosts(tries_network=not (options.skip_checks or request.has_tunnel))
+        hosts = request.read_hosts(tries_network=not (options.skip_checks or supervision))
         if options.hosts and read_counts(options.hosts) != hosts:
             raise UserError(
                 f"the job at {store.where} was not started with --hosts {options.hosts}: give the same on all hosts"
@@ -332,31 +343,29 @@ def _fingerprint(command: ScriptCommand, settings: "HostSettings") -> ScriptFing
 def _print_torchrun(options: Launch, command: ScriptCommand) -> None:
     from torch.distributed.launcher.api import LaunchConfig
 
-    from manyhands.clusters.launch.joining import JoinRequest
-
-    if options.hosts:
-        hosts = read_counts(options.hosts)
-    else:
-        hosts = JoinRequest(options.join, options.port, options.wait).read_hosts(tries_network=False)
+    hosts = read_counts(options.hosts)
     settings = _settings(options, command, hosts)
     print(shell.join(["env", *map("=".join, settings.variables().items()), *settings.torchrun()]))
-    options.say(f"torchrun's stores listen at all addresses of a machine. {TRUST}")
+    options.say(f"torchrun's stores have no key, and listen at all addresses of a machine. {TRUST}")
     if "shutdown_timeout" not in {option.name for option in fields(LaunchConfig)}:
         warning = "this version of torchrun ignores --grace, and kills the script 30 s after SIGTERM"
         terminal.warn([f"{warning}: upgrade PyTorch, or remove --print"], always=True)
     if settings.has_store and hosts[-1] > 1:
-        options.say(f"each other machine gets its command from: {_command_for_others(options, settings, command)}")
+        others = _command_for_others(options, settings, command, ["--hosts", options.hosts, "--print"])
+        options.say(f"each other machine gets its command from: {others}")
     if settings.has_store:
-        options.say(f"in a Slurm job with one task on each node, run instead: {_slurm_command(settings)}")
+        for_slurm = _slurm_command(replace(options, per_host=settings.processes), command)
+        options.say(f"in a Slurm job with one task on each node, run instead: {for_slurm}")
 
 
-def _slurm_command(settings: "HostSettings") -> str:
-    """A line for a job script. Slurm decides the hosts, so the line has no address or interface of this machine."""
+def _slurm_command(options: Launch, command: ScriptCommand) -> str:
+    """Return a line for a job script. Slurm decides the hosts, and passes the line's new key on to them."""
     first_host = '$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)'
+    cores = "${SLURM_CPUS_PER_TASK:+--cpus-per-task=$SLURM_CPUS_PER_TASK}"  # Slurm 22.05 and 23.02 do not pass it on
     return (
-        f'srun torchrun --nnodes "$SLURM_NNODES" --nproc-per-node {settings.processes} --rdzv-id "$SLURM_JOB_ID" '
-        f'--rdzv-backend c10d --rdzv-endpoint "{first_host}:{settings.store[1]}" '
-        f"{shell.join(settings.torchrun_command())}"
+        f"{gate.VARIABLE}=$(head -c 15 /dev/urandom | base64) srun {cores} manyhands launch "
+        f'--nnodes "$SLURM_NNODES" --rdzv-backend c10d --rdzv-endpoint "{first_host}:{options.port}" '
+        f"{shell.join([*shared_options(options), *command.words()])}"
     )
 
 
@@ -373,7 +382,7 @@ def _emulate(options: Launch, command: ScriptCommand) -> int:
         options.say("emulated hosts use no GPU: to compare them with a real host, set CUDA_VISIBLE_DEVICES=-1 for that")
     count = read_counts(options.hosts)[-1]
     launch = [sys.executable, "-m", "manyhands", "launch", "--quiet", *shared_options(options)]
-    variables = {}
+    variables = {gate.VARIABLE: gate.new_key()}
     if command.is_module:  # the hosts work in other folders, but must find the module in this one
         variables["PYTHONPATH"] = os.pathsep.join(filter(None, [os.getcwd(), os.environ.get("PYTHONPATH")]))
     else:

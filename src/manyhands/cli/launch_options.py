@@ -28,7 +28,7 @@ class Launch:
         "manyhands launch --ssh lab1,me@lab2 --strategy auto train.py",
         "manyhands launch --ssh hosts.txt --hosts 6 --restart-with=--resume train.py",
         "manyhands launch --hosts 2 train.py --lr 0.001",
-        "manyhands launch --join 10.0.0.1 train.py --lr 0.001",
+        "manyhands launch --join 10.0.0.1 --key 5f1c09e7b2d84a6c31e0 train.py --lr 0.001",
         "manyhands launch --hosts 2 --strategy auto -m tool.train",
         "manyhands launch --hosts 1:4 --store-only",
         "manyhands launch --hosts 2 --emulate 100Mbit/s train.py",
@@ -59,7 +59,7 @@ class Launch:
     not_here: bool = False
     """with --ssh: do not train on this machine; the first machine of --ssh has rank 0"""
     open_store: bool = False
-    """with --ssh: let the store listen in the network, for a script that needs the real address in MASTER_ADDR"""
+    """let anyone in the network reach the ranks' store, for a script that needs the real address in MASTER_ADDR"""
     python: str = ""
     """with --ssh: the Python on the other machines, such as '~/venv/bin/python'; default: the same path as here"""
     env: str = ""
@@ -70,6 +70,9 @@ class Launch:
     machines, the others are spares"""
     join: str = ""
     """join the job of the machine with this address"""
+    key: str = ""
+    """the secret without which no machine can join; default: the variable MANYHANDS_KEY, or else a new one, which the
+    first machine prints"""
     address: str = ""
     """the address at which the others reach this machine; default: a private one, or the one that leads to --join"""
     port: Port = 29400
@@ -118,7 +121,7 @@ def check_options(options: Launch) -> None:
         for other in others:
             if getattr(options, name) and getattr(options, other):
                 raise UserError(f"--{name} cannot be combined with --{other}: remove one".replace("_", "-"))
-    for name in ("copy", "exclude", "restart_with", "not_here", "open_store", "python", "env"):
+    for name in ("copy", "exclude", "restart_with", "not_here", "python", "env"):
         if getattr(options, name) != getattr(Launch, name) and not options.ssh:
             flag = with_hyphens(f"--{name}")
             raise UserError(f"{flag} is for the machines of --ssh: remove it, or add --ssh lab1,lab2")
@@ -128,6 +131,8 @@ def check_options(options: Launch) -> None:
         raise UserError("--shared-folder is for emulated hosts: remove it, or add --emulate 100Mbit/s")
     if options.port == 0 and (options.join or options.print):
         raise UserError("--join and --print need the number of the store's --port, not 0")
+    if options.print and not options.hosts:
+        raise UserError("--print needs the number of machines: add --hosts")
     if options.print and not network.store_has_libuv():
         raise UserError("torchrun does not work on Windows: remove --print, and launch starts your script itself")
     if options.out and not options.strategy:
@@ -186,4 +191,4 @@ def shared_options(options: Launch) -> list[str]:
     shared = "per_host", "transport", "grace", "timeout"
     names = [name for name in shared if getattr(options, name) != getattr(Launch, name)]
     words = [word for name in names for word in (with_hyphens(f"--{name}"), str(getattr(options, name)))]
-    return [*words, "--skip-checks"] if options.skip_checks else words
+    return words + [with_hyphens(f"--{name}") for name in ("skip_checks", "open_store") if getattr(options, name)]

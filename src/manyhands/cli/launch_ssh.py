@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 
 from manyhands.cli.launch_options import Launch, check_shares, read_counts, shared_options
 from manyhands.cli.script_command import ScriptCommand
+from manyhands.clusters.launch.gate import new_key
 from manyhands.clusters.launch.project import Project
 from manyhands.clusters.launch.ssh.client import SshClient
 from manyhands.clusters.launch.ssh.host_list import SshHost, read_hosts
@@ -76,7 +77,7 @@ def supervise(options: Launch, command: ScriptCommand, argv: Sequence[str]) -> N
         original=original,
         arguments=_SshArguments(options, here, command, command_of_others),
         restart_arguments=_read_restart_arguments(options.restart_with),
-        has_closed_store=not options.open_store,
+        key=new_key(),
         command=["manyhands", "launch", *argv],
     )
     Supervisor(job, options.say).run()

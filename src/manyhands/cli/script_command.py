@@ -82,7 +82,7 @@ def read_shares(text: str) -> list[float]:
 
 def shares_of_ranks(shares: Sequence[float], host_sizes: Sequence[int]) -> list[float]:
     """Divide each host's share among its ranks, if the hosts have different numbers of them. Otherwise keep them."""
-    if not shares or len(set(host_sizes)) < 2 or 0 in host_sizes or len(shares) == sum(host_sizes):
+    if not shares or len(set(host_sizes)) < 2 or len(shares) == sum(host_sizes):
         return list(shares)
     if len(shares) != len(host_sizes):
         raise UserError(

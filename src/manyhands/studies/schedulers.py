@@ -28,7 +28,7 @@ SLURM = """#!/bin/bash
 {gpus}
 #SBATCH --time=4:00:00
 #SBATCH --requeue
-srun {command}
+srun --cpus-per-task={cores} {command}
 """
 
 KUBERNETES = """# Start it with: kubectl create -f FILE. Each pod carries out runs that no other pod is working on.

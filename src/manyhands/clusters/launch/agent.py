@@ -1,7 +1,7 @@
 """torchrun's agent, which starts the script on one host, and restarts it when the hosts change.
 
 It differs from the command ``torchrun`` where that has no option: a script gets more than 30 seconds to save before a
-restart, the ranks' own store listens at one address, and a host that gives up does not end the job for the others.
+restart, the ranks' own store needs the job's key, and a host that gives up does not end the job for the others.
 """
 
 import json
@@ -32,10 +32,11 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import (
 from manyhands.clusters.launch import last_words
 from manyhands.clusters.launch.checkpoint_watch import CheckpointWatch
 from manyhands.clusters.launch.descriptions import describe_hosts
+from manyhands.clusters.launch.gate import Entrance
 from manyhands.clusters.launch.place import HOST_SIZES, check_for_stop
 from manyhands.clusters.launch.settings import JOIN_TIMEOUT, LAST_CALL, HostSettings
 from manyhands.clusters.launch.stalls.state import forget_states
-from manyhands.clusters.launch.store import HEARTBEAT_LIFE, JOB, JobStore, LocalTimeBackend, PlacedNode, connect, serve
+from manyhands.clusters.launch.store import HEARTBEAT_LIFE, JOB, JobStore, LocalTimeBackend, PlacedNode, listen, serve
 from manyhands.clusters.launch.supervision import Cause, TimedFailure
 from manyhands.utils.errors import RunError
 from manyhands.utils.system import network, signals, terminal
@@ -66,10 +67,8 @@ class _Rounds(DynamicRendezvousHandler):
     """The meetings of the agents: one before each start of the script."""
 
     current: RendezvousInfo | None = None
-    serves_ranks = True
-    """whether the first host serves a store of its own for the ranks"""
-    port_of_ranks = 0
-    """that store's port; 0 for any free one"""
+    entrance: Entrance | None = None
+    """to the store of the ranks; None if the host with rank 0 serves an open one"""
     restarts = True
     """whether the script may start again, so that hosts may meet again"""
     _store_of_ranks: Store | None = None
@@ -84,8 +83,7 @@ class _Rounds(DynamicRendezvousHandler):
         run_id = host.agent.run_id or JOB
         settings = RendezvousSettings(run_id, host.hosts[0], host.hosts[-1], timeout, HEARTBEAT_LIFE / 3, 3)
         rounds = cls(node, settings, backend.name, store, _BackendRendezvousStateHolder(backend, settings))
-        rounds.serves_ranks = not host.has_closed_store
-        rounds.port_of_ranks, rounds.restarts = host.agent.port_of_ranks, host.restarts
+        rounds.restarts = host.restarts
         return rounds
 
     @property
@@ -107,10 +105,10 @@ class _Rounds(DynamicRendezvousHandler):
             )
         master = info.bootstrap_store_info
         assert master
-        if info.rank == 0 and self.use_agent_store and self.serves_ranks:
-            if self.port_of_ranks:
-                self._store_of_ranks = None  # the previous start's store must give up the port first
-            self._store_of_ranks = serve(master.master_addr, self.port_of_ranks or master.master_port)
+        if self.entrance:
+            self.entrance.store_number = self._state_holder.state.round + 1
+        elif info.rank == 0 and self.use_agent_store:
+            self._store_of_ranks = serve(listen(master.master_addr, master.master_port))
         return info
 
     def num_nodes_waiting(self) -> int:
@@ -136,7 +134,7 @@ class HostAgent(LocalElasticAgent):
     def __init__(self, settings: HostSettings, job: JobStore, folder: Path, say: Callable[[str], None]) -> None:
         self._settings, self._say, self.refusal_file = settings, say, folder / "refusal"
         self._job, self._folder = job, folder
-        store = connect(*settings.store)
+        store = job.new_connection()
         self._backend = _StoppableBackend(store, job.clock_lead)
         self.rounds = _Rounds.of_host(settings, store, self._backend)
         options = settings.agent
@@ -151,12 +149,12 @@ class HostAgent(LocalElasticAgent):
             local_addr=settings.address,
             **options.for_worker_spec(),
         )
-        if settings.has_closed_store:
-            spec.master_addr, spec.master_port = settings.store
+        if self.rounds.use_agent_store and (options.port_of_ranks or not settings.has_open_store):
+            self.rounds.entrance = job.new_entrance(options.port_of_ranks)
+            spec.master_addr, spec.master_port = network.LOOPBACK, self.rounds.entrance.port
         elif options.port_of_ranks:
             spec.master_addr, spec.master_port = settings.address, options.port_of_ranks
         # No agent needs to wait at the end, because the store stays until the last host has signed off.
-        # It must still reach the barrier, where a host that runs plain torchrun waits for it.
         super().__init__(spec, options.logs(folder), exit_barrier_timeout=0.1)
         self._lock = threading.RLock()
         """for the script's processes"""

@@ -14,8 +14,7 @@ class HostDescription(NamedTuple):
     name: str
     """the user's name for the host, or else its address"""
     devices: str
-    processes: int = 0
-    """0 if that is not known"""
+    processes: int
     link: tuple[float, float] | None = None
     """the fields of its `MeasuredLink`"""
 

@@ -26,25 +26,13 @@ class JoinRequest:
     ``supervision``: if ``--ssh`` has started this host. The store is then known to listen already.
     """
 
-    def __init__(self, name: str, port: int, wait: float, supervision: Supervision | None = None) -> None:
-        self._store_at, self._wait = (addresses.resolve(name, "--join"), port), wait
-        tunnel_port = supervision.tunnel_port if supervision else 0
-        self.has_tunnel = bool(tunnel_port)
+    def __init__(self, name: str, port: int, key: str, wait: float, supervision: Supervision | None) -> None:
+        self._store_at, self._key, self._wait = (addresses.resolve(name, "--join"), port), key, wait
         if not supervision:
             self._wait_for_port()
-        elif not tunnel_port:
-            self._check_port()
         self._address = addresses.address_towards(self._store_at[0])
-        way_to_store = (network.LOOPBACK, tunnel_port) if tunnel_port else self._store_at
-        self.store = self._ask(lambda: JobStore(*way_to_store))
-
-    def _check_port(self) -> None:
-        if error := why_unreachable(*self._store_at, min(PATIENCE, self._wait)):
-            own_address = addresses.address_towards(self._store_at[0])
-            raise UserError(
-                f"cannot connect back to your machine at {self._store_at[0]} ({error.strerror or error}): in its "
-                f"firewall, allow all TCP ports from {own_address}; or give another --address, or use a VPN"
-            )
+        way_to_store = (network.LOOPBACK, supervision.tunnel_port) if supervision else self._store_at
+        self.store = self._ask(lambda: JobStore(*way_to_store, key))
 
     def _wait_for_port(self) -> None:
         error = why_unreachable(*self._store_at, min(PATIENCE, self._wait))
@@ -66,9 +54,11 @@ class JoinRequest:
     def _ask(self, question: Callable[[], T], more_seconds: float = 0.0) -> T:
         try:
             return in_background(question).result(self._wait + more_seconds)
-        except NO_ANSWER:
-            where = addresses.endpoint(*self._store_at)
-            raise UserError(f"no 'manyhands launch' answers at {where}: check the address and the --port") from None
+        except (*NO_ANSWER, OSError):
+            raise UserError(
+                f"no 'manyhands launch' of this version answers at {addresses.endpoint(*self._store_at)}: check the "
+                "address and the --port"
+            ) from None
 
     @contextmanager
     def telling_refusal(self) -> Iterator[None]:
@@ -77,8 +67,8 @@ class JoinRequest:
             yield
         except UserError as error:
             warning = f"{self._address} could not join, and reports: {error}"
-            with suppress(*NO_ANSWER):  # with a new connection, because the first may hang on a large packet
-                in_background(lambda: JobStore(*self._store_at).warnings.post(warning)).result(FAREWELL)
+            with suppress(*NO_ANSWER, OSError):  # with a new connection, because the first may hang on a large packet
+                in_background(lambda: JobStore(*self._store_at, self._key).warnings.post(warning)).result(FAREWELL)
             raise
 
     def read_hosts(self, *, tries_network: bool) -> range:

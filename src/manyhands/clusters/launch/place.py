@@ -11,7 +11,7 @@ from manyhands.utils.errors import RunError
 FOLDER, PLACE = "MANYHANDS_LAUNCH_FOLDER", "MANYHANDS_LAUNCH_PLACE"
 """variables: the agent sets the first, and its process turns that into the second"""
 HOST_SIZES = "MANYHANDS_LAUNCH_HOST_SIZES"
-"""a variable with the processes of each host as JSON, in the order of their ranks; 0 where that is not known"""
+"""a variable with the processes of each host as JSON, in the order of their ranks"""
 SKIPS_CHECKS = "MANYHANDS_LAUNCH_SKIPS_CHECKS"
 """a variable that ``--skip-checks`` sets"""
 OWN_PROCESSES = "starts its own processes, so it must run only once on each host: give launch --per-host 1"

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from manyhands.utils.config.units import format_rate, format_seconds
+from manyhands.utils.system.network import receive_exactly
 
 PATIENCE = 6.0
 """seconds of silence after which a packet counts as dropped. By then, TCP has sent it several times"""
@@ -59,10 +60,10 @@ class Probe:
         self._connection.settimeout(2 * PATIENCE)
         with suppress(OSError):
             while True:
-                request_bytes, reply_bytes = _REQUEST.unpack(self._receive(_REQUEST.size))
+                request_bytes, reply_bytes = _REQUEST.unpack(receive_exactly(self._connection, _REQUEST.size))
                 if not _REQUEST.size <= request_bytes <= BURSTS[-1] or reply_bytes > BURSTS[-1]:
                     return
-                self._receive(request_bytes - _REQUEST.size)
+                receive_exactly(self._connection, request_bytes - _REQUEST.size)
                 self._connection.sendall(bytes(reply_bytes))
 
     def echo(self, size: int) -> None:
@@ -78,17 +79,8 @@ class Probe:
         request = _REQUEST.pack(request_bytes, reply_bytes).ljust(request_bytes)
         began = time.perf_counter()
         self._connection.sendall(request)
-        self._receive(reply_bytes)
+        receive_exactly(self._connection, reply_bytes)
         return time.perf_counter() - began
-
-    def _receive(self, size: int) -> bytearray:
-        content = bytearray(size)
-        missing = memoryview(content)
-        while missing:
-            if not (count := self._connection.recv_into(missing)):
-                raise ConnectionResetError("the connection was closed")
-            missing = missing[count:]
-        return content
 
 
 def _rate(time_burst: Callable[[int], float], round_trip: float) -> float:

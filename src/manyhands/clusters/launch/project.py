@@ -15,6 +15,8 @@ from zlib import crc32
 
 from manyhands.utils.system.locks import is_claim
 
+JOBS = "manyhands-jobs"
+"""the folder for mirrors, journals and records, in the user's home on each machine"""
 OWN_PREFIX = ".manyhands-"
 """the start of the names of our own bookkeeping and scratch files"""
 UNMENTIONED = {".git", ".hg", ".svn", ".ssh", "__pycache__", ".mypy_cache", ".pytest_cache", ".ruff_cache"}

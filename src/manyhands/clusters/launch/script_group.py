@@ -1,6 +1,5 @@
 """Compares a script's ``init_process_group`` with the job. After a contradiction, it would hang or train alone."""
 
-import json
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -13,7 +12,7 @@ from torch._C._distributed_c10d import PrefixStore, Store
 from torch.distributed import distributed_c10d
 
 from manyhands.clusters.launch.addresses import endpoint
-from manyhands.clusters.launch.place import HOST_SIZES, OWN_PROCESSES, PLACE, Place
+from manyhands.clusters.launch.place import OWN_PROCESSES, PLACE, Place
 from manyhands.clusters.launch.stalls.reporter import RankReporter
 from manyhands.clusters.processes.notices import notify
 from manyhands.utils.system import output
@@ -86,11 +85,10 @@ def _with_check(usual: Callable[..., None]) -> Any:
 
 
 def _begin_check(place: Place, store: Store, request: _Request) -> None:
-    """Begin to check the backend, unless a host runs under torchrun: its ranks would not take part."""
     from manyhands.clusters.launch.backend_check import BackendCheck
 
     is_our_call = bool(_running_calls)  # init_device_mesh has PyTorch's own function
-    if is_our_call and request.world > 1 and all(json.loads(os.environ.get(HOST_SIZES, "[]"))):
+    if is_our_call and request.world > 1:
         _running_calls[-1].append(BackendCheck(place, store, request.rank, request.world))
 
 
@@ -122,10 +120,9 @@ def _rendezvous(usual: Callable[..., Rendezvous], url: str, rank: int, world: in
     if place.world == 1 and request.port != place.port:
         os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "False"  # the script's rank 0 serves, as without launch
         return usual(url, rank, world, **options)
-    if request.scheme == "tcp":
-        url, rank, world = f"tcp://{endpoint(place.address, place.port)}", request.rank, request.world
+    url = f"tcp://{endpoint(place.address, place.port)}"
     with output.without_host_name_warning():
-        store, rank, world = next(usual(url, rank, world, **options))
+        store, rank, world = next(usual(url, request.rank, request.world, **options))
     store = _take_rank(store, request, place)
     _begin_check(place, store, request)
     return iter([(store, rank, world)])
@@ -151,7 +148,7 @@ def _contradiction(request: _Request, place: Place) -> str:
 
 
 def _has_own_store(request: _Request, place: Place) -> bool:
-    """A ``tcp://`` address in the network is the script's way to name the job, so the job's store stands in for it."""
+    """An address in the network is the script's way to name the job, so the job's store stands in for it."""
     stays_on_machine = request.address.startswith(OWN_MACHINE) and not place.address.startswith(OWN_MACHINE)
     needs_agent = request.scheme == "env" and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     return stays_on_machine or (needs_agent and request.port != place.port)

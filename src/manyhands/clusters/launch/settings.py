@@ -34,6 +34,8 @@ class HostSettings:
     interface: str
     store: tuple[str, int]
     has_store: bool
+    has_open_store: bool = False
+    """whether the ranks meet at the real address of rank 0, without the key"""
     grace: int
     """seconds from SIGTERM until the script is killed"""
     transport: Transport = "auto"
@@ -44,11 +46,6 @@ class HostSettings:
     @property
     def name(self) -> str:
         return self.supervision.role.name if self.supervision else self.address
-
-    @property
-    def has_closed_store(self) -> bool:
-        """Whether one store on loopback serves the hosts and their ranks. Other hosts reach it through a tunnel."""
-        return bool(self.supervision and self.supervision.role.has_closed_store)
 
     @property
     def is_replaceable(self) -> bool:
@@ -109,7 +106,7 @@ class HostSettings:
         return [f"{name}={variables[name]}" for name in names if variables[name].removeprefix("=") != self.interface]
 
     def torchrun(self) -> list[str]:
-        """The command that, with the `variables`, takes part in the same job."""
+        """The command that, with the `variables`, starts this host's part of such a job without manyhands."""
         options = {
             "nnodes": f"{self.hosts[0]}:{self.hosts[-1]}" if self.is_elastic else self.hosts[0],
             "nproc-per-node": self.processes,
@@ -121,10 +118,6 @@ class HostSettings:
             "rdzv-conf": f"is_host={self.has_store:d},last_call_timeout={LAST_CALL},join_timeout={JOIN_TIMEOUT}",
         }
         words = [word for name, value in options.items() for word in (f"--{name}", str(value))]
-        return ["torchrun", *words, *self.torchrun_command()]
-
-    def torchrun_command(self) -> list[str]:
-        """The `command` for torchrun. Without ``--``, it would read a script's ``--log`` as one of its own options."""
-        if self.command[0] == "-m":
-            return [*self.agent.words(), "-m", "--", *self.command[1:]]
-        return [*self.agent.words(), "--", *self.command]
+        is_module = self.command[0] == "-m"  # without --, torchrun would read a script's --log as its own option
+        command = ["-m", "--", *self.command[1:]] if is_module else ["--", *self.command]
+        return ["torchrun", *words, *self.agent.words(), *command]

@@ -1,26 +1,29 @@
 """The key-value store in which the hosts of a job meet."""
 
 import errno
+import io
 import json
 import os
 import pickle
+import secrets
 import socket
 import threading
 import time
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, timezone
 from functools import cached_property
 from typing import Any
 
 import torch
 from torch._C._distributed_c10d import TCPStore
 from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import C10dRendezvousBackend
-from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _RendezvousState
 
 from manyhands.clusters.launch.addresses import endpoint
 from manyhands.clusters.launch.descriptions import HostDescription
+from manyhands.clusters.launch.gate import Entrance, open_gate
 from manyhands.nodes.message import VERSION
-from manyhands.utils.errors import UserError
+from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system import network
 
 JOB = "manyhands"
@@ -38,16 +41,21 @@ class PortInUse(UserError):
     """Another program listens at the port of a store."""
 
 
-def serve(address: str, port: int) -> TCPStore:
-    """A store that listens at this address alone. By itself, torch would listen at all addresses."""
+def listen(address: str, port: int) -> socket.socket:
+    """Raises UserError if that is not possible."""
     try:
-        listener = network.listen(port, address)
+        return network.listen(port, address)
     except OSError as error:
         kind = PortInUse if error.errno == errno.EADDRINUSE else UserError
         raise kind(f"cannot listen at {endpoint(address, port)} ({error.strerror}): choose another --port") from None
+
+
+def serve(listener: socket.socket) -> TCPStore:
+    """Return a store for all who reach the listener, which it takes over. By itself, torch listens at all addresses."""
+    address, port = listener.getsockname()[:2]
     return TCPStore(
         address,
-        listener.getsockname()[1],
+        port,
         is_master=True,
         wait_for_workers=False,
         master_listen_fd=listener.detach(),
@@ -55,8 +63,28 @@ def serve(address: str, port: int) -> TCPStore:
     )
 
 
-def connect(address: str, port: int) -> TCPStore:
-    return TCPStore(address, port, timeout=timedelta(seconds=60), use_libuv=network.store_has_libuv())
+class StoreServer:
+    """The stores of a job, behind a gate. Number 0 is that of the hosts, and each start of the script has a new one."""
+
+    def __init__(self, address: str, port: int, key: str) -> None:
+        listener = listen(address, port)
+        self.port: int = listener.getsockname()[1]
+        self._stores: dict[int, TCPStore] = {}
+        self._lock, self._secret = threading.Lock(), secrets.token_bytes()
+        open_gate(listener, key, self._connect)
+
+    def _connect(self, number: int) -> socket.socket:
+        with self._lock:
+            if number not in self._stores:
+                self._stores = {old: store for old, store in self._stores.items() if not 0 < old < number}
+                with listen(network.LOOPBACK, 0) as listener:
+                    self._stores[number] = serve(listener.dup())
+                    network.require_secret(listener, self._secret)  # only now, because a store connects to itself
+            port = self._stores[number].port
+        with socket.socket() as connection:
+            network.require_secret(connection, self._secret)
+            connection.connect((network.LOOPBACK, port))
+            return connection.dup()
 
 
 def why_unreachable(address: str, port: int, seconds: float) -> OSError | None:
@@ -93,9 +121,8 @@ class LocalTimeBackend(C10dRendezvousBackend):
 
 
 def _shifted(pickled: bytes, shift: timedelta) -> bytes:
-    if not shift:
-        return pickled
-    state = pickle.loads(pickled)
+    """Return the state as this process has pickled it. Only that is safe for `pickle.loads`, which torchrun calls."""
+    state = _StateReader(io.BytesIO(pickled)).load()
     state.last_heartbeats = {node: heartbeat + shift for node, heartbeat in state.last_heartbeats.items()}
     state.deadline = state.deadline and state.deadline + shift
     return pickle.dumps(state)
@@ -103,7 +130,7 @@ def _shifted(pickled: bytes, shift: timedelta) -> bytes:
 
 @dataclass(frozen=True, eq=False)
 class PlacedNode(_NodeDesc):
-    """An agent with a place in the order of the ranks. torchrun sorts its own by their addresses; they come last."""
+    """An agent with a place in the order of the ranks. Others are sorted by their addresses, and come last."""
 
     place: int
 
@@ -114,6 +141,18 @@ class PlacedNode(_NodeDesc):
         return isinstance(other, PlacedNode) and self.place > other.place
 
 
+class _StateReader(pickle.Unpickler):
+    """Builds nothing but the state of a rendezvous, whatever another host has stored."""
+
+    KINDS = (_RendezvousState, _NodeDesc, PlacedNode, datetime, timedelta, timezone)
+
+    def find_class(self, module: str, name: str) -> type:
+        for kind in self.KINDS:
+            if (kind.__module__, kind.__name__) == (module, name):
+                return kind
+        raise RunError(f"a host has stored {module}.{name} as the state of the job: start the job again with a new key")
+
+
 class Mailbox:
     """A list in the store, to which any host can add. Its reader gets what was added since this object was made."""
 
@@ -122,7 +161,8 @@ class Mailbox:
         self._taken = store.add(self._key, 0)
 
     def post(self, message: object) -> None:
-        self._store.set(f"{self._key}/{self._store.add(self._key, 1)}", json.dumps(message))
+        """Return when the store has it. ``set`` would not wait for that."""
+        self._store.compare_set(f"{self._key}/{self._store.add(self._key, 1)}", "", json.dumps(message))
 
     def take_new(self) -> list[Any]:
         messages = []
@@ -147,12 +187,24 @@ class Roster:
 
 
 class JobStore:
-    """One connection to the store. If the store's machine has lost its power, a call may never return."""
+    """One connection to the store. If the store's machine has lost its power, a call may never return.
 
-    def __init__(self, address: str, port: int) -> None:
-        self.address, self.where = address, endpoint(address, port)
-        self._store = connect(address, port)
+    Raises UserError if the job has another key, and OSError if no job answers.
+    """
+
+    def __init__(self, address: str, port: int, key: str) -> None:
+        self.address, self.where, self._key = address, endpoint(address, port), key
+        self._gate = address, port
+        self._entrance = self.new_entrance()
+        self._store = self.new_connection()
         self.warnings, self.failures = self.mailbox("warnings"), self.mailbox("failures")
+
+    def new_entrance(self, port: int = 0) -> Entrance:
+        return Entrance(listen(network.LOOPBACK, port), self._gate, self._key)
+
+    def new_connection(self) -> TCPStore:
+        timeout, use_libuv = timedelta(seconds=60), network.store_has_libuv()
+        return TCPStore(network.LOOPBACK, self._entrance.port, timeout=timeout, use_libuv=use_libuv)
 
     @cached_property
     def _rendezvous(self) -> LocalTimeBackend:
@@ -184,8 +236,8 @@ class JobStore:
     def echo(self, size: int) -> None:
         """Send a request of so many bytes, and get nearly as many back."""
         key = f"launch/echo/{size}"
-        self._store.set(key, " " * (size - len(key) - 18))  # the protocol adds a command, a slash and two lengths
-        self._store.get(key)
+        padding = " " * (size - len(key) - 26)  # the protocol adds a command, a slash and three lengths
+        self._store.compare_set(key, "", padding)
 
     # ---- clocks
 
@@ -262,9 +314,7 @@ class JobStore:
         self.write(f"host/{address}/{pid}", description)
 
     def description_of(self, address: str, pid: int) -> HostDescription:
-        if fields := self.read(f"host/{address}/{pid}"):
-            return HostDescription(*fields)
-        return HostDescription(address, "started by torchrun")
+        return HostDescription(*self.read(f"host/{address}/{pid}"))
 
     def end(self, reason: str) -> None:
         """End the job on all hosts. The first reason counts."""

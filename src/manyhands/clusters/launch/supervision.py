@@ -63,8 +63,8 @@ class Role(NamedTuple):
     """by which the user knows the host"""
     place: int
     """in the order of the ranks"""
-    has_closed_store: bool
-    """whether the store listens on loopback, and serves the ranks too"""
+    key: str
+    """of the job. A command line would show it to other users"""
     is_replaceable: bool
     """whether the job could go on without one of its hosts"""
     protected: list[FileUse]
@@ -78,7 +78,7 @@ class Supervision(NamedTuple):
     scratch: str
     """a folder for temporary files, which the keeper removes even if it must kill this process"""
     tunnel_port: int
-    """on this host's loopback, which leads to another host's closed store; otherwise 0"""
+    """on this host's loopback, which leads to the first host's store; 0 on that host"""
 
     def save(self) -> str:
         """Return the value of the `VARIABLE`. That is the path of a file, because a role can be large."""

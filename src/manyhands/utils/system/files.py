@@ -88,6 +88,11 @@ def flush(file: Path) -> None:
     """Write a file through to its disk, so that it survives a power cut."""
     with file.open("rb+") as opened:  # Windows refuses to flush a file that is only open for reading
         os.fsync(opened.fileno())
+        if sys.platform == "darwin":  # whose fsync leaves the content in the drive's cache
+            import fcntl
+
+            with suppress(OSError):  # a file server lacks this
+                fcntl.fcntl(opened, fcntl.F_FULLFSYNC)
 
 
 def write_private(file: Path, content: bytes) -> None:

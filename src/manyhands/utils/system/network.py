@@ -3,14 +3,22 @@
 import os
 import platform
 import socket
+import struct
 import subprocess
 import sys
-from collections.abc import Collection
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 
+from manyhands.utils.system.threads import in_background
+
 LOOPBACK = "127.0.0.1"
 NCCL_ORDER = "NCCL_LAUNCH_ORDER_IMPLICIT"
+_TCP_MD5SIG_EXT = 32
+"""from <linux/tcp.h>"""
 _ZERO_WINDOW_TIMER = "04"
 """in /proc/net/tcp: the receiver has no room for more data"""
 
@@ -104,17 +112,18 @@ def bytes_under_way(addresses: Collection[str]) -> int:
         return 0
     wanted = set(map(_as_in_proc, addresses))
     most = 0
-    for table in {"tcp6" if ":" in address else "tcp" for address in addresses}:
-        try:
-            rows = Path("/proc/net", table).read_text(encoding="ascii").splitlines()[1:]
-        except OSError:
-            continue
-        for row in rows:
-            _, _, remote, _, queues, timer, timeouts, *_ = row.split()
-            is_stalled = int(timeouts, 16) > 0 or timer.startswith(_ZERO_WINDOW_TIMER)
-            if remote.partition(":")[0] in wanted and not is_stalled:
-                most = max(most, int(queues.partition(":")[0], 16))
+    for _, _, remote, _, queues, timer, timeouts, *_ in _tcp_table():
+        is_stalled = int(timeouts, 16) > 0 or timer.startswith(_ZERO_WINDOW_TIMER)
+        if remote.partition(":")[0] in wanted and not is_stalled:
+            most = max(most, int(queues.partition(":")[0], 16))
     return most
+
+
+def _tcp_table() -> Iterator[list[str]]:
+    """Yield the fields of each TCP socket that Linux lists; none on other systems."""
+    for table in ("tcp", "tcp6"):
+        with suppress(OSError):
+            yield from map(str.split, Path("/proc/net", table).read_text(encoding="ascii").splitlines()[1:])
 
 
 def _as_in_proc(address: str) -> str:
@@ -165,6 +174,48 @@ def listen(port: int, address: str = LOOPBACK) -> socket.socket:
         listener.close()
         raise
     return listener
+
+
+def serve_each(listener: socket.socket, serve: Callable[[socket.socket], None]) -> None:
+    """Begin to accept connections. Each gets a thread, and is closed when ``serve`` returns or fails."""
+
+    def serve_and_close(connection: socket.socket) -> None:
+        with connection:
+            serve(connection)
+
+    def accept() -> None:
+        while True:
+            try:
+                in_background(partial(serve_and_close, listener.accept()[0]))
+            except OSError:  # a caller has given up, or too many files are open for the moment
+                time.sleep(0.1)
+
+    in_background(accept)
+
+
+def receive_exactly(connection: socket.socket, size: int) -> bytearray:
+    """Raises OSError, also if the connection ends before."""
+    content = bytearray(size)
+    missing = memoryview(content)
+    while missing:
+        if not (count := connection.recv_into(missing)):
+            raise ConnectionResetError("the connection was closed")
+        missing = missing[count:]
+    return content
+
+
+def is_from_this_user(connection: socket.socket) -> bool:
+    """Whether no other user owns the far end of a connection on loopback. Only Linux tells."""
+    ports = [f":{port:04X}" for _, port in (connection.getpeername(), connection.getsockname())]
+    return all(int(row[7]) == os.geteuid() for row in _tcp_table() if [row[1][-5:], row[2][-5:]] == ports)
+
+
+def require_secret(end: socket.socket, secret: bytes) -> None:
+    """Let a socket on loopback connect only with those that have the same secret (RFC 2385). Only Linux can."""
+    if sys.platform == "linux":
+        peers = struct.pack("H2x4s120xBB", socket.AF_INET, socket.inet_aton("0.0.0.0"), 1, 0)  # any address
+        with suppress(OSError):  # a sandbox lacks this option
+            end.setsockopt(socket.IPPROTO_TCP, _TCP_MD5SIG_EXT, peers + struct.pack("H4x80s", len(secret), secret))
 
 
 def store_has_libuv() -> bool:

@@ -70,7 +70,7 @@ class Attempt:
         def start_host(place: int, arguments: list[str]) -> None:
             connection = self.connections[place]
             saves = [] if place else protected
-            role = Role(connection.host.name, place, self._job.has_closed_store, is_replaceable, saves)
+            role = Role(connection.host.name, place, self._job.key, is_replaceable, saves)
             connection.start(keeper.Start([*arguments, *added_arguments], role))
 
         first, arguments = self._first, self._job.arguments

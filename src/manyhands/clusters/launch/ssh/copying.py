@@ -5,11 +5,12 @@ from contextlib import closing
 from functools import partial
 
 from manyhands.clusters.launch.addresses import name_some
+from manyhands.clusters.launch.project import JOBS
 from manyhands.clusters.launch.ssh import transfer
 from manyhands.clusters.launch.ssh.channel import KeeperMessage
 from manyhands.clusters.launch.ssh.connection import KeeperConnection, News
 from manyhands.clusters.launch.ssh.journal import Journal, names_of
-from manyhands.clusters.launch.ssh.mirror import JOBS, Original, ProjectOffer, read_listing
+from manyhands.clusters.launch.ssh.mirror import Original, ProjectOffer, read_listing
 from manyhands.clusters.launch.ssh.results import ResultReceiver
 from manyhands.utils.config.units import format_size
 from manyhands.utils.errors import UserError

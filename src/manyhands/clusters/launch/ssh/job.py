@@ -49,7 +49,7 @@ class SshJob:
     arguments: LaunchArguments
     restart_arguments: Sequence[str] | None
     """which make the script resume; None if the user has not said how it does"""
-    has_closed_store: bool
+    key: str
     command: Sequence[str]
     """as the user has typed it"""
     token: str = field(default_factory=lambda: secrets.token_hex(4))

@@ -6,8 +6,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from manyhands.clusters.launch.addresses import name_some
+from manyhands.clusters.launch.project import JOBS
 from manyhands.clusters.launch.ssh.host_list import SshHost
-from manyhands.clusters.launch.ssh.mirror import JOBS, name_for
+from manyhands.clusters.launch.ssh.mirror import name_for
 from manyhands.utils.system import shell, terminal
 
 MOST_SUMMED_UP = 20

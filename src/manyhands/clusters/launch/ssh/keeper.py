@@ -35,9 +35,9 @@ from typing import IO, NamedTuple
 from manyhands import __version__
 from manyhands.clusters.launch import supervision
 from manyhands.clusters.launch.checkpoint_log import FileUse, digest_of
-from manyhands.clusters.launch.project import checksums_of
+from manyhands.clusters.launch.project import JOBS, checksums_of
 from manyhands.clusters.launch.ssh.channel import KeeperChannel
-from manyhands.clusters.launch.ssh.mirror import JOBS, Mirror, ProjectOffer
+from manyhands.clusters.launch.ssh.mirror import Mirror, ProjectOffer
 from manyhands.clusters.launch.ssh.transfer import send_files
 from manyhands.clusters.launch.ssh.tunnel import TunnelEnd
 from manyhands.clusters.launch.ssh.variables import fitting_this_host
@@ -219,7 +219,7 @@ class HostKeeper:
         (out, to_out), (err, to_err) = os.pipe(), os.pipe()
         events, to_events = (end.detach() for end in socket.socketpair())
         role = start.role
-        tunnel_port = self._tunnel.listen(role.place) if role.place and role.has_closed_store else 0
+        tunnel_port = self._tunnel.listen(role.place) if role.place else 0
         variables = {
             "PATH": os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)]),
             "PWD": os.getcwd(),

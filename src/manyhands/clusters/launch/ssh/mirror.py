@@ -15,14 +15,11 @@ from math import inf
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
-from manyhands.clusters.launch.project import OWN_PREFIX, Entry, Listing, Project, ProjectSurvey, holds_home
+from manyhands.clusters.launch.project import JOBS, OWN_PREFIX, Entry, Listing, Project, ProjectSurvey, holds_home
 from manyhands.clusters.launch.ssh.transfer import FileReceiver, path_within, remove
 from manyhands.utils.config.units import format_size
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.files import write_private
-
-JOBS = "manyhands-jobs"
-"""the folder for mirrors and journals, in the user's home on each machine"""
 
 
 def name_for(folder: Path) -> str:

@@ -5,13 +5,13 @@ from contextlib import closing
 
 from manyhands.clusters.launch.checkpoint_log import NOT_RESUMED
 from manyhands.clusters.launch.progress import SavedProgress
+from manyhands.clusters.launch.project import JOBS
 from manyhands.clusters.launch.ssh.attempt import Attempt
 from manyhands.clusters.launch.ssh.connection import KeeperConnection, News, SharedOutput
 from manyhands.clusters.launch.ssh.copying import Copier
 from manyhands.clusters.launch.ssh.job import SshJob
 from manyhands.clusters.launch.ssh.journal import Journal, names_of
 from manyhands.clusters.launch.ssh.machines import PAUSE, JobMachines
-from manyhands.clusters.launch.ssh.mirror import JOBS
 from manyhands.clusters.launch.ssh.restarts import AttemptEnding, Decision, RestartRule
 from manyhands.clusters.launch.supervision import Cause
 from manyhands.utils.errors import RunError, UserError
