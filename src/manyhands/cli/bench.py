@@ -150,7 +150,7 @@ class Scaling:
     """batch sizes of one worker alone; strong scaling divides each among the workers, weak scaling does not;
     large-batch compares their accuracies; the other parts use the first"""
     total_batch: tuple[Count, ...] = ()
-    """like --batch-size, but in strong scaling and for the accuracy, the workers divide the very batches that one
+    """like --batch-size, but in strong scaling and for the accuracy, the workers divide the same batches that one
     worker draws. They need not divide them equally"""
     epochs: Count = 1
     """epochs of each timed run"""

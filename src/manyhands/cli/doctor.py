@@ -160,7 +160,7 @@ def _choose(model: str) -> dict[str, dict[str, Any]]:
     from manyhands.trainer.experiment import Experiment
     from manyhands.trainer.hardware import choose_device, choose_hardware, choose_precision
     from manyhands.trainer.specification import Specification
-    from manyhands.utils.system.cores import available_cores
+    from manyhands.utils.system.cores import available_cores, physical_cores
 
     dataset, _, name = model.partition("/")
     card = CARDS[dataset]
@@ -173,7 +173,7 @@ def _choose(model: str) -> dict[str, dict[str, Any]]:
     experiment = Experiment(specification, task)
 
     cores, threads, nodes = available_cores(), torch.get_num_threads(), Processes.default_workers
-    torch.set_num_threads(max(1, cores // nodes))
+    torch.set_num_threads(max(1, physical_cores() // nodes))
     device, why = choose_device(experiment, at_once=1, nodes=nodes, threads=torch.get_num_threads())
     torch.set_num_threads(threads)
     simulations = choose_hardware(experiment, at_once=cores, threads=1)

@@ -149,7 +149,7 @@ class ConnectedNode(Node):
     @property
     def _shares_memory(self) -> bool:
         """Whether the collective operations of its workers go through shared memory."""
-        return shared_group(self.links.groups[self.workers]) is not None
+        return self.links.shares_memory(self.workers)
 
     async def _mean_pieces(
         self, update: Update, collective: Collective, stream: str, decay: float, over: MeanOver
@@ -280,7 +280,7 @@ class ConnectedNode(Node):
         """Start an exchange that runs while this node computes. Its time is hidden until the node waits for it."""
         timer, exchange = self.timer, self._start_exchange(vector, sizes, collective, self.workers)
         timer.lap("exposed", name)
-        if self._shares_memory:
+        if not exchange.runs_in_background:
 
             async def exchange_now() -> list[Tensor]:
                 timer.arithmetic()

@@ -57,9 +57,13 @@ class Connections:
         """What carries the tensors between the workers, as ``run.json`` names it; None for a single process."""
         if self.nccl:
             return "nccl"
-        if self.wire.mailbox or shared_group(self.groups[self._workers]):
+        if self.wire.mailbox or self.shares_memory(self._workers):
             return "shared-memory"
         return "gloo" if dist.is_initialized() and dist.get_world_size() > 1 else None
+
+    def shares_memory(self, ranks: Ranks) -> bool:
+        """Whether the collective operations of these nodes go through shared memory."""
+        return shared_group(self.groups[ranks]) is not None
 
     def group_for(self, ranks: Ranks, tensor: Tensor) -> dist.ProcessGroup | None:
         """The fastest connection of these nodes for a tensor."""

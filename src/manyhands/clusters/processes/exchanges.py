@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, ClassVar
 from zlib import crc32
 
 import torch
@@ -138,6 +138,9 @@ def _in_place(tensor: Tensor, group: dist.ProcessGroup | None, operation: Callab
 class Exchange:
     """A collective operation that has started, and goes on in the backend's own threads. Its result is vectors."""
 
+    runs_in_background: ClassVar[bool] = True
+    """if not, `result` does all the work, and there is no `at_end`"""
+
     def at_end(self, note: Callable[[], object]) -> None:
         """Call a function when it ends, perhaps in another thread, and perhaps only after `result` has returned."""
         raise NotImplementedError
@@ -170,6 +173,7 @@ class WholeExchange(Exchange):
 class _SharedExchange(Exchange):
     """In shared memory, the nodes' own cores do all the work. So it waits for `result`, and hides nothing."""
 
+    runs_in_background = False
     operation: Callable[[], None]
     group: dist.ProcessGroup | None
     vectors: list[Tensor]
