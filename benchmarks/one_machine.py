@@ -3,6 +3,7 @@
     python benchmarks/one_machine.py tasks [ROW …]     runs of manyhands; needs MNIST, CIFAR-10 and Keras
     python benchmarks/one_machine.py scripts [ROW …]   an unchanged DDP script under launch, and distribute
     python benchmarks/one_machine.py all-reduce        the operation alone; for MPICH, install it and mpi4py
+    python benchmarks/one_machine.py crowded           more processes than cores, and beside a busy program
 
 The limit is the speed of the same two processes if they exchange nothing. All ways take turns in one run, and each
 process has one thread. A row shows the median speedup over one process, and the median share of the limit.
@@ -27,6 +28,7 @@ from manyhands.clusters.processes.shared.group import shared_group
 
 HERE = Path(__file__).parent
 RANKS = HERE / "one_machine_ranks.py"
+COMMON = {"strategy": "all-reduce", "epochs": 1, "test_samples": 100, "evaluate_early": False, "device": "cpu"}
 PROJECT_3 = {"batch_size": 64, "samples": 12_800, "kernels": "torch"}
 ZERO = {"task": "mnist-mini/cnn", "samples": 2048, "strategy": "zero", "kernels": "torch"}
 TASKS = {
@@ -42,6 +44,8 @@ TASKS = {
     "gossip": {"task": "mnist/cnn", "samples": 6400, "strategy": "gossip"},
 }
 SLICED = ("mnist/cnn", "mnist/mlp")
+CROWDED = [("all-reduce", 2, True), ("all-reduce", 8, False)]
+CROWDED += [(strategy, 4, False) for strategy in ("all-reduce", "gossip", "zero", "parameter-server")]
 SCRIPTS = ("small-cnn", "cnn", "batch-norm", "mlp")
 
 
@@ -80,12 +84,22 @@ def show(row: str, seconds: Mapping[str, Sequence[float]]) -> None:
     print(f"{row:<17} {median(seconds['one']):5.2f} s   {'   '.join(cells)}", flush=True)
 
 
+def train_in_turns(ways: Mapping[str, mh.Specification], pool: ProcessPool, repeats: int) -> dict[str, list[float]]:
+    """The seconds of training of each way. The first turn is a warm-up."""
+    seconds: dict[str, list[float]] = {way: [] for way in ways}
+    for _ in range(1 + repeats):
+        for way, specification in ways.items():
+            with TemporaryDirectory() as folder:
+                run = mh.train(specification, out=folder, pool=pool, quiet=True)
+                seconds[way].append(mh.RunView.read(run).history[-1]["seconds"])
+    return {way: times[1:] for way, times in seconds.items()}
+
+
 def time_tasks(rows: Sequence[str], repeats: int) -> None:
     cluster = mh.Processes(threads=1)
-    with ProcessPool(2, cluster) as pool, TemporaryDirectory() as folder:
+    with ProcessPool(2, cluster) as pool:
         for row in rows or TASKS:
-            common = {"strategy": "all-reduce", "test_samples": 100, "evaluate_early": False, "device": "cpu"}
-            two = mh.Specification(**common | TASKS[row], cluster=cluster, workers=2, epochs=1)
+            two = mh.Specification(**COMMON | TASKS[row], cluster=cluster, workers=2)
             ways = {
                 "one": replace(two, strategy="single", workers=1),
                 "limit": replace(two, strategy=NoExchange()),
@@ -94,13 +108,24 @@ def time_tasks(rows: Sequence[str], repeats: int) -> None:
             }
             if row in SLICED:
                 ways["slices"] = replace(two, strategy=SlicedUpdate())
-            seconds: dict[str, list[float]] = {way: [] for way in ways}
-            for _ in range(1 + repeats):
-                for way, specification in ways.items():
-                    run = mh.train(specification, out=Path(folder, "run"), pool=pool, quiet=True)
-                    seconds[way].append(mh.RunView.read(run).history[-1]["seconds"])
-                    shutil.rmtree(run)
-            show(row, {way: times[1:] for way, times in seconds.items()})
+            show(row, train_in_turns(ways, pool, repeats))
+
+
+def time_crowded(_: Sequence[str], repeats: int) -> None:
+    with ProcessPool(8, cluster := mh.Processes(threads=1)) as pool:
+        for strategy, workers, has_neighbour in CROWDED:
+            shared = mh.Specification(
+                **COMMON | {"strategy": strategy}, task="mnist/cnn", samples=3200, workers=workers
+            )
+            ways = {way: replace(shared, cluster=replace(cluster, transport=way)) for way in ("auto", "gloo")}
+            with subprocess.Popen([sys.executable, "-c", f"while {has_neighbour}: pass"]) as neighbour:
+                try:
+                    seconds = train_in_turns(ways, pool, repeats)
+                finally:
+                    neighbour.kill()
+            beside = ", beside a busy program" if has_neighbour else ""
+            ratio = median(seconds["auto"]) / median(seconds["gloo"])
+            print(f"{strategy} on {workers} processes{beside}: {ratio:.2f} times as long as over Gloo", flush=True)
 
 
 def run_ranks(launcher: Sequence[str], *arguments: str) -> dict:
@@ -127,7 +152,7 @@ def time_all_reduce(_: Sequence[str], repeats: int) -> None:
 
 
 if __name__ == "__main__":
-    parts = {"tasks": time_tasks, "scripts": time_scripts, "all-reduce": time_all_reduce}
+    parts = {"tasks": time_tasks, "scripts": time_scripts, "all-reduce": time_all_reduce, "crowded": time_crowded}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("part", choices=parts)
     parser.add_argument("rows", nargs="*", metavar="ROW", help=f"default: all of {', '.join([*TASKS, *SCRIPTS])}")

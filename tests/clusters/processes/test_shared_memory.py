@@ -193,6 +193,24 @@ def test_a_sum_that_has_started_keeps_its_timeout(pool):
     assert pool.call(wait_in_vain, nodes=2) == ["Timed out after waiting 0.1 s for rank 1", None]
 
 
+def in_and_out_of_inference_mode(place):
+    with connected(place) as (_, group):
+        with torch.inference_mode():
+            if place.rank:
+                dist.barrier()  # so that the other rank leaves its sum to a thread
+            pending = shared_group(group).start_sum(first := torch.ones(1))
+            if not place.rank:
+                dist.barrier()
+            if pending:
+                pending.result()
+        exchanges.add_up(second := torch.ones(1), group)
+        return float(first), float(second)
+
+
+def test_sums_work_in_and_after_inference_mode(pool):
+    assert pool.call(in_and_out_of_inference_mode, nodes=2) == [(2, 2)] * 2
+
+
 def die_in_exchange(place, operation):
     with connected(place, LITTLE) as (links, group):
         if place.rank == 1:

@@ -153,6 +153,7 @@ class SharedGroup:
                 operation()
                 return None
 
+        @torch.inference_mode(torch.is_inference_mode_enabled())  # each thread has its own mode
         def finish() -> None:
             if before:
                 before.result()
@@ -207,7 +208,8 @@ class SharedGroup:
     def _next_boxes(self, dtype: torch.dtype) -> list[Tensor]:
         """The box of each rank in the coming round."""
         if dtype not in self._boxes:
-            self._boxes[dtype] = [[slot[LABEL:].view(dtype) for slot in turn] for turn in self._slots]
+            with torch.inference_mode(False):  # or they could be written only in that mode
+                self._boxes[dtype] = [[slot[LABEL:].view(dtype) for slot in turn] for turn in self._slots]
         return self._boxes[dtype][1 - self._turn]
 
     def _meet(self, label: int) -> None:
