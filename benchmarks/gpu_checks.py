@@ -106,6 +106,7 @@ def images(model: Callable[[], nn.Module], *, augment: bool = False) -> Task:
     inputs = (patterns[targets] + noise).to(torch.uint8)
     augmentation = Augmentation(1) if augment else None
     return Task(
+        public=True,
         model=model,
         train=Samples(inputs[:120], targets[:120]),
         test=Samples(inputs[120:], targets[120:]),

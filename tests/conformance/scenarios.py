@@ -73,6 +73,7 @@ def example(model: Callable[[], nn.Module], augment: bool) -> Task:
     images = torch.randint(0, 256, (150, 1, 8, 8), generator=torch.Generator().manual_seed(0), dtype=torch.uint8)
     targets = images.float().mean((1, 2, 3)).argsort() % 4
     return Task(
+        public=True,
         model=model,
         train=(images[:120], targets[:120]),
         test=(images[120:], targets[120:]),

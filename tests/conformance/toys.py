@@ -93,7 +93,12 @@ def toy(model: type[nn.Module] = Plain, samples: int = 240) -> Task:
     targets = torch.arange(samples + 30) % CLASSES
     inputs = torch.randn(samples + 30, FEATURES, generator=generator)
     inputs[:, :CLASSES] += torch.eye(CLASSES)[targets]
-    return Task(model=model, train=(inputs[:samples], targets[:samples]), test=(inputs[samples:], targets[samples:]))
+    return Task(
+        public=True,
+        model=model,
+        train=(inputs[:samples], targets[:samples]),
+        test=(inputs[samples:], targets[samples:]),
+    )
 
 
 def gated() -> Task:

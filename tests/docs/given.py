@@ -24,7 +24,7 @@ HERE = {
 """replacements, so that a command fits this machine and reaches no other"""
 
 SERVER = "manyhands train --task table/logistic:targets=diagnosis --strategy fedavg --cluster sites"
-SOUTH = "manyhands join south.invite --task patients.csv/logistic"
+SOUTH = "manyhands join south.invite --task patients.csv/logistic:categories=diagnosis"
 BEFORE = {
     "privacy": {"--cluster sites": ["manyhands invite north --host localhost"]},
     "reports": {

@@ -28,7 +28,7 @@ def sgd(module: nn.Module) -> torch.optim.Optimizer:
     return torch.optim.SGD(module.parameters(), lr=0.3, momentum=0.5)
 
 
-TASK = mh.Task(model=model, train=(INPUTS[:60], TARGETS[:60]), test=(INPUTS[60:], TARGETS[60:]))
+TASK = mh.Task(model=model, train=(INPUTS[:60], TARGETS[:60]), test=(INPUTS[60:], TARGETS[60:]), public=True)
 RESULTS = ("model.safetensors", "history.jsonl", "ledger.json", "evaluation.json")
 
 

@@ -53,7 +53,7 @@ def update(model, optimizer, batch):
 
 
 def task(**changes):
-    return Task(**{"model": network, "train": DATA, "test": DATA} | changes)
+    return Task(**{"model": network, "train": DATA, "test": DATA, "public": True} | changes)
 
 
 def private(name="fedavg", **options):

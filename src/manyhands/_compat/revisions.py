@@ -468,6 +468,20 @@ def _missed_logged_objects(specification: Specification, task: "Task", model: "n
     return is_lightning(model) and any(hasattr(layer, "_forward_cache") for layer in model.modules())
 
 
+def _seeded_private_noise(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    privacy = getattr(specification.strategy, "privacy", None)
+    is_private = isinstance(privacy, RecordPrivacy) or bool(privacy and privacy.private)
+    return is_private and not (task.has_public_data or isinstance(specification.cluster, Sites))
+
+
+def _kept_rare_words(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    return bool(task.encoding and task.encoding.omits_words)
+
+
+def _looked_up_environment(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    return bool(task.acting) and not getattr(task.acting and task.acting.environment, "is_of_gymnasium", True)
+
+
 IN_BLOCKS = 4
 """a run that began before this revision goes on with one block, because the shares in its checkpoints are of that"""
 OBSERVED_SCALING = 9
@@ -514,6 +528,8 @@ SUBSETS = 52
 """a run that began before this revision keeps its first samples, because it has trained and been tested on them"""
 ADDED_SUMS = 53
 """a run that began before this revision goes on averaging, because its learning rate was chosen for that"""
+SECRET_NOISE = 56
+"""a run with this revision cannot be replayed"""
 
 REVISIONS: dict[int, Revision] = {
     1: Revision("only averages statistics, such as those of batch norm", _changed_statistics),
@@ -577,6 +593,11 @@ REVISIONS: dict[int, Revision] = {
     ADDED_SUMS: Revision("adds up the workers' gradients of a summed loss", _averaged_sums),
     54: Revision("keeps the rows of a column that may name people on one side of the split", _split_suspects),
     55: Revision("finds the loss and the accuracy if a LightningModule logs objects", _missed_logged_objects),
+    SECRET_NOISE: Revision(
+        "keeps the noise of differential privacy secret, unless the data are public", _seeded_private_noise
+    ),
+    57: Revision("leaves the rare words of a table out of its schema", _kept_rare_words),
+    58: Revision("seeds your own Gymnasium environment, and sends it as it was registered", _looked_up_environment),
 }
 
 

@@ -71,6 +71,8 @@ class Mechanism(NamedTuple):
     clip: float
     noise: float
     secret: bool
+    size: int = 0
+    """the number of records as others know it, which scales the gradient; 0: the true one"""
 
 
 class PrivateLearner(Learner):
@@ -87,7 +89,7 @@ class PrivateLearner(Learner):
 
     def backward(self, batch: Batch, rank: int) -> Tensor:
         """The loss has no noise. It is the sum over the records that were drawn, divided by their expected number."""
-        records, rate, clip, noise, secret = self.mechanism_of(rank)
+        records, rate, clip, noise, secret, stated = self.mechanism_of(rank)
         chance: Chance = SecretChance() if secret else SeededChance(self.seed, rank, batch.number)
         drawn = records[chance.uniform(len(records)) < rate]
         gradient, loss = self.state.gradient, torch.zeros((), dtype=torch.float32, device=self.device)
@@ -99,7 +101,7 @@ class PrivateLearner(Learner):
             gradients, losses = (each.nan_to_num(0.0, 0.0, 0.0) for each in self._of_records(part, rank))
             total += clipped_sum(gradients, clip)
             loss += losses.sum()
-        expected = rate * len(records)
+        expected = rate * (stated or len(records))
         gradient.copy_(chance.with_noise(total, noise * clip) / (1 if self.traits.sums else expected))
         self.steps += 1
         return (loss / expected).nan_to_num()

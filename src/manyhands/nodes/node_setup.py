@@ -35,6 +35,8 @@ class NodeSetup:
     """the learner for `Node.loss` and `Node.model`; None unless the node has the whole model of a task"""
     faults: tuple[Fault, ...] = ()
     """what the node does wrong on purpose"""
+    has_secret_noise: bool = False
+    """whether the cohorts and the noise of differential privacy must not follow from the seed"""
     has_own_code: bool = False
     """whether the strategy is not built in"""
     duties: Duties | None = None

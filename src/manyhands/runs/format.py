@@ -158,6 +158,8 @@ class EnvironmentRecord(TypedDict):
     """of all workers in an epoch"""
     episodes: Whole
     """of a test"""
+    cut_off: NotRequired[Whole]
+    """the steps after which the run ends an episode, if the environment has no limit of its own"""
 
 
 class DivisionRecord(TypedDict):

@@ -106,6 +106,8 @@ def _data(understood: UnderstoodRecord) -> str:
             format_count(environment["steps"], "step"),
             format_count(environment["episodes"], "test episode"),
         )
+        if limit := environment.get("cut_off"):
+            episodes += f"; it has no time limit, so episodes are cut off after {limit:,} steps"
         return f"{steps} in {environment['name']} per epoch; {episodes}"
     samples = understood["samples"]
     assert samples

@@ -66,8 +66,21 @@ class Poisson(Cohort):
 
     async def choose(self, node: "Node", size: int, number: int) -> list[int]:
         note_effect("cohort", "sampling")
-        drawn = seeds.stream(node.seed, "cohort", number).random(len(node.workers)) < size / len(node.workers)
+        drawn = self._uniform(node, number) < size / len(node.workers)
         return [worker for worker, chosen in zip(node.workers, drawn, strict=True) if chosen]
+
+    def _uniform(self, node: "Node", number: int) -> np.ndarray:
+        return seeds.stream(node.seed, "cohort", number).random(len(node.workers))
+
+
+@dataclass(frozen=True)
+class SecretPoisson(Poisson):
+    """The same with random numbers that nobody can repeat. A site that is chosen while it is away contributes zero."""
+
+    def _uniform(self, node: "Node", number: int) -> np.ndarray:
+        from manyhands.updates import secret_noise  # with torch
+
+        return secret_noise.uniform(len(node.workers))
 
 
 @COHORTS.register("weighted")

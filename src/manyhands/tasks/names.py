@@ -25,6 +25,8 @@ _LISTS = ("inputs", "skip", "categories", "numbers", "classes", "na")
 _BEFORE_OPTIONS = re.compile(rf"^({DRIVE}[^:]*):?(.*)", re.DOTALL)
 _PRETRAINED = re.compile(rf"({DRIVE}[^:]*)/(hf:{DRIVE}[^:]+):?(.*)", re.DOTALL)
 """the data, the model and the options"""
+_GYM_OF_MODULE = re.compile(r"([\w.]+:[^:=]+):?(.*)", re.DOTALL)
+"""``MODULE:NAME/MODEL``, and the options"""
 
 
 def acts(name: str) -> bool:
@@ -77,6 +79,8 @@ def parse_name(name: str) -> tuple[str, str, dict[str, str]]:
     """Dataset, model and options of a built-in task; raises UserError with the known names if one is unknown."""
     prefix = _prefix_of(name)
     left, options = _BEFORE_OPTIONS.findall(name.removeprefix(prefix))[0]
+    if prefix == GYM and (with_module := _GYM_OF_MODULE.fullmatch(name.removeprefix(GYM))):
+        left, options = with_module.groups()
     dataset, _, model = left.rpartition("/") if prefix else left.partition("/")
     if prefix == HUB and (pretrained := _PRETRAINED.fullmatch(name.removeprefix(HUB))):
         dataset, model, options = pretrained.groups()

@@ -208,6 +208,10 @@ class Encoding:
     """whether those releases and this one make different samples"""
     revised: bool = False
     """whether schemas of format 1 and later ones give different samples"""
+    is_summed_up: bool = False
+    """whether the schema was made from the task's files"""
+    omits_words: bool = False
+    """whether that schema lacks rare words of a single table, as it does from format 3 on"""
     has_suspects: bool = False
     """whether a column that only seems to name people keeps their rows together, as it does from format 3 on"""
     people: NDArray[np.int64] | None = field(default=None, compare=False, repr=False)

@@ -138,6 +138,9 @@ class Task:
     acting: Acting | None = None
     """for reinforcement learning: how the workers collect rollouts. The training samples are then empty, and the test
     samples are the seeds of episodes (`manyhands.acting_task`)"""
+    public: bool = False
+    """whether the data need no protection. Differential privacy then draws its noise from the seed, so that a
+    simulation can be repeated. The built-in datasets are public"""
     version: int | str = ""
     """change this to train stored runs again after an edit that a rehearsal cannot see, such as one that acts only in
     round 100. A strategy of your own can have a ``version`` too"""
@@ -154,6 +157,7 @@ class Task:
     with them. ``subset``: its samples are drawn, because the first ones do not stand for all"""
     draws_subsets: bool = field(default=True, repr=False)
     """false for a stored run whose ``--samples`` and ``--test-samples`` are the first ones, however they are sorted"""
+    has_built_in_data: bool = field(default=False, repr=False)
     unwraps: bool = field(default=True, repr=False)
     """false for a stored run that saves its model with the wrapper of ``torch.compile`` or ``DataParallel``"""
     shows_wrappers: bool = field(default=True, repr=False)
@@ -209,6 +213,7 @@ class Task:
         named = data["train"].classes
         if not all(isinstance(part, Source) for part in given.values()):  # otherwise this is a copy of a task
             named = self._align_classes(classes, named)
+            self._set(has_built_in_data=False)
         if data["train"].tables.columns or has_frame(given["test"]):
             frames = tabular().frame_converter(data["train"].tables)
             self._set(notes=frames.with_leakage(self.notes, self._parts))
@@ -429,6 +434,10 @@ class Task:
     @property
     def has_data(self) -> bool:
         return not isinstance(self.train, NoData)
+
+    @property
+    def has_public_data(self) -> bool:
+        return self.public or self.has_built_in_data
 
     @property
     def given_model(self) -> nn.Module | None:

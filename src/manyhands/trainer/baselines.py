@@ -55,7 +55,8 @@ def poor_result(
     comparison = _Comparison(final, metric, tester, weights)
     for find in (comparison.guess, partial(comparison.untrained, untrained, evaluate_untrained)):
         if (baseline := find()) and not comparison.beats(baseline):
-            advice = tester.task.loss_fit.misfit or "Try another --lr or a longer training, and check the targets"
+            checked = "rewards" if tester.task.acting else "targets"
+            advice = tester.task.loss_fit.misfit or f"Try another --lr or a longer training, and check the {checked}"
             return (
                 f"{POOR_RESULT}the test {metric.name} is {_shown(metric, value)}, and {baseline.name} gives "
                 f"{_shown(metric, baseline.value)}. {advice[0].upper()}{advice[1:]}"
@@ -71,7 +72,9 @@ def _deciding_metric(final: Evaluation) -> Measure:
 
 
 def _shown(metric: Measure, value: float) -> str:
-    return f"{100 * value:.1f} %" if metric.share else f"{value:.4g}"
+    if metric.share:
+        return f"{100 * value:.1f} %"
+    return f"{value:,.0f}" if 1e3 <= abs(value) < 1e9 else f"{value:.4g}"
 
 
 class _Comparison:

@@ -54,6 +54,15 @@ class Experiment:
         """Another process finds out the rest by itself."""
         return {given.name: getattr(self, given.name) for given in fields(self)}
 
+    @property
+    def has_secret_noise(self) -> bool:
+        """Whether differential privacy draws from the system's generator. With the seed, anybody could undo it."""
+        return isinstance(self.specification.cluster, Sites) or not self.task.has_public_data
+
+    def records_of(self, rank: int) -> np.ndarray:
+        """The positions of the training samples from which a worker with DP-SGD draws."""
+        return self.split.train[rank]
+
     def with_overrides(self, overrides: ResumeOverrides) -> Self:
         """The experiment with the overrides of a run that has begun."""
         if overrides == self.beginning:

@@ -3,7 +3,6 @@
 from manyhands.strategies.fedsgd import FedSGD
 from manyhands.strategies.pipeline import Pipeline
 from manyhands.tasks.profile import Traits
-from manyhands.trainer.cluster import Sites
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.specification import Specification
 from manyhands.updates.aggregation import Mean
@@ -21,9 +20,16 @@ def takes_global_mean(experiment: Experiment, traits: Traits) -> bool:
     specification = experiment.specification
     if specification.loss_mean == "global" or (experiment.total_batch and (traits.weighs or traits.sums)):
         return True
-    if not traits.sums or experiment.beginning.averages_sums or isinstance(specification.cluster, Sites):
+    if not traits.sums or experiment.beginning.averages_sums:
         return False
     return not isinstance(specification.strategy, FedSGD) or is_exact_fedsgd(specification)
+
+
+def check_summed_loss(experiment: Experiment) -> None:
+    """At a site: raise UserError if its server, which has no data, must know that the loss is a sum."""
+    specification, traits = experiment.specification, experiment.task.traits
+    if traits and traits.sums and is_exact_fedsgd(specification) and specification.loss_mean != "global":
+        raise UserError("the loss is a sum over the samples, so the server of fedsgd needs --loss-mean global")
 
 
 def is_exact_fedsgd(specification: Specification) -> bool:

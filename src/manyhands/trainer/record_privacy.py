@@ -5,7 +5,6 @@ from math import ceil
 from manyhands.learner.private_learner import Mechanism
 from manyhands.strategies import STRATEGIES
 from manyhands.strategies.federated import Federated
-from manyhands.trainer.cluster import Sites
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.traits import traits_of
@@ -64,6 +63,7 @@ def steps_on(samples: int, specification: Specification) -> NoisySteps:
 def mechanism_of(experiment: Experiment, rank: int) -> Mechanism:
     """What the learner needs for the steps of a client."""
     specification, planned = experiment.specification, planned_steps(experiment, rank)
-    privacy, secret = record_privacy(specification), isinstance(specification.cluster, Sites)
+    privacy, places = record_privacy(specification), experiment.split.train[rank]
     assert privacy
-    return Mechanism(experiment.split.train[rank], planned.rate, privacy.clip, planned.noise, secret)
+    records = experiment.records_of(rank)
+    return Mechanism(records, planned.rate, privacy.clip, planned.noise, experiment.has_secret_noise, len(places))

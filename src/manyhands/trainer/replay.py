@@ -8,6 +8,7 @@ from pkgutil import resolve_name
 from typing import Self
 
 from manyhands._compat.legacy import Legacy
+from manyhands._compat.revisions import SECRET_NOISE
 from manyhands.nodes.faults import Crash
 from manyhands.runs.folder import ORDER, RunFolder
 from manyhands.runs.format import OrderRow
@@ -75,7 +76,10 @@ class Replay:
 def _check_replayable(path: Path, record: Json, specification: Specification, *, is_recorded: bool) -> None:
     strategy = specification.strategy
     is_private = (isinstance(strategy, Federated) and strategy.privacy.private) or record_privacy(specification)
-    if is_private and isinstance(specification.cluster, Sites):
+    has_secrets = isinstance(specification.cluster, Sites) or SECRET_NOISE in record.get("source", {}).get(
+        "revisions", ()
+    )
+    if is_private and has_secrets:
         raise UserError(f"{path} cannot be replayed, because its cohorts and noise were secret, and are not stored")
     if not is_recorded:
         raise UserError(

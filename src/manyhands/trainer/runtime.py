@@ -297,6 +297,7 @@ class Runtime:
             uses_all=learner.traits.known,
             own_update=self._own_update(),
             tester=None if experiment.placement.divided else learner,
+            has_secret_noise=experiment.has_secret_noise and not learner.initial_weights.is_meta,
             has_own_code=not is_of_package(type(spec.strategy)),
         )
 

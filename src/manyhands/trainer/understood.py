@@ -50,13 +50,17 @@ def _samples(experiment: Experiment, site: int | None) -> SamplesRecord:
     if site is None:
         return {"training": len(task.train), "validation": len(task.validation or ()), "test": len(task.test)}
     validation = 0 if task.validation is None else len(split.validation[site])
-    return {"training": len(split.train[site]), "validation": validation, "test": len(split.test[site])}
+    return {"training": len(experiment.records_of(site)), "validation": validation, "test": len(split.test[site])}
 
 
 def _environment(task: Task) -> EnvironmentRecord | None:
     if not task.acting:
         return None
-    return {"name": str(task.acting.environment.name), "steps": task.epoch_length, "episodes": len(task.test)}
+    environment = task.acting.environment
+    record = EnvironmentRecord(name=str(environment.name), steps=task.epoch_length, episodes=len(task.test))
+    if not getattr(environment, "has_own_limit", True):
+        record["cut_off"] = environment.limit
+    return record
 
 
 def _division(experiment: Experiment) -> DivisionRecord:

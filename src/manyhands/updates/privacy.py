@@ -4,6 +4,7 @@ Torch is imported inside functions, so that the program can read a configuration
 """
 
 import logging
+import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib.util import find_spec
@@ -49,6 +50,12 @@ class Privacy(Value):
         """
         return mean
 
+    def add_secret_noise(
+        self, mean: "tuple[Tensor, ...]", replies: int, expected: int, number: int
+    ) -> "tuple[Tensor, ...]":
+        """The same with noise that nobody can repeat, for data that are not public."""
+        return self.add_noise(mean, replies, expected, seed=secrets.randbits(63), number=number)
+
     def facts(self, rate: float, rounds: int) -> dict[str, float | str]:
         """The guarantee, if each client takes part in a round with probability ``rate``."""
         return {}
@@ -85,13 +92,8 @@ class DifferentialPrivacy(Privacy):
     Gaussian mechanism (dp-accounting): each client takes part in a round with the same probability, independently of
     the others. Neighbouring datasets differ by one client.
 
-    Only with ``--cluster sites`` does this protect real data. Elsewhere it is for experiments, and assumes that:
-
-    - the server is honest, and reveals neither single replies nor the noise;
-    - no client is an attacker, since attackers need not clip their replies;
-    - nobody knows the run's seed, from which the noise is drawn.
-
-    Floating-point noise also leaks information through its last bits (Mironov 2012).
+    The noise and the cohorts are secret, unless a run on one machine has public data. The server must be honest, and
+    reveal neither single replies nor the noise. Only with ``--cluster sites`` does it clip the replies again.
     """
 
     clip: Positive
@@ -124,6 +126,19 @@ class DifferentialPrivacy(Privacy):
                 for place, vector in enumerate(mean)
             ]
         )
+
+    def add_secret_noise(
+        self, mean: "tuple[Tensor, ...]", replies: int, expected: int, number: int
+    ) -> "tuple[Tensor, ...]":
+        if type(self).add_noise is not DifferentialPrivacy.add_noise:
+            return super().add_secret_noise(mean, replies, expected, number)
+        return self._with_secret_noise(mean, replies, expected)
+
+    def _with_secret_noise(self, mean: "tuple[Tensor, ...]", replies: int, expected: int) -> "tuple[Tensor, ...]":
+        from manyhands.updates import secret_noise
+
+        deviation = self.noise * self.clip / expected
+        return tuple([secret_noise.with_noise(vector * (replies / expected), deviation) for vector in mean])
 
     def facts(self, rate: float, rounds: int) -> dict[str, float | str]:
         return {"epsilon": epsilon(self.noise, rate, rounds, self.delta), "delta": self.delta, "sampling_rate": rate}

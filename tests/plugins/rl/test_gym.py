@@ -85,7 +85,9 @@ def test_missing_packages(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(UserError, match=r'^LunarLander-v3 needs Box2D: pip install "gymnasium\[box2d\]"$'):
         GymEnvironment("LunarLander-v3")
     if not find_spec("ale_py"):
-        with pytest.raises(UserError, match=r"^ALE/Pong-v5 needs the module ale_py, e.g. pip install ale-py$"):
+        with pytest.raises(
+            UserError, match=r"^ALE/Pong-v5 needs the module ale_py, e.g. pip install ale-py; for your own"
+        ):
             GymEnvironment("ALE/Pong-v5")
     monkeypatch.setitem(sys.modules, "gymnasium", None)
     with pytest.raises(UserError, match=r'pip install "gymnasium\[classic-control\]"$'):

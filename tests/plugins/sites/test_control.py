@@ -168,9 +168,9 @@ def test_a_quorum_that_cannot_be_kept_is_refused(strategy, why):
 def test_a_site_draws_secret_noise_and_adds_up_its_jobs(alone):
     finish(start(alone, PRIVATE), alone.join("north", NORTH, max_epsilon=3))
     first, (entry,) = weights(alone.out), account(alone)
-    assert (entry["rate"], entry["steps"]) == (1 / 6, 18)
-    assert epsilon(entry["noise"], 1 / 6, 18, 1e-5) == pytest.approx(3, rel=0.01)
-    assert {(head["loss_sum"], head["samples"]) for head in last_sent(alone) if head["kind"] == "done"} == {(0, 22)}
+    assert (entry["rate"], entry["steps"]) == (1 / 5, 15)  # for 20 samples, to which it rounds its 22
+    assert epsilon(entry["noise"], 1 / 5, 15, 1e-5) == pytest.approx(3, rel=0.01)
+    assert {(head["loss_sum"], head["samples"]) for head in last_sent(alone) if head["kind"] == "done"} == {(0, 20)}
     assert not RunView.read(alone.out).problems
     with pytest.raises(UserError, match="cannot be replayed"):
         lab.replay(alone.out, task=NORTH)
@@ -187,7 +187,7 @@ def test_a_repeated_round_counts_again_and_the_site_stays_within_epsilon(alone):
     server = start(alone, PRIVATE)
     with pytest.raises(Killed):
         alone.take_part("north", NORTH, tamper=at_answer(2, die))
-    assert account(alone)[0]["steps"] == 12
+    assert account(alone)[0]["steps"] == 10
     file = alone.folder / "north/privacy/account.json"
     whole = file.read_text()
     file.write_text(whole[:20])
@@ -196,7 +196,7 @@ def test_a_repeated_round_counts_again_and_the_site_stays_within_epsilon(alone):
     file.write_text(whole)
     finish(north := alone.join("north", NORTH, max_epsilon=3), server)
     assert [len(head["tensors"]) for head in last_sent(alone) if head["kind"] == "done"] == [1, 0]
-    assert account(alone)[0]["steps"] == 18
+    assert account(alone)[0]["steps"] == 15
     assert weights(north.result()) == weights(alone.out)
 
 
@@ -206,7 +206,7 @@ def test_each_strategy_takes_the_steps_that_were_planned(name, alone):
         return nn.Sequential(nn.Linear(6, 4), nn.LayerNorm(4), nn.Linear(4, 3))
 
     alone.train(specified(f"{name}:privacy=dp-sgd:3", 3, workers=1), lambda site: own(site, model=model))
-    assert account(alone)[0]["steps"] == (3 if name == "fedsgd" else 18)
+    assert account(alone)[0]["steps"] == (3 if name == "fedsgd" else 15)
     assert RunFolder(alone.out).read_last_row()["figures"]["replies"] == 3
 
 

@@ -53,7 +53,7 @@ def frames(monkeypatch):
 def join(name, dose="1.5"):
     rows = [f"{MARK}-{row},{row / 4},{'ab'[row % 2]},{'xy'[row % 2]}" for row in range(40)]
     Path(f"{name}.csv").write_text("\n".join(["patient,dose,ward,label", f"{MARK},{dose},{MARK},x", *rows]))
-    return in_thread(joining.join, f"{name}.invite", task=f"{name}.csv/logistic")
+    return in_thread(joining.join, f"{name}.invite", task=f"{name}.csv/logistic:categories=ward+label")
 
 
 @pytest.mark.filterwarnings(f"ignore:{MARK}")

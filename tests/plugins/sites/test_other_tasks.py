@@ -79,8 +79,9 @@ def test_another_model_is_refused() -> None:
 
 @pytest.mark.slow
 def test_other_differences_are_named() -> None:
-    for model in (partial(Net, drop=0.5), partial(Net, scale=2.0), Plus):
-        assert compared(model=model) == ["model"]
+    assert compared(model=partial(Net, drop=0.5)) == ["model"]
+    for model in (partial(Net, scale=2.0), Plus):
+        assert "they compute other outputs" in compared(model=model)
     for loss in (nn.CrossEntropyLoss(torch.arange(3.0)), nn.CrossEntropyLoss(label_smoothing=0.1), nn.NLLLoss()):
         assert compared(loss=loss) == ["loss"]
     assert compared(optimizer=lambda model: torch.optim.Adam(model.parameters(), weight_decay=0.1)) == ["optimizer"]

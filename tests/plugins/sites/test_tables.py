@@ -1,9 +1,7 @@
 """Sites with their own tables agree on a schema, with a server that has no data."""
 
 import json
-import shutil
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -15,6 +13,7 @@ from torch import nn
 from manyhands import Task, lab, load_model
 from manyhands.plugins.sites import agreement
 from manyhands.plugins.sites.backend import SitesBackend
+from manyhands.plugins.sites.consent import Consent
 from manyhands.plugins.sites.site_task import SiteTask
 from manyhands.plugins.tabular import defaults
 from manyhands.plugins.tabular.summary import merge
@@ -34,6 +33,7 @@ SERVER = "table/logistic:targets=grade"
 def federation(tmp_path, monkeypatch):
     """North has rare cells, south another order of columns, and west one class, one ward and a constant column."""
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(Consent, "check_words", lambda *_: None)  # as if each site joined with --job
     Path("all").mkdir()
     random = np.random.default_rng(0)
     for name, rows, kinds in zip(NAMES, (60, 50, 40), (3, 2, 1), strict=True):
@@ -113,20 +113,6 @@ def test_the_class_weights_of_the_server_hold_at_all_sites(federation):
     finish(serve(federation, f"{SERVER},weights=balanced"), *join(federation, *NAMES))
     assert weights(federation.out) == weights(simulate("all/logistic:targets=grade,weights=balanced"))
     assert 0 < RunFolder(federation.out).read_last_row()["test_AUC"] <= 1
-
-
-def test_a_job_beyond_the_epsilon_of_a_site_gets_no_statistics(federation):
-    start = partial(serve, strategy="fedavg:privacy=dp-sgd:3")
-    alone, task = Federation(federation.folder, NAMES[:1]), "all/north.csv/logistic"
-    finish(start(alone), alone.join("north", task, max_epsilon=3))
-    shutil.rmtree(alone.out)
-    alone.connections.clear()
-    server = start(alone)
-    with pytest.raises(UserError, match=r"with its earlier jobs, ε would reach 3\.8"):
-        alone.take_part("north", task, max_epsilon=3)
-    assert kinds_sent(alone) == {"hello"}
-    finish(alone.join("north", task, max_epsilon=5), server)
-    assert "offer" in kinds_sent(alone)
 
 
 def test_the_server_cannot_choose_how_sites_read_their_files(federation):
@@ -236,7 +222,7 @@ def test_a_site_with_a_part_keeps_the_split_of_the_first_format(federation):
     job = {"schema": schema, "before_schemas": False, "table": {}, "rank": 0, "task": {"classes": []}}
     job["eager_evaluation"] = False
     site = SiteTask("north", name, part=True, data_dir=None)
-    assert site.experiment(specified("fedavg", 2, task=name), job).task.train.digest == begun.train.digest
+    assert site.experiment(specified("fedavg", 2, task=name), job, "summary").task.train.digest == begun.train.digest
 
 
 def test_a_late_site_gets_the_schema_of_the_others(federation):

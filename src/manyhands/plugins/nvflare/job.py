@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Annotated, Any, Self
 
 from manyhands.plugins.sites import checks
-from manyhands.plugins.sites.options import Delta, Shared, SiteOptions
+from manyhands.plugins.sites.options import Delta, SharedOrAuto, SiteOptions
 from manyhands.runs.folder import RunFolder, disk_errors
 from manyhands.trainer.cluster import Sites
 from manyhands.trainer.specification import Specification
@@ -99,7 +99,7 @@ class Settings:
     """the model, at a site with its data"""
     code: list[str] = field(default_factory=list)
     """classes of its own that the run may use, each as FILE.py:NAME"""
-    metrics: Shared = SiteOptions.metrics
+    metrics: SharedOrAuto = SiteOptions.metrics
     part: bool = SiteOptions.part
     job: str = SiteOptions.job
     min_sites: Count = SiteOptions.min_sites

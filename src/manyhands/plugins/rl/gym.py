@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from difflib import get_close_matches
+from itertools import count
 from typing import Any
 
 import numpy as np
@@ -13,6 +16,7 @@ from torch import Tensor
 
 from manyhands.plugins.rl.copies import Copies, Transition, named_errors
 from manyhands.tasks.images import picture
+from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.device import CPU
 from manyhands.utils.system.packages import optional
@@ -35,8 +39,17 @@ class GymEnvironment:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        environment = self._make()
-        self.limit: int = (environment.spec and environment.spec.max_episode_steps) or NO_LIMIT
+        with seeds.seeded(0):
+            environment = self._make(_full_name(name))
+        registered = _gymnasium().spec(environment.spec.id)
+        maker = registered.entry_point
+        if isinstance(maker, str):
+            maker = _gymnasium().envs.registration.load_env_creator(maker)
+        self._registered = replace(registered, entry_point=maker, vector_entry_point=None)
+        """goes to other processes, in which the name may mean nothing, or other options"""
+        self.is_of_gymnasium = str(getattr(maker, "__module__", "")).startswith(("gymnasium.", "ale_py."))
+        self.has_own_limit = bool(registered.max_episode_steps)
+        self.limit: int = registered.max_episode_steps or NO_LIMIT
         seen, choices = environment.observation_space, environment.action_space
         environment.close()
         kind, form = type(choices).__name__, type(seen).__name__
@@ -55,25 +68,30 @@ class GymEnvironment:
         """A copy of the environment for each seed."""
         return GymCopies(self, seeds, device)
 
-    def pictures(self, choose: Callable[[Tensor], Tensor], seed: int) -> Iterator[Tensor]:
-        """The pictures of one episode, uint8 [3, H, W]. ``choose`` maps observations [1, *shape] to actions [1]."""
-        environment = self._make(render_mode="rgb_array", max_episode_steps=self.limit)
-        seen, _ = environment.reset(seed=seed)
+    def pictures(self, choose: Callable[[Tensor], Tensor], seed: int, shown: range | None = None) -> Iterator[Tensor]:
+        """The pictures of one episode, uint8 [3, H, W]: all, or those after the numbers of steps in ``shown``.
+
+        ``choose`` maps observations [1, *shape] to actions [1].
+        """
+        with self.seeded(seed, 0):
+            environment = self.one_copy(render_mode="rgb_array")
+            seen, _ = environment.reset(seed=seed)
         ended = False
-        while True:
-            yield torch.tensor(environment.render(), dtype=None, device="cpu").permute(2, 0, 1)
+        for step in count():
+            if shown is None or step in shown:
+                yield torch.tensor(environment.render(), dtype=None, device="cpu").permute(2, 0, 1)
             if ended:
                 break
             action = self.gym_actions(choose(self.observations([seen])))[0]
-            seen, _, over, cut, _ = environment.step(action)
+            with self.seeded(seed, step + 1):
+                seen, _, over, cut, _ = environment.step(action)
             ended = over or cut
         environment.close()
 
     def film(self, choose: Callable[[Tensor], Tensor], seed: int, shown: range) -> Iterator[str]:
         """The pictures after each of these numbers of steps, as SVG elements in a box of 100 × 60."""
-        for step, frame in enumerate(self.pictures(choose, seed)):
-            if step in shown:
-                yield f'<image href="data:image/png;base64,{picture(frame, PIXELS)}" width="100" height="60"/>'
+        for frame in self.pictures(choose, seed, shown):
+            yield f'<image href="data:image/png;base64,{picture(frame, PIXELS)}" width="100" height="60"/>'
 
     def observations(self, seen: Any) -> Tensor:
         """Observations of Gymnasium as float32 [n, *shape]."""
@@ -85,11 +103,19 @@ class GymEnvironment:
         """Actions from 0 as Gymnasium numbers them."""
         return actions.cpu().numpy() + self._first_action
 
-    def _make(self, **options: Any) -> Any:
+    def one_copy(self, **options: Any) -> Any:
+        """Make the environment as it was registered, with a limit on its episodes."""
+        return self._make(self._registered, max_episode_steps=self.limit, **options)
+
+    def seeded(self, seed: int, step: int) -> AbstractContextManager[None]:
+        """The context for a step, in which an environment of yours may use the global generators."""
+        return nullcontext() if self.is_of_gymnasium else seeds.seeded(seeds.entropy(seed, "gym", step) % 2**63)
+
+    def _make(self, wanted: Any, **options: Any) -> Any:
         """One copy, as Gymnasium makes it; raises UserError if that is impossible."""
         gymnasium = _gymnasium()
         try:
-            return gymnasium.make(_full_name(self.name), **options)
+            return gymnasium.make(wanted, **options)
         except (gymnasium.error.UnregisteredEnv, gymnasium.error.DeprecatedEnv):
             names = [name for name in gymnasium.registry if name != self.name]
             close = " or ".join(get_close_matches(self.name, names, 2))
@@ -101,7 +127,10 @@ class GymEnvironment:
                 raise UserError(f'{self.name} needs {missing}: pip install "{extra[0]}"') from None
             if module := re.match(r"No module named '(\w+)", str(error)):
                 package = module[1].replace("_", "-")
-                raise UserError(f"{self.name} needs the module {module[1]}, e.g. pip install {package}") from None
+                raise UserError(
+                    f"{self.name} needs the module {module[1]}, e.g. pip install {package}; "
+                    "for your own module, add its folder to PYTHONPATH"
+                ) from None
             raise UserError(f"Gymnasium cannot make '{self.name}': {' '.join(str(error).split())}") from None
 
 
@@ -111,22 +140,19 @@ class GymCopies:
     observations: Tensor
 
     def __init__(self, environment: GymEnvironment, seeds: Sequence[int], device: torch.device = CPU) -> None:
-        gymnasium = _gymnasium()
-        self._environment = environment
-        self._device = device
-        self._copies = gymnasium.make_vec(
-            _full_name(environment.name),
-            len(seeds),
-            "sync",
-            {"autoreset_mode": gymnasium.vector.AutoresetMode.SAME_STEP},
-            max_episode_steps=environment.limit,
-        )
-        seen, _ = self._copies.reset(seed=[int(seed) for seed in seeds])
+        vector = _gymnasium().vector
+        self._environment, self._device = environment, device
+        self._seed, self._steps = int(seeds[0]), 0
+        with environment.seeded(self._seed, 0):
+            makers = [environment.one_copy] * len(seeds)
+            self._copies = vector.SyncVectorEnv(makers, autoreset_mode=vector.AutoresetMode.SAME_STEP)
+            seen, _ = self._copies.reset(seed=[int(seed) for seed in seeds])
         self.observations = environment.observations(seen).to(device)
 
     def step(self, actions: Tensor) -> Transition:
         """Take one action in each copy: int64 [n]."""
-        with named_errors(self._environment.name):
+        self._steps += 1
+        with named_errors(self._environment.name), self._environment.seeded(self._seed, self._steps):
             seen, rewards, over, cut, more = self._copies.step(self._environment.gym_actions(actions))
         observations = last = self._environment.observations(seen)
         ended = np.flatnonzero(over | cut)

@@ -34,6 +34,7 @@ from manyhands.utils.system.tensors import statistics_of
 
 TOLERANCE = 1e-4
 """for constant buffers, such as a table of sines, which machines round differently"""
+OUTPUTS = "the outputs in evaluation mode"
 _SETTINGS = ("lr", "momentum", "dampening", "nesterov", "betas", "alpha", "eps", "weight_decay", "amsgrad")
 """those of an optimizer that all versions of torch have"""
 
@@ -102,6 +103,8 @@ def objection(own: TaskDescription, theirs: TaskDescription, module: nn.Module) 
         return "the models differ in their frozen weights, which never travel: load the same on both sides"
     if saved := [name for name in _other_constants(own, theirs, module) if name in module.state_dict()]:
         return f"the models differ in the buffer '{saved[0]:.60}', which never travels: give it the same values"
+    if _has_other_outputs(own, theirs):
+        return "the models differ: they compute other outputs from the same weights and inputs, so use the same code"
     if own["classes"] and theirs["classes"] not in ([], own["classes"]):
         return f"its classes differ from those of the server, or have another order: {SAME_CLASSES}"
     return ""
@@ -162,6 +165,13 @@ def _are_close(here: list[float], there: list[float]) -> bool:
 
 
 # ---- code and settings
+
+
+def _has_other_outputs(own: TaskDescription, theirs: TaskDescription) -> bool:
+    """Whether the server's model would predict something else with the site's weights. Dropout may differ."""
+    if "rehearsed" not in own or "rehearsed" not in theirs:
+        return False
+    return OUTPUTS in observations.differences(own["rehearsed"]["step"], theirs["rehearsed"]["step"])
 
 
 def _other_steps(here: Observations, there: Observations) -> set[str]:

@@ -2,12 +2,14 @@
 
 import hashlib
 import json
+from collections.abc import Sequence
 
 from manyhands.plugins.sites import checks
 from manyhands.plugins.sites.account import Account
 from manyhands.plugins.sites.messages import BadMessageError, Terms
 from manyhands.plugins.sites.options import SiteOptions
 from manyhands.tasks.partition import Groups, Iid
+from manyhands.tasks.spelling import listed
 from manyhands.trainer.record_privacy import record_privacy
 from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import UserError
@@ -35,7 +37,7 @@ def specification_of(terms: Terms) -> Specification:
 
 
 class Consent:
-    """What a site agrees to in one ``join``. All checks raise Objection."""
+    """What a site agrees to in one ``join``. Its checks raise Objection, unless they name columns."""
 
     def __init__(self, options: SiteOptions) -> None:
         self._options, self._code, self._run = options, "", ""
@@ -55,6 +57,16 @@ class Consent:
         self._check_privacy(specification)
         self._check_division(specification)
         self._code = code
+
+    def check_words(self, columns: Sequence[str], terms: Terms) -> None:
+        """Raise UserError unless the site has agreed to send the words of these ``columns``, as options spell them."""
+        if columns and not self._options.job:
+            names = "+".join(columns)
+            raise UserError(
+                f"the words in {listed(map(repr, columns))} would leave this site. If --show lists none that must "
+                f"stay, join with --job {code_of(terms)}; or add categories={names} to this site's task to send them, "
+                "or skip=COLUMN to keep the words of an input"
+            )
 
     def note_training(self, run: str) -> None:
         """From now on, a new run is another job, even with the same options."""

@@ -6,6 +6,7 @@ from typing import cast
 from manyhands.plugins.sites import checks
 from manyhands.plugins.sites.account import Account
 from manyhands.plugins.sites.consent import code_of
+from manyhands.plugins.sites.experiments import SitesExperiment
 from manyhands.plugins.sites.messages import Offer, Terms
 from manyhands.plugins.sites.options import Shared
 from manyhands.plugins.tabular.summary import TableSummary, summary_lines
@@ -35,7 +36,7 @@ def what_is_asked(site: str, terms: Terms, specification: Specification) -> Iter
     if privacy := record_privacy(specification):
         yield (
             f"privacy: this site's updates have ε = {privacy.epsilon:g} at δ = {privacy.delta:g} for each training "
-            "record; all else that leaves it has no noise"
+            "record"
         )
         yield f"a person with several records is protected less: with 2 records, ε = {2 * privacy.epsilon:g}, and so on"
     yield f"to accept only these options, join with --job {code_of(terms)}"
@@ -55,7 +56,9 @@ def what_leaves_later(specification: Specification, shared: Shared) -> str:
     results = _results(
         specification, shared, "the loss, and the accuracy, AUC or error, on its test rows", classifies=True
     )
-    return f"what leaves this site after that: updates of the model; the numbers of samples; {'; '.join(results)}"
+    return (
+        f"what leaves this site after that: {'; '.join(['updates of the model', 'the numbers of samples', *results])}"
+    )
 
 
 def what_leaves(experiment: Experiment, rank: int, shared: Shared, *, classifies: bool) -> str:
@@ -72,7 +75,8 @@ def what_leaves(experiment: Experiment, rank: int, shared: Shared, *, classifies
     parts = [f"updates of a model with {layout.parameters:,} parameters"]
     if statistics:
         parts.append(f"{statistics:,} statistics that it collects from the data, as batch norm does")
-    parts.append(f"the number of samples ({len(split.train[rank]):,})")
+    rounded = ", rounded" if record_privacy(specification) and isinstance(experiment, SitesExperiment) else ""
+    parts.append(f"the number of samples{rounded} ({len(split.train[rank]):,})")
     if classifies:
         parts.append("the names of the classes")
     if task.schema:
@@ -82,11 +86,13 @@ def what_leaves(experiment: Experiment, rank: int, shared: Shared, *, classifies
 
 
 def _results(specification: Specification, shared: Shared, tested: str, classifies: bool) -> Iterator[str]:
-    yield "computing times"
+    is_private = bool(record_privacy(specification))
+    if not is_private:
+        yield "computing times"
     if shared != "none":
-        if not record_privacy(specification):
+        if not is_private:
             yield "the training loss and logged values"
-        yield tested
+        yield f"without noise, {tested}" if is_private else tested
     if shared == "confusion" and classifies:
         yield "the confusion matrix"
 

@@ -16,6 +16,7 @@ from manyhands.tasks.profile import Traits
 from manyhands.tasks.sources import NO_DATA
 from manyhands.tasks.task import Guess, Task
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.record_privacy import record_privacy
 from manyhands.trainer.split import DataSplit
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import ACCURACY, LOSS
@@ -46,6 +47,11 @@ class _KnownSizes(DataSplit):
         return self.task if self.rank is None else super().changed_task
 
 
+def rounded_size(samples: int) -> int:
+    """Return the number of samples that a site with DP-SGD states: a multiple of ten, with two significant digits."""
+    return max(10, round(samples, -max(1, len(str(samples)) - 2)))
+
+
 def _only_at(rank: int | None, samples: int, workers: int) -> list[np.ndarray]:
     return [np.arange(samples if other == rank else 0) for other in range(workers)]
 
@@ -64,11 +70,16 @@ class SitesExperiment(Experiment):
     @cached_property
     def split(self) -> DataSplit:
         parts = _only_at(self.rank, len(self.task.train), self.specification.size)
+        if self.rank is not None and record_privacy(self.specification):  # its batches only stand for steps
+            parts[self.rank] = np.resize(parts[self.rank], rounded_size(len(self.task.train)))
         return _KnownSizes(self.specification, self.task, parts, self.sizes or list(map(len, parts)), self.rank)
 
     @property
     def samples(self) -> int:
         return sum(self.split.sizes)
+
+    def records_of(self, rank: int) -> np.ndarray:
+        return _only_at(self.rank, len(self.task.train), self.specification.size)[rank]
 
 
 def without_data(task: Task) -> Task:

@@ -1,7 +1,8 @@
 """What a server and a site say to each other.
 
 A message is a head in JSON, which lists the types and shapes of its tensors, followed by their bytes in parts. The
-receiver checks the head before it reserves any memory. Nothing is unpickled.
+receiver checks the head before it reserves any memory. Nothing is unpickled. `outlet` lists what the fields of a site's
+messages reveal.
 
 1. The site sends `Hello`, the server a `Job`, and the site `Ready`. If the server still needs the schema of the
    tables, its `Survey` and the site's `Offer` come before the job, and it may end there with `Declined`.
@@ -12,7 +13,18 @@ receiver checks the head before it reserves any memory. Nothing is unpickled.
 import json
 from collections.abc import Callable, Mapping, Sequence
 from math import prod
-from typing import Annotated, Any, Literal, NamedTuple, NotRequired, TypeAlias, TypedDict, get_args, is_typeddict
+from typing import (
+    Annotated,
+    Any,
+    Literal,
+    NamedTuple,
+    NotRequired,
+    TypeAlias,
+    TypedDict,
+    get_args,
+    get_origin,
+    is_typeddict,
+)
 
 import numpy as np
 import torch
@@ -290,6 +302,8 @@ def _read_head(part: bytes, kinds: Mapping[str, Any]) -> tuple[Any, Json]:
 
 def _known(kind: Any, value: Any) -> Any:
     """A value without the entries that its type does not have, since parts of it are stored."""
+    if get_origin(kind) is dict and isinstance(value, dict):
+        return {key: _known(get_args(kind)[1], part) for key, part in value.items()}
     for choice in (kind, *get_args(kind)):
         if is_typeddict(choice) and isinstance(value, dict):
             return {key: _known(part, value[key]) for key, part in field_types(choice).items() if key in value}

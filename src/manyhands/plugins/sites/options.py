@@ -7,6 +7,7 @@ from typing import Annotated, Literal, TypeAlias
 from manyhands.utils.bounds import Bounds, Count, NotNegative, Positive, check_bounds
 
 Shared = Literal["none", "summary", "confusion"]
+SharedOrAuto = Literal["auto", "none", "summary", "confusion"]
 Delta: TypeAlias = Annotated[float, Bounds(above=0, below=1)]
 
 
@@ -14,9 +15,10 @@ Delta: TypeAlias = Annotated[float, Bounds(above=0, below=1)]
 class SiteOptions:
     """The options that a site chooses for itself."""
 
-    metrics: Shared = "summary"
+    metrics: SharedOrAuto = "auto"
     """what the server may learn about the results. summary: the losses and the task's metrics, each as one number;
-    confusion: also the confusion matrix, which shows how many test samples each class has; none: nothing"""
+    confusion: also the confusion matrix, which shows how many test samples each class has; none: nothing; auto: none
+    if the job uses DP-SGD, and otherwise summary"""
     part: bool = False
     """use only the part of the task's data that a simulation of the run would give to this site. Choose this if the
     task has the data of all sites"""
@@ -26,7 +28,8 @@ class SiteOptions:
     show: bool = False
     """only show what the server asks for and all that this site would send, and leave"""
     job: str = ""
-    """accept only the job for which --show has printed this code; default: the first job that the server offers"""
+    """accept only the job for which --show has printed this code, and send the words of your table that it has shown;
+    default: the first job that the server offers"""
     any_job: bool = False
     """if the server stops this job and starts another, take that too, provided that it meets this site's policy"""
     min_sites: Count = 1

@@ -1,7 +1,7 @@
 """Privacy for real data: what a server enforces, and what it refuses because it could only pretend.
 
-A simulation draws cohorts and noise from the run's seed, which every site knows. Here the server draws cohorts
-and noise from `secret_noise`. Nothing of them is stored, so a round that is repeated after a crash gets new noise, and
+Every site knows the run's seed, so the server draws cohorts and noise from `secret_noise`. Nothing of them is stored,
+so a round that is repeated after a crash gets new noise, and
 counts again in ε. The same noise would be worse: if one site missed the repetition, the difference between the two
 models would be exactly its update.
 """
@@ -12,14 +12,12 @@ from dataclasses import dataclass, field, replace
 from typing import TypedDict, TypeGuard
 
 from manyhands.nodes.message import Tensors
-from manyhands.nodes.node import Node
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies.base import Strategy
-from manyhands.strategies.cohort import Poisson
+from manyhands.strategies.cohort import SecretPoisson
 from manyhands.strategies.federated import Federated
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.specification import Specification
-from manyhands.updates import secret_noise
 from manyhands.updates.aggregation import Mean, UniformMean
 from manyhands.updates.privacy import DifferentialPrivacy
 from manyhands.utils.config.json_files import read_json
@@ -82,15 +80,6 @@ def enforcing(specification: Specification, folder: RunFolder) -> Strategy:
 
 
 @dataclass(frozen=True)
-class SecretPoisson(Poisson):
-    """Each site with the same probability, whether it is connected or not. One that is away then contributes zero."""
-
-    async def choose(self, node: Node, size: int, number: int) -> list[int]:
-        drawn = secret_noise.uniform(len(node.workers)) < size / len(node.workers)
-        return [worker for worker, chosen in zip(node.workers, drawn, strict=True) if chosen]
-
-
-@dataclass(frozen=True)
 class SecretPrivacy(DifferentialPrivacy):
     """Differential privacy at a server that relies neither on the seed nor on sites that clip."""
 
@@ -107,8 +96,7 @@ class SecretPrivacy(DifferentialPrivacy):
 
     def add_noise(self, mean: Tensors, replies: int, expected: int, seed: int, number: int) -> Tensors:
         self.spend(number)
-        deviation = self.noise * self.clip / expected
-        return tuple([secret_noise.with_noise(vector * (replies / expected), deviation) for vector in mean])
+        return self._with_secret_noise(mean, replies, expected)
 
 
 class _Releases(TypedDict):

@@ -30,6 +30,7 @@ from manyhands.plugins.sites.messages import (
     Work,
 )
 from manyhands.plugins.sites.options import SiteOptions
+from manyhands.plugins.sites.outlet import Outlet, shared_results
 from manyhands.plugins.sites.replies import check_finite, check_vector
 from manyhands.plugins.sites.site_folder import SENT, SiteFolder
 from manyhands.plugins.sites.site_node import DivergedError
@@ -81,7 +82,7 @@ class Site:
         self._shown = ""
         """the code of the last job that was shown"""
         self._consent, self._account_lock = Consent(options), ExitStack()
-        self._pause, self._bytes_sent = PAUSES[0], 0
+        self._outlet, self._pause, self._bytes_sent = Outlet(options), PAUSES[0], 0
 
     def run(self, connect: Connect) -> Path | None:
         """Take part until the run is over, and return the folder with the final model; None if it was only shown.
@@ -128,7 +129,7 @@ class Site:
             connection.close(why, refused=refused)
 
     def _follow(self, connection: Connection) -> Path | None:
-        messages.send(connection, Packet(Hello, {"version": VERSION}))
+        self._outlet.send(connection, Packet(Hello, {"version": VERSION}))
         opening = messages.receive(connection, [Survey, Job])
         if not (job := self._offer(connection, opening.head) if opening.kind is Survey else opening.head):
             return None
@@ -157,8 +158,8 @@ class Site:
                 del order
 
     def _send(self, connection: Connection, accepted: _Accepted, packet: Packet) -> None:
-        accepted.folder.note_sent(packet)
-        messages.send(connection, packet)
+        accepted.folder.note_sent(packet := self._outlet.cleared(packet))
+        self._outlet.send(connection, packet)
         self._bytes_sent += sum(tensor.nbytes for tensor in packet.tensors)
 
     # ---- the job
@@ -169,21 +170,22 @@ class Site:
             _tell(*disclosure.what_is_asked(self._name, terms, specification))
             self._shown = code
         self._consent.check(terms, specification)
+        self._outlet.open_for(specification)
         return specification
 
     def _offer(self, connection: Connection, survey: Survey) -> Job | None:
         """Tell the server what the schema needs, and wait for the job; None if the site should only show that."""
         specification = self._consent_to(survey)
-        offer = Packet(Offer, self._task.offer(survey))
-        if (summary := offer.head["summary"]) and record_privacy(specification):  # a refused job gets no statistics
-            self._consent.check_account(self._open_account(survey["run"], summary["rows"], specification))
+        offer = self._outlet.cleared(Packet(Offer, self._task.offer(survey)))
         for line in disclosure.what_is_offered(offer.head):
             terminal.tell(line)  # in full, however long it is
         if self._options.show:
-            _tell(disclosure.what_leaves_later(specification, self._options.metrics))
+            _tell(disclosure.what_leaves_later(specification, shared_results(self._options, specification)))
             return None
+        if offer.head["summary"]:
+            self._consent.check_words(self._task.unasked_words(survey), survey)
         SiteFolder(self._folder, survey["run"]).note_sent(offer)
-        messages.send(connection, offer)
+        self._outlet.send(connection, offer)
         _tell(f"{self._name} waits for the other sites")
         answer = messages.receive(connection, [Job, Declined])
         if answer.kind is Declined:
@@ -194,15 +196,14 @@ class Site:
     def _accept(self, job: Job) -> _Accepted | None:
         """Check the job, and show it; None if that is all that the site should do."""
         specification = self._consent_to(job)
-        experiment = self._task.experiment(replace(specification, device=self._options.device), job)
+        shared = shared_results(self._options, specification)
+        experiment = self._task.experiment(replace(specification, device=self._options.device), job, shared)
         runtime = Runtime(experiment, choose_hardware(experiment, threads=self._options.threads))
         learner = runtime.make_learner()
         differences = self._compare(job, experiment, learner)
         terminal.warn(experiment.task.notes)
         RunSummary().tell({"understood": understood(experiment, job["rank"]), **runtime.hardware.to_json()})
-        _tell(
-            disclosure.what_leaves(experiment, job["rank"], self._options.metrics, classifies=learner.traits.classifies)
-        )
+        _tell(disclosure.what_leaves(experiment, job["rank"], shared, classifies=learner.traits.classifies))
         account = None
         if record_privacy(specification):
             account = self._open_account(job["run"], len(experiment.split.train[job["rank"]]), experiment.specification)
@@ -239,7 +240,7 @@ class Site:
         schema = None if accepted.job["before_schemas"] else accepted.runtime.experiment.task.schema
         ready: Ready = {
             "samples": len(split.train[rank]),
-            "test_samples": 0 if self._options.metrics == "none" else len(split.test[rank]),
+            "test_samples": len(split.test[rank]),
             "model": found_by_trial(accepted.learner, accepted.runtime.hardware.kernels.name),
             "differences": accepted.differences,
             "start": digest_of(accepted.learner.initial_weights),
@@ -265,8 +266,9 @@ class Site:
         accepted.learner.initial_weights = initial
         check_batches(accepted.runtime.experiment)
         accepted.sizes, accepted.last = sizes, None
+        shared = shared_results(self._options, experiment.specification)
         accepted.worker = SiteWorker(
-            accepted.runtime, accepted.learner, rank, accepted.folder, self._options.metrics, accepted.account
+            accepted.runtime, accepted.learner, rank, accepted.folder, shared, accepted.account
         )
 
     # ---- orders

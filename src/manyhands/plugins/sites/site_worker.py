@@ -1,4 +1,4 @@
-"""Carries out the orders of one run at a site."""
+"""Carries out the orders of one run at a site. The `Outlet` decides how much of each answer leaves."""
 
 import time
 from collections.abc import Coroutine, Iterator
@@ -134,7 +134,6 @@ class SiteWorker:
         self, order: Packet, waits: str, sent: list[Message], brought: Tensors, position: Position, began: float
     ) -> Packet:
         account, self._node.account = self._node.account, NodeAccount()
-        shares = self._shared != "none" and not self._account  # no noise hides the training loss
         head = {
             "order": order.head["order"],
             "waits": waits,
@@ -143,10 +142,10 @@ class SiteWorker:
             "progress": self._node.progress,
             "seconds": time.perf_counter() - began,
             "samples": account.samples,
-            "loss_sum": account.loss_sum if shares else 0.0,
-            "loss_samples": account.loss_samples if shares else 0,
-            "figures": account.figures if shares else {},
-            "logged": {name: list(pair) for name, pair in account.logged.items() if shares and isfinite(pair[0])},
+            "loss_sum": account.loss_sum,
+            "loss_samples": account.loss_samples,
+            "figures": account.figures,
+            "logged": {name: list(pair) for name, pair in account.logged.items() if isfinite(pair[0])},
         }
         return Packet(Done, head, (*(tensor for message in sent for tensor in message), *brought))
 
@@ -165,7 +164,7 @@ class SiteWorker:
             found["own"] = self._learner.evaluate(self._node.weights, samples, measured=False)
         if not all(isfinite(one.loss_sum or 0.0) for one in found.values()):
             raise DivergedError("the test loss at this site is not finite: check its data, or the training diverged")
-        confusion = (torch.from_numpy(test.confusion),) if self._shared == "confusion" and test.has_matrix else ()
+        confusion = (torch.from_numpy(test.confusion),) if test.has_matrix else ()
         return Packet(Tested, head | {part: scores_of(one) for part, one in found.items()}, confusion), test
 
     def finish(self, order: Packet) -> Packet:

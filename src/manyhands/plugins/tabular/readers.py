@@ -20,6 +20,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from manyhands.plugins.tabular import json_documents
 from manyhands.plugins.tabular.cells import Cells, is_text
 from manyhands.plugins.tabular.delimited import each_once, grid_of, is_total, named, read_delimited
 from manyhands.plugins.tabular.files import split_name
@@ -229,12 +230,18 @@ def _written(value: object) -> str:
 
 
 def _json(file: Path, content: bytes, may_be_list: bool) -> Rows:
-    """One object on each line, or a list of objects."""
+    """One object on each line, a list of objects, or one of the `json_documents`."""
     from pyarrow import json as arrow_json
 
     if may_be_list and content.lstrip().startswith(b"["):
         found = _decoded(content.decode(), str(file))
         return _of_objects(file, dict(enumerate(found, 1)), "row")
+    if may_be_list and (document := _document(file, content.decode())):
+        if not json_documents.is_leaf(document):
+            rows = rows_of_frame(json_documents.frame_of(file, strict(content.decode()), document), str(file))
+            return replace(rows, lines=rows.lines + 1)
+        rows = _of_objects(file, dict(enumerate(json_documents.leaf_rows(file, document), 1)), "sample")
+        return replace(rows, is_leaf=True)
     with suppress(pa.ArrowException):  # comments, mixed types and mistakes need the slow way
         if not re.search(rb"[\[{][^\n]*[\[{]", re.sub(rb'"(?:[^"\\\n]|\\.)*+"', b"", content[: 2**16])):  # not nested
             table = arrow_json.read_json(pa.BufferReader(content), arrow_json.ReadOptions(use_threads=False))
@@ -250,6 +257,23 @@ def _json(file: Path, content: bytes, may_be_list: bool) -> Rows:
         if text and not text.startswith(("#", "//"))
     }
     return _of_objects(file, objects, "line")
+
+
+def _document(file: Path, text: str) -> dict[str, Any] | None:
+    """The object that fills a file, unless that has one object on each line, or just a single row."""
+    text = text.lstrip()
+    with suppress(ValueError, KeyError, RecursionError):
+        if text[_DECODER.raw_decode(text)[1] :].lstrip(", \t\r\n").startswith("{"):
+            return None
+    check_memory(10 * len(text), f"the cells of {file} need", "file")
+    try:
+        document = _decoded(text, str(file))
+    except UserError:
+        if re.match(r"\{\s*\n|.*\n?\Z", text):  # it is indented, or has only one line
+            raise
+        return None  # the reader of lines names the one that is wrong
+    is_table = isinstance(document, dict) and any(isinstance(part, list | dict) for part in document.values())
+    return document if is_table else None
 
 
 class _Digits(str):

@@ -46,6 +46,8 @@ class Rows:
     """for the columns with lists or objects: the first row with one"""
     has_subheaders: bool = False
     """whether the file has rows below its names that describe the columns"""
+    is_leaf: bool = False
+    """whether the file has LEAF's form, which says which columns are the clients and the target"""
 
     def __len__(self) -> int:
         return len(self.lines)

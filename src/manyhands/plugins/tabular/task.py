@@ -14,6 +14,7 @@ from manyhands.plugins.tabular.client_files import files_of_clients
 from manyhands.plugins.tabular.encoding import aligned, inputs_of, targets_of
 from manyhands.plugins.tabular.files import files_of
 from manyhands.plugins.tabular.inference import Roles, kinds_of, summed_up
+from manyhands.plugins.tabular.json_documents import TARGET, USER
 from manyhands.plugins.tabular.layout import UNNAMED
 from manyhands.plugins.tabular.leakage import leakage_warnings
 from manyhands.plugins.tabular.model import TableModel
@@ -24,7 +25,7 @@ from manyhands.plugins.tabular.rows import Rows, names_in, where
 from manyhands.plugins.tabular.summary import LEAST, ColumnSummary, Kind, TableSummary, merge
 from manyhands.plugins.tabular.table import SPELLING, DataTable, column_and_cell, read_as, several
 from manyhands.plugins.tabular.totals import without_totals
-from manyhands.plugins.tabular.words import as_option, is_number, loose, places_among
+from manyhands.plugins.tabular.words import as_option, is_number, is_word, loose, places_among
 from manyhands.tasks.names import HUB, NO_TABLE, parse_name, whole_option
 from manyhands.tasks.plugins import zoo
 from manyhands.tasks.schema import BY_PEOPLE, FORMAT, Column, Encoding, Schema
@@ -47,6 +48,8 @@ OPTIONS = {
     "missing": ("mean",),
 }
 """with their values; empty if any text is allowed"""
+_ROWS_FOR_EACH = 20
+"""training rows for each further row that a word of a single table needs, up to `LEAST`"""
 _ADVICE = "Correct such cells, name those that mean missing with na=WORD+WORD, or add categories={0} or skip={0}"
 
 
@@ -105,7 +108,7 @@ def table_task(name: str, schema: Schema | None = None) -> Task:
     if not named.files:
         return _of_sites(named, schema)
     own = TableFiles(named, named.files, schema, schema.format if schema else FORMAT)
-    return own.task(schema or own.schema_alone())
+    return own.with_clients(own.task(schema or own.schema_alone()))
 
 
 def open_table(name: str, defaults: Mapping[str, str] | None = None, rules: int = FORMAT) -> "TableFiles":
@@ -175,15 +178,21 @@ class TableFiles:
     """
 
     def __init__(self, named: TaskName, files: Sequence[Path], given: Schema | None, rules: int) -> None:
+        self.holds_out = True
+        """false if nobody tests, so that all rows train. Without a file for the test, they stand for its samples too"""
         self._named, self._options, self.given = named, named.options, given
         self._rules, self._is_earlier = rules, rules < BY_PEOPLE
         self._own_options = TaskName.parse(named.whole).options
         read = [read_as(file, named.options, keeps_subheaders=self._is_earlier) for file in files]
+        self.is_leaf = read[0].is_leaf
+        if self.is_leaf:
+            self._options = {"targets": TARGET, "groups": USER, "person": "none", **self._options}
         self._has_subheaders = any(rows.has_subheaders for rows in read)
         self._sizes, self._files = list(map(len, read)), list(map(without_totals, read))
         self._missing = named.missing
         self._least = 1
         """the people who had to share a value for the `summary` to have it"""
+        self._is_summed_up = self._omits_words = False
         self._splits: dict[str, tuple[Places, Places, int]] = {}
         self._warn_of_unknown_columns()
 
@@ -201,7 +210,7 @@ class TableFiles:
         Unless that is 1, it has the words of a column only if they are few, or if the site itself names the column.
         """
         least = least or whole_option("least", self._options.get("least", LEAST), 10**9)
-        self._least = least
+        self._least, self._is_summed_up = least, True
         roles, kinds, table = self._roles, self._kinds, self._table
         if least > 1 and is_number(roles.target) and "header" not in self._options:  # the names may be a sample
             raise UserError(f"say whether {table.rows.file} names its columns: add header=true or header=false")
@@ -280,6 +289,8 @@ class TableFiles:
     def schema_alone(self) -> Schema:
         """The schema of this table if there are no other sites. It also has the classes that are only in the test."""
         summary, file = self.summary(least=1), self._files[0].file
+        if self._rules >= FORMAT:
+            self._omit_rare_words(summary)
         classes = summary["target"].get("values")
         if classes and "classes" not in self._options and self._split(self._roles.target, ())[2]:
             test = self._files[1]
@@ -298,10 +309,39 @@ class TableFiles:
         except UserError as error:
             raise UserError(f"{file}: {error}{self._advice_for_text()}") from None
 
+    def _omit_rare_words(self, summary: TableSummary) -> None:
+        """The schema goes wherever the model goes, so it must not have a name that is in a cell by mistake.
+
+        A small table needs its rare words, so the threshold is lower for it. A class needs only a second row.
+        """
+        usual = min(LEAST, 1 + summary["rows"] // _ROWS_FOR_EACH)
+        fewest = whole_option("least", self._options.get("least", usual), 10**9)
+        thresholds = [(column, fewest) for column in summary["columns"] if column["kind"] == "category"]
+        if "classes" not in self._options and fewest >= LEAST:
+            thresholds.append((summary["target"], 2))
+        for column, least in thresholds:
+            values = column.get("values", {})
+            kept = {word: rows for word, rows in values.items() if rows >= least or not is_word(word)}
+            needed = 2 if column is summary["target"] else int(column["name"] in self._named_by_site)
+            if len(values) > len(kept) >= needed:
+                column["values"], self._omits_words, self._least = kept, True, fewest
+
+    def unasked_words(self) -> list[str]:
+        """The columns whose words are in the `summary`, although the site has not named them, as options spell them."""
+        summary, stated = self.summary(), {*several(self._options, "classes")}
+        return [
+            self._files[0].option_for(column["name"])
+            for column in (summary["target"], *summary["columns"])
+            if column["name"] not in self._named_by_site
+            and any(map(is_word, column.get("values", {}).keys() - (stated if column is summary["target"] else set())))
+        ]
+
     def _advice_on_rare_classes(self) -> str:
         """The end of the warning of a class that the schema lacks, unless the user has chosen the classes."""
         if {"classes", "schema"} & self._options.keys():
             return ""
+        if self._omits_words:
+            return "; the schema omits a class with a single row: to keep it, list all with classes=A+B"
         withheld = f"a client withholds a class that fewer than {self._options.get('least', LEAST)} people have"
         return f"; {withheld}: to keep it, list all with classes=A+B, or lower that number with least="
 
@@ -310,6 +350,8 @@ class TableFiles:
         if self._least == 1:
             return ""
         withheld = f"a client withholds a category that fewer than {self._least} people have"
+        if self._omits_words:
+            withheld = f"the schema omits a word that fewer than {self._least} training rows have"
         return f"; {withheld}: to keep it, lower that number with least="
 
     def _advice_for_text(self) -> str:
@@ -326,8 +368,20 @@ class TableFiles:
     def task(self, schema: Schema) -> Task:
         """The task with the rows of this table. Raises UserError if they do not fit the schema."""
         task = self.unchecked_task(schema)
-        notes = _leakage(schema, {self: task})
+        notes = _leakage(schema, {self: task}) if self.holds_out else ()
         return replace(task, notes=notes) if notes else task
+
+    def with_clients(self, task: Task) -> Task:
+        """The `task` with a client for each user, if the table has LEAF's form."""
+        if not self.is_leaf or "groups" in self._named.options:
+            return task
+        assert task.schema
+        train = self._split(task.schema.target.name, task.schema.classes)[0]
+        users = groups_of(self._files[:1], self._options, [train], ignores_zeros=False)[0]
+        assert users is not None
+        names = tuple(map(str, np.unique(users)))
+        has_known_users = len(names) == task.groups.max() + 1 and (task.test_groups >= 0).all()
+        return replace(task, clients=names) if has_known_users else task
 
     def origins(self, schema: Schema) -> tuple[Path, Path]:
         """The file with the training rows, and that with the test rows."""
@@ -348,6 +402,8 @@ class TableFiles:
         )
         if tested:
             parts = [*samples(tables[0], [train]), *samples(tables[1], [test])]
+        elif not self.holds_out:
+            parts = 2 * samples(tables[0], [train])
         else:
             parts = samples(tables[0], [train, test])
         (trained, train), (held, test) = parts
@@ -369,6 +425,8 @@ class TableFiles:
             encoding=Encoding(
                 corrected=corrected,
                 revised=self._has_subheaders or (bool(people and people.is_certain) and not tested),
+                is_summed_up=self._is_summed_up,
+                omits_words=self._omits_words,
                 has_suspects=bool(people and not people.is_certain),
                 people=people.numbers[train] if people and not self._is_earlier else None,
             ),
@@ -422,7 +480,9 @@ class TableFiles:
                 test = self._labelled(others[0], others[0].column("targets", [target]), classes)
             if not len(train) or ("test" in self._options and not len(test)):
                 raise UserError(f"{(others[0] if len(train) else first).file}: no row has a value in '{target}'")
-            if not (tested := int(len(test) > 0)):
+            if not (tested := int(len(test) > 0)) and not self.holds_out:
+                test = train
+            elif not tested:
                 if len(train) < 10:
                     raise UserError(f"{first.file} has too few rows to keep one in ten for the test: add test=FILE")
                 warn(f"{rows.file} has no '{target}', so it cannot be the test" for rows in others)

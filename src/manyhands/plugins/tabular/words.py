@@ -106,6 +106,11 @@ def meaning(name: str) -> str:
     return sign + loose(name).rstrip(".")
 
 
+def is_word(name: str) -> bool:
+    """Whether a category is something else than a small number, or yes or no. A long number can identify somebody."""
+    return not re.fullmatch(r"-?\d{1,3}(\.\d*)?", meaning(name))
+
+
 def places_among(known: Sequence[str], names: Iterable[str]) -> list[int]:
     """The place of each name among the known ones, or of the only one with its `meaning`; otherwise -1."""
     exact = {tidy(name): place for place, name in enumerate(known)}

@@ -3,6 +3,7 @@
 import re
 import warnings
 from collections.abc import Callable, Iterator, Set
+from dataclasses import replace
 from functools import cache, partial
 from itertools import chain
 from pathlib import Path
@@ -13,6 +14,7 @@ from manyhands import lab
 from manyhands.report import numbers
 from manyhands.runs.format import ExerciseName
 from manyhands.strategies.base import Strategy
+from manyhands.strategies.federated import Federated
 from manyhands.studies.conformance.equivalence import equals, length_for, uses_optimizer
 from manyhands.studies.conformance.exercises import EXERCISES, Exercise
 from manyhands.studies.conformance.options import has_effect, probes
@@ -20,10 +22,12 @@ from manyhands.studies.conformance.results import Checked, CheckError, Verdict
 from manyhands.studies.conformance.runs import difference
 from manyhands.studies.conformance.trials import Trials
 from manyhands.studies.conformance.watching import WatchingBackend
+from manyhands.tasks.registry import load_task
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.traits import traits_of
+from manyhands.updates.privacy import NoPrivacy
 from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.config.values import accept
 from manyhands.utils.errors import DivergedError, RunError, UserError
@@ -85,6 +89,8 @@ def check_strategy(
             specification = _tiny_run(strategy, other, task, options)
             own_task = None if isinstance(task, str) else task
             lab.check_arguments(specification, own_task)
+            if isinstance(strategy, Federated) and strategy.privacy != NoPrivacy():  # the checks repeat its noise
+                own_task = replace(own_task or load_task(specification.task), public=True)
             lab.prepare(specification, own_task)  # a run that is impossible is no failure of the strategy
             trials = Trials(specification, own_task, Path(folder), backend)
             verdicts = _of_strategy(trials, backend, other, processes, given=options.keys())

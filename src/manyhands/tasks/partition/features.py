@@ -5,7 +5,7 @@ Either the inputs of each worker are changed, or workers have different natural 
 
 import io
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -15,7 +15,8 @@ import numpy as np
 from manyhands.tasks.partition.base import PARTITIONS, FeatureSkew, Indices, Partition
 from manyhands.tasks.plugins import tabular
 from manyhands.utils.bounds import Finite, Positive, Whole
-from manyhands.utils.config.text_files import check_size, read_bytes
+from manyhands.utils.config.json_files import Json, read_json, strict
+from manyhands.utils.config.text_files import check_size, read_bytes, read_text
 from manyhands.utils.errors import UserError
 
 if TYPE_CHECKING:
@@ -122,7 +123,8 @@ class Groups(Partition):
 
     LEAF's FEMNIST is split like this (Caldas et al. 2018, https://arxiv.org/abs/1812.01097). The groups come from the
     task, ``Task(..., groups=...)``, or from a file with one group per training sample: lines of text, a table, or a
-    NumPy array (.npy). They are numbered in ascending order.
+    NumPy array (.npy). A .json or .npy file can also list the positions of each group's samples. The groups are
+    numbered in ascending order.
     """
 
     file: str = ""
@@ -148,10 +150,47 @@ def read_groups(file: Path, samples: int) -> Indices:
     Raises UserError if the file cannot be read or does not have one group per sample.
     """
     if file.suffix.lower() == ".npy":
-        return check_groups(_array(file), samples, str(file))
+        groups = _array(file)
+        is_listed = np.ndim(groups) == 2 and groups.dtype.kind in "iu"
+        return (
+            _of_lists(file, dict(enumerate(groups.tolist())), samples)
+            if is_listed
+            else check_groups(groups, samples, str(file))
+        )
+    if file.suffix.lower() == ".json":
+        return _of_json(file, samples)
     names = tabular().read_groups(file, samples)
     numbers = {name: number for number, name in enumerate(sorted(set(names)))}
     return check_groups(np.array([numbers[name] for name in names], np.int64), samples, str(file))
+
+
+def _of_json(file: Path, samples: int) -> Indices:
+    """Read a list of positions for each group, in an object or in a list; or a list with the group of each sample."""
+    is_list = strict(read_text(file)).lstrip().startswith("[")
+    content = read_json(file, list[Any] if is_list else Json)
+    if not is_list:
+        key = int if all(name.isdecimal() and len(name) < 20 for name in content) else str
+        return _of_lists(file, {name: content[name] for name in sorted(content, key=key)}, samples)
+    if any(isinstance(entry, list | dict) for entry in content):
+        return _of_lists(file, dict(enumerate(content)), samples)
+    return check_groups(content, samples, str(file))
+
+
+def _of_lists(file: Path, lists: Mapping[Any, Any], samples: int) -> Indices:
+    """Return the group of each sample, from the positions of each group's samples."""
+    groups = np.full(samples, -1, np.int64)
+    rule = f"list each sample from 0 to {samples - 1:,} once, as in [[0, 3], [1, 2]], or give one group per sample"
+    for number, (name, places) in enumerate(lists.items()):
+        if not isinstance(places, list):
+            raise UserError(f"{file}: the group {name!r:.40} is no list of samples: {rule}")
+        for place in places:
+            if type(place) is not int or not 0 <= place < samples or groups[place] >= 0:
+                again = " again" if type(place) is int and 0 <= place < samples else ""
+                raise UserError(f"{file}: the group {name!r:.40} has the sample {place!r:.40}{again}: {rule}")
+            groups[place] = number
+    if (groups < 0).any():
+        raise UserError(f"{file}: no group has the sample {groups.argmin():,}: {rule}")
+    return check_groups(groups, samples, str(file))
 
 
 def _array(file: Path) -> Any:

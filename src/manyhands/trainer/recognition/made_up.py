@@ -47,7 +47,7 @@ def with_made_up_samples(experiment: Experiment) -> Experiment | None:
         seeds.borrowed(generators),
     ):
         task = replace(experiment.task, train=NO_DATA, test=NO_DATA, clients=(), classes=Guess(), **unprofiled)  # type: ignore[arg-type]
-        task = replace(task, loader_batch_sizes={}).with_model(_with_made_up_weights)
+        task = replace(task, loader_batch_sizes={}, public=True).with_model(_with_made_up_weights)
         for samples in _candidates(task, max(SAMPLES, run.size * SAMPLES // 4)):
             with suppress(Exception):
                 return prepare(run, replace(task, train=samples, test=samples))

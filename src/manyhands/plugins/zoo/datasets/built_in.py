@@ -55,7 +55,7 @@ def load_built_in(name: str, data_dir: Path | None) -> Task:
     card = card_of(name)
     train, test = map(Samples.of, load(card, data_dir))
     groups = speakers(card, home(card, data_dir)) if card.format == "text" else None
-    return replace(task, train=train, test=test, groups=groups)
+    return replace(task, train=train, test=test, groups=groups, has_built_in_data=True)
 
 
 def augment_built_in(task: Task) -> Task:
