@@ -24,7 +24,7 @@ HERE = {
 """replacements, so that a command fits this machine and reaches no other"""
 
 SERVER = "manyhands train --task table/logistic:targets=diagnosis --strategy fedavg --cluster sites"
-SOUTH = "manyhands join south.invite --task patients.csv/logistic:categories=diagnosis"
+SOUTH = "manyhands join south.invite --task patients.csv/logistic:categories=county+diagnosis"
 BEFORE = {
     "privacy": {"--cluster sites": ["manyhands invite north --host localhost"]},
     "reports": {
@@ -41,7 +41,7 @@ BEFORE = {
         "join .*person=": [SERVER, SOUTH],
         "--min-sites 3": [
             "manyhands invite west --host localhost",
-            f"{SERVER} --strategy.privacy dp-sgd:3 --cluster.keep-quorum",
+            f"{SERVER.replace('targets=diagnosis', 'schema=public.json')} --strategy.privacy dp-sgd:3 --cluster.keep-quorum",
             SOUTH,
             SOUTH.replace("south", "west"),
         ],
@@ -98,6 +98,12 @@ TEXTS = {
     "notes.md": "## Discussion\n\nEight workers are *not* eight times as fast.\n",
     "patients.csv": PATIENTS,
     "visits.csv": PATIENTS,
+    "public.json": json.dumps(
+        {
+            "target": {"name": "diagnosis", "type": "category", "classes": ["ill", "well"]},
+            "inputs": [{"name": "age", "type": "number", "mean": 55, "std": 15}],
+        }
+    ),
     "reviews.csv": _table("text,label", lambda row: f"{row} {REVIEWS[row % 2]}"),
     "survey.csv": _table("children,income,vote", lambda row: ANSWERS[row % 5]),
     "sales.csv": _table("day;price;amount", lambda row: f"{row % 12 + 1}/3/2024;{row % 7},250;{row},500"),
