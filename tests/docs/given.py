@@ -24,6 +24,7 @@ HERE = {
 """replacements, so that a command fits this machine and reaches no other"""
 
 SERVER = "manyhands train --task table/logistic:targets=diagnosis --strategy fedavg --cluster sites"
+PRIVATE_SERVER = f"{SERVER} --strategy.privacy dp-sgd:3".replace("targets=diagnosis", "schema=public.json")
 SOUTH = "manyhands join south.invite --task patients.csv/logistic:categories=county+diagnosis"
 BEFORE = {
     "privacy": {"--cluster sites": ["manyhands invite north --host localhost"]},
@@ -41,7 +42,7 @@ BEFORE = {
         "join .*person=": [SERVER, SOUTH],
         "--min-sites 3": [
             "manyhands invite west --host localhost",
-            f"{SERVER.replace('targets=diagnosis', 'schema=public.json')} --strategy.privacy dp-sgd:3 --cluster.keep-quorum",
+            f"{PRIVATE_SERVER} --cluster.keep-quorum",
             SOUTH,
             SOUTH.replace("south", "west"),
         ],
@@ -156,7 +157,7 @@ WRITERS = {
 
 def write_files(command: str, folder: Path) -> None:
     """Write the reader's files that a command names, unless the page has made them."""
-    for name in re.findall(r" ([\w.]+)", command):
+    for name in re.findall(r"(?: |schema=)([\w.]+)", command):
         if (folder / name).exists():
             continue
         if name in TEXTS:
