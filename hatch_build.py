@@ -58,28 +58,29 @@ ZIGLANG_REQUIREMENT = "ziglang>=0.15.2,<0.18"
 USUAL_COMPILERS = ("c++", "g++", "clang++")
 
 
-def compile_kernels(compiler: list[str], processor: str) -> None:
-    """Compile all variants for a processor, next to their source; raises OSError or CalledProcessError.
+def compile_kernels(compiler: list[str], processor: str, out: Path | None = None) -> None:
+    """Compile a processor's variants, into ``out`` or next to their source; raises OSError or CalledProcessError.
 
     Libraries stay if the same compiler has made them from the same source, with the same flags.
     """
+    out = out or FOLDER
     sources = sorted([*FOLDER.rglob("*.cpp"), *FOLDER.rglob("*.h")])
     version = hashlib.sha256(b"".join(source.read_bytes() for source in sources)).hexdigest()[:8]
     units = [str(source) for source in sources if source.suffix == ".cpp"]
     variants = {f"kernels-{name}-{version}.so": flags for name, flags in INSTRUCTIONS.get(processor, {}).items()}
     receipt = repr((compiler, _identity(compiler), FLAGS, variants)).encode()
-    present = {file.name for file in FOLDER.glob("kernels-*")}
-    if present == {*variants, RECEIPT} and (FOLDER / RECEIPT).read_bytes() == receipt:
+    present = {file.name for file in out.glob("kernels-*")}
+    if present == {*variants, RECEIPT} and (out / RECEIPT).read_bytes() == receipt:
         return
-    _remove("kernels-*")
-    commands = [[*compiler, *FLAGS, *flags, *units, "-o", str(FOLDER / name)] for name, flags in variants.items()]
+    _remove(out, "kernels-*")
+    commands = [[*compiler, *FLAGS, *flags, *units, "-o", str(out / name)] for name, flags in variants.items()]
     running = [subprocess.Popen(command) for command in commands]
     failed = [each for each in running if each.wait()]
-    _remove("kernels.lib")  # compilers for Windows write it for linkers
+    _remove(out, "kernels.lib")  # compilers for Windows write it for linkers
     if failed:
-        _remove("kernels-*.so")
+        _remove(out, "kernels-*.so")
         raise subprocess.CalledProcessError(failed[0].returncode, failed[0].args)
-    (FOLDER / RECEIPT).write_bytes(receipt)
+    (out / RECEIPT).write_bytes(receipt)
 
 
 def _identity(compiler: list[str]) -> bytes:
@@ -90,8 +91,8 @@ def _identity(compiler: list[str]) -> bytes:
         return b""
 
 
-def _remove(pattern: str) -> None:
-    for old in FOLDER.glob(pattern):
+def _remove(folder: Path, pattern: str) -> None:
+    for old in folder.glob(pattern):
         old.unlink()
 
 
@@ -162,17 +163,17 @@ def build_requirements() -> list[str]:
     return [ZIGLANG_REQUIREMENT] if _zig_target_here() and not own_compiler() else []
 
 
-def for_this_machine() -> None:
+def for_this_machine(out: Path | None = None) -> None:
     """Compile the kernels if they suit this processor; raises OSError or CalledProcessError, and leaves a `FAILURE`."""
     if _processor() not in INSTRUCTIONS:
         return
     compiler = own_compiler()
     name = Path(compiler[0]).name if compiler else ZIGLANG
     try:
-        compile_kernels(compiler or zig_compiler(_zig_target_here() or "native"), _processor())
+        compile_kernels(compiler or zig_compiler(_zig_target_here() or "native"), _processor(), out)
     except (OSError, subprocess.CalledProcessError):
-        (FOLDER / FAILURE).write_text(name, encoding="utf-8")
-        (FOLDER / UNTOLD).write_bytes(b"")
+        ((out or FOLDER) / FAILURE).write_text(name, encoding="utf-8")
+        ((out or FOLDER) / UNTOLD).write_bytes(b"")
         raise
 
 
@@ -190,12 +191,23 @@ class KernelsHook(BuildHookInterface):
         return [ZIGLANG_REQUIREMENT] if os.environ.get(TARGET) else build_requirements()
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        if os.access(FOLDER, os.W_OK):
+            self._compile(FOLDER, build_data)
+            return
+        # The source is read-only, as on Kaggle. The folder goes when the hook does.
+        self._scratch = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
+        self._compile(out := Path(self._scratch.name), build_data)
+        package = FOLDER.relative_to(FOLDER.parents[2])
+        for file in (*out.glob("kernels-*.so"), *out.glob(FAILURE), *out.glob(UNTOLD)):
+            build_data["force_include"][str(file)] = (package / file.name).as_posix()
+
+    def _compile(self, out: Path, build_data: dict[str, Any]) -> None:
         target = os.environ.get(TARGET)
         if target:
-            compile_kernels(zig_compiler(PLATFORMS[target]), PLATFORMS[target].partition("-")[0])
+            compile_kernels(zig_compiler(PLATFORMS[target]), PLATFORMS[target].partition("-")[0], out)
         else:
             try:
-                for_this_machine()
+                for_this_machine(out)
             except (OSError, subprocess.CalledProcessError) as error:
                 self.app.display_warning(f"The kernels cannot be compiled, so PyTorch computes all gradients: {error}")
                 return

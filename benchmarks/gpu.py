@@ -27,6 +27,7 @@ import gpu_checks
 import gpu_codes
 import gpu_launch
 import gpu_machines
+import gpu_norms
 import gpu_speed
 from gpu_checks import Check
 from manyhands.utils.errors import UserError
@@ -41,7 +42,7 @@ Result = dict[str, Any]
 
 def checks() -> dict[str, Check]:
     """By name, the most important ones first."""
-    first = {"machine": Check(gpu_checks.machine)} | gpu_codes.checks() | gpu_launch.checks()
+    first = {"machine": Check(gpu_checks.machine)} | gpu_norms.checks() | gpu_codes.checks() | gpu_launch.checks()
     return first | gpu_checks.essentials() | gpu_machines.checks() | gpu_speed.measurements() | gpu_checks.variants()
 
 
@@ -70,7 +71,7 @@ def main() -> int:
 
 def read_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--device", default="cuda", help="cuda, cuda:1, … or cpu (default: cuda)")
+    parser.add_argument("--device", default="cuda", help="cuda, cuda:1, …, mps or cpu (default: cuda)")
     parser.add_argument("--out", type=Path, default=Path("gpu.json"), help="file of the results (default: gpu.json)")
     parser.add_argument("--minutes", type=float, default=9.5, help="when to stop, and skip the rest (default: 9.5)")
     parser.add_argument("--only", default="", metavar="WORD", help="only the checks with this in their names")

@@ -482,6 +482,14 @@ def _looked_up_environment(specification: Specification, task: "Task", model: "n
     return bool(task.acting) and not getattr(task.acting and task.acting.environment, "is_of_gymnasium", True)
 
 
+def _viewed_statistics_on_mps(specification: Specification, task: "Task", model: "nn.Module") -> bool:
+    from torch import nn
+
+    return specification.device == "mps" and any(
+        isinstance(layer, nn.modules.batchnorm._NormBase) for layer in model.modules()
+    )
+
+
 IN_BLOCKS = 4
 """a run that began before this revision goes on with one block, because the shares in its checkpoints are of that"""
 OBSERVED_SCALING = 9
@@ -598,6 +606,7 @@ REVISIONS: dict[int, Revision] = {
     ),
     57: Revision("leaves the rare words of a table out of its schema", _kept_rare_words),
     58: Revision("seeds your own Gymnasium environment, and sends it as it was registered", _looked_up_environment),
+    59: Revision("gives batch norm on a Mac's GPU tensors of its own, in the usual layout", _viewed_statistics_on_mps),
 }
 
 

@@ -285,11 +285,13 @@ class Learner:
             self.module.zero_grad()  # an evaluation may have left some
 
     def _after_backward(self) -> None:
-        """For a model with code of its own: bring its changes into the vectors, and check its constant tensors."""
+        """Bring the changes of the model into the vectors. If it has code of its own, check its constant tensors."""
         if self._constants:
             self.state.gather()
             self.state.store()
             self._constants.check()
+        elif self.state.has_tensors_apart:
+            self.state.store()
 
     def _differentiate(self, loss: Tensor, batch: Batch) -> None:
         """The backward pass of a micro-batch. On a GPU, it also notes whether the loss uses all parameters."""

@@ -43,10 +43,13 @@ class Precision:
         )
 
     def layout(self, inputs: Tensor) -> Tensor:
-        """The inputs in the memory layout of this precision; the weights remain views of a flat vector."""
+        """The inputs in the memory layout of this precision; the weights remain views of a flat vector.
+
+        Up to torch 2.13, MPS cannot differentiate a batch norm of channels-last images, which a stored run may ask for.
+        """
         import torch
 
-        if self.channels_last and inputs.dim() == 4:
+        if self.channels_last and inputs.dim() == 4 and inputs.device.type != "mps":
             return inputs.contiguous(memory_format=torch.channels_last)
         return inputs
 

@@ -5,13 +5,14 @@ the model is constant, and the same in each of its copies.
 """
 
 from collections.abc import Container, Mapping, Sequence
-from itertools import chain
+from itertools import accumulate, chain
 
 import torch
 from torch import Tensor, nn
 
 from manyhands.tasks.profile import Feature, Traits
 from manyhands.utils.errors import LateChange, RunError
+from manyhands.utils.system.device import CPU, is_gpu
 from manyhands.utils.system.spill import release_pages
 from manyhands.utils.system.tensors import CALLED, MARKS, acts_as, bytes_of, cut, statistics_of, trainable
 
@@ -26,6 +27,7 @@ class ModelState:
 
     Its float32 tensors become views of the vector, if `can_be_views`. Others are copies: `refresh` them before the
     module computes. Afterwards, `store` writes into the vector what the module has changed in a copy, or by assignment.
+    On a GPU, the tensors of `_apart_on_gpu` are copies too.
     """
 
     def __init__(self, module: nn.Module, traits: Traits | None = None) -> None:
@@ -42,7 +44,10 @@ class ModelState:
         self.weights: Tensor | None = None
         """the vector that is bound now"""
         self._parts: list[Tensor] = []
-        self._copied = [place for place, piece in enumerate(self._pieces) if piece.dtype != self._viewed]
+        self._copied = {place for place, piece in enumerate(self._pieces) if piece.dtype != self._viewed}
+        self._apart: list[int] = []
+        """the places of the float32 tensors that are copies only because the vector is on a GPU"""
+        self._device = CPU
         self._gradient: Tensor | None = None
         self._other_gradients: list[tuple[Tensor, Tensor]] = []
 
@@ -56,8 +61,10 @@ class ModelState:
             self._parts = [part for _, part in cut(weights, self._pieces)]
             if protect:
                 self._parts[len(self.parameters) :] = map(torch.clone, self._parts[len(self.parameters) :])
-            for piece, part in zip(self._pieces, self._parts, strict=True):
-                if piece.dtype == self._viewed:
+            if weights.device != self._device:
+                self._move_to(weights.device)
+            for place, (piece, part) in enumerate(zip(self._pieces, self._parts, strict=True)):
+                if place not in self._copied:
                     piece.data = part
             for layer, name, tensor in self._statistics:
                 if getattr(layer, name) is not tensor:
@@ -65,10 +72,37 @@ class ModelState:
             self.weights = None if protect else weights
         self.refresh()
 
+    def _move_to(self, device: torch.device) -> None:
+        self._copied.difference_update(self._apart)
+        self._device, self._apart = device, self._apart_on_gpu() if is_gpu(device) else []
+        self._copied.update(self._apart)
+        for place in self._apart:
+            self._pieces[place].data = self._parts[place].clone()
+
+    def _apart_on_gpu(self) -> list[int]:
+        """Return the places of the statistics, and of the parameters of batch norms that would not be aligned.
+
+        Before macOS 15, MPS updates a copy of statistics that do not begin their storage. cuDNN's batch norm reads 16
+        bytes at once, and torch does not check the addresses for it.
+        """
+        norms = [layer for layer in self.module.modules() if isinstance(layer, nn.modules.batchnorm._NormBase)]
+        of_norms = {id(parameter) for layer in norms for parameter in layer.parameters(recurse=False)}
+        starts = accumulate((piece.numel() for piece in self._pieces), initial=0)
+        return [
+            place
+            for place, (piece, start) in enumerate(zip(self._pieces, starts, strict=False))
+            if place not in self._copied and (place >= len(self.parameters) or (id(piece) in of_norms and start % 4))
+        ]
+
+    @property
+    def has_tensors_apart(self) -> bool:
+        """Whether even a model of standard layers needs `store` after each pass."""
+        return bool(self._apart)
+
     def release(self) -> None:
         """Let go of the weights and the gradient. Until the next `bind`, the trainable parameters are NaN."""
         for place, piece in enumerate(self._pieces):
-            if piece.dtype == self._viewed:
+            if place not in self._copied:
                 is_trained = place < len(self.parameters)
                 piece.data = piece.new_full((), torch.nan).expand(piece.shape) if is_trained else piece.data.clone()
         self.stop_collecting()
@@ -98,22 +132,22 @@ class ModelState:
         ``stepped``: whether an optimizer has changed the module's parameters, also those that are copies.
         """
         count = len(self.parameters)
-        for parameter, part in zip(self.parameters, self._parts, strict=False):
-            if parameter.dtype == self._viewed:
+        for place, (parameter, part) in enumerate(zip(self.parameters, self._parts, strict=False)):
+            if place not in self._copied:
                 if parameter.data_ptr() != part.data_ptr():
                     parameter.data = part.copy_(parameter.data)
             elif stepped or (parameter.dtype == torch.float32 and self._changes_weights):
                 part.copy_(parameter.data)
-        for (layer, name, tensor), part in zip(self._statistics, self._parts[count:], strict=True):
-            now = getattr(layer, name)
+        for place, (layer, name, tensor) in enumerate(self._statistics, count):
+            now, part = getattr(layer, name), self._parts[place]
             if now is tensor and now.data_ptr() == part.data_ptr():
                 continue
             check_statistic(self.module, layer, name, part)
             part.copy_(now.detach())
             setattr(layer, name, tensor)
-            if tensor.dtype == self._viewed:
+            if place not in self._copied:
                 tensor.data = part
-            else:
+            elif now is not tensor:
                 tensor.data.copy_(now.detach())
 
     def collect(self, gradient: Tensor) -> None:

@@ -9,6 +9,7 @@ import re
 import shutil
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from datetime import datetime
 from itertools import chain, count, islice
 from pathlib import Path
@@ -309,6 +310,7 @@ class RunFolder:
             for other in list(folder.iterdir()):
                 if other.name not in kept and re.fullmatch(r"\d+|\.\d+(\.\w+)?\.new", other.name):
                     self._require_lock()
+                    _empty_on_drive(other)
                     when_closed(shutil.rmtree, other)
 
     def replace_state(self, checkpoint: Path, state: dict[str, Any]) -> None:
@@ -329,6 +331,7 @@ class RunFolder:
         """The state and file of tensors of each undamaged checkpoint, the newest first. Raises NewerFormatError."""
         for path in reversed(self.checkpoints()):
             if checkpoint := _read_checkpoint(path):
+                _READ.add(path.resolve())
                 yield checkpoint
 
     def has_progress(self) -> bool:
@@ -345,6 +348,21 @@ class RunFolder:
             why = f"its {HISTORY} is incomplete"
         advice = f": restore a copy, or start again with --from {self.path}"
         raise UserError(f"{self.path} cannot continue, because {why}", advice=advice)
+
+
+_DRIVE = frozenset({"MyDrive", "My Drive", "Shareddrives", "Shared drives"})
+"""the folders in which Google Drive appears, in Colab and on a desktop"""
+_READ: set[Path] = set()
+"""the checkpoints that this process may have mapped into its memory. Emptying one would end the process"""
+
+
+def _empty_on_drive(checkpoint: Path) -> None:
+    """Google Drive moves a deleted file to its bin, where it still fills the quota. So it gets an empty one."""
+    path = checkpoint.resolve()
+    if not _DRIVE.isdisjoint(path.parts) and path not in _READ:
+        with suppress(OSError):
+            if (path / TENSORS).stat().st_nlink == 1:  # a shorter run may share the file
+                os.truncate(path / TENSORS, 0)
 
 
 def _read_checkpoint(path: Path) -> tuple[dict[str, Any], Path] | None:

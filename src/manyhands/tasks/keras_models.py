@@ -3,12 +3,13 @@
 Nothing here imports Keras, unless a model of Keras 3 needs the plug-in.
 """
 
+import os
 import re
 import sys
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Container, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from pkgutil import resolve_name
 from typing import Any, TypeVar
@@ -23,6 +24,7 @@ AnyTask = TypeVar("AnyTask")
 _PACKAGES = ("keras.", "tf_keras.", "tensorflow.python.keras.")
 WEIGHT_PATH = re.compile(r"(?<=_torch_params\.)[^']+")
 """finds the path of a Keras weight in the name that torch gives it"""
+_DEVICE = "KERAS_TORCH_DEVICE"
 _CHOOSE_TORCH = 'set os.environ["KERAS_BACKEND"] = "torch" before you import keras'
 
 
@@ -60,6 +62,24 @@ def is_of_keras(value: object) -> bool:
 def is_keras_model(value: object) -> bool:
     """Whether a value is a model or a layer of any version of Keras."""
     return is_of_keras(value) and hasattr(type(value), "trainable_weights")
+
+
+@contextmanager
+def keras_on_cpu() -> Iterator[None]:
+    """Let Keras make its variables on the processor. By itself, it takes any GPU that torch sees, usable or not.
+
+    A run computes with its own copies of the weights, on the device that it has chosen.
+    """
+    with ExitStack() as undoing:
+        if (keras := sys.modules.get("keras")) is None:  # the block may import it
+            before = os.environ.get(_DEVICE)
+            undoing.callback(
+                lambda: os.environ.pop(_DEVICE, None) if before is None else os.environ.update({_DEVICE: before})
+            )
+            os.environ[_DEVICE] = "cpu"
+        elif hasattr(keras, "device") and keras.config.backend() == "torch":
+            undoing.enter_context(keras.device("cpu"))
+        yield
 
 
 def check_backend(model: object) -> None:

@@ -3,12 +3,14 @@
 from dataclasses import replace
 from pathlib import Path
 
+from manyhands.tasks.keras_models import keras_on_cpu
 from manyhands.tasks.task import Task
 from manyhands.utils.config.own_code import errors_name_the_line, file_of
 from manyhands.utils.config.own_files import run_file
 from manyhands.utils.errors import UserError
 
 
+@keras_on_cpu()
 def load_own_task(name: str, data_dir: Path | None) -> Task:
     """Run the file, and return its task. Raises UserError unless NAME is a `Task` or a function that returns one."""
     path, variable = file_of(name), name.rpartition(":")[2]

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 
-from manyhands.tasks.keras_models import is_keras_model
+from manyhands.tasks.keras_models import is_keras_model, keras_on_cpu
 from manyhands.tasks.wrappers import compiled_again, inner_model
 from manyhands.utils import seeds
 
@@ -28,7 +28,7 @@ def without_weights(build: Callable[[], M]) -> M:
     A Keras model keeps its weights.
     """
     if (module := on_meta(build)) is None:
-        with seeds.seeded(0):
+        with seeds.seeded(0), keras_on_cpu():
             module = build()
     if is_keras_model(module) or not has_weights(module):
         return module
@@ -57,7 +57,7 @@ def has_weights(module: nn.Module) -> bool:
 def on_meta(build: Callable[[], M]) -> M | None:
     """What a function makes on the device "meta"; None if it fails there. Existing tensors keep their values."""
     try:
-        with torch.device("meta"), _NoRandomNumbers(), warnings.catch_warnings():
+        with torch.device("meta"), _NoRandomNumbers(), keras_on_cpu(), warnings.catch_warnings():
             # Otherwise load_state_dict says of each tensor that it was not loaded, although the real model has it.
             warnings.filterwarnings("ignore", ".*copying from a non-meta parameter in the checkpoint")
             module = build()

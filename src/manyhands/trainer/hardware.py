@@ -96,7 +96,7 @@ def choose_hardware(
     device, why = choose_device(experiment, at_once=at_once, nodes=nodes, threads=threads)
     precision = choose_precision(experiment, device)
     kernels = kernels_for(experiment, precision, device, threads, may_compile=may_compile)
-    hints = tuple(hints_for(experiment, device, precision))
+    hints = tuple(hints_for(experiment, device, precision, why))
     is_timed = isinstance(specification.cluster, Processes) and device.type == "cpu"
     return Hardware(device, why, precision, kernels, specification.gpu_algorithms, hints, threads if is_timed else None)
 

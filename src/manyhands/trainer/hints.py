@@ -8,11 +8,11 @@ from torch import nn
 from manyhands.learner.precision import Precision
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.precision_choice import has_bf16, why_no_loss_scaling
-from manyhands.utils.system.device import advice_for_unused_gpu
+from manyhands.utils.system.device import GPU_HAS_FAILED, advice_for_unused_gpu
 
 
-def hints_for(experiment: Experiment, device: torch.device, precision: Precision) -> Iterator[str]:
-    """One line each."""
+def hints_for(experiment: Experiment, device: torch.device, precision: Precision, why: str = "") -> Iterator[str]:
+    """One line each. ``why``: the reason for the device."""
     if precision.name == "tf32" and not _has_tf32(device):
         yield "this device has no TF32, so --precision tf32 computes in fp32"
     if device.type != "cuda" and (algorithms := experiment.specification.gpu_algorithms) != "repeatable":
@@ -22,6 +22,8 @@ def hints_for(experiment: Experiment, device: torch.device, precision: Precision
     elif device.type == "cpu":
         if precision.name == "fp16":
             yield "most CPUs are much slower in fp16 than in fp32"
+        if why.startswith(GPU_HAS_FAILED):  # it says what helps
+            return
         if experiment.specification.device == "auto" and torch.cuda.is_available():
             yield "the run does not use this machine's GPU; --device cuda chooses it"
         elif experiment.specification.device == "auto" and torch.backends.mps.is_available():

@@ -58,10 +58,14 @@ def choose(
     with _own_random_numbers(device):
         if name != "auto":
             why = f"asked for, though {slow} and will be slow" if slow and name == "bf16" else "asked for"
-            return Precision(name=name, why=why, channels_last=device.type != "cpu" or not meets_onednn_defect(build()))
+            return Precision(name=name, why=why, channels_last=_suits_channels_last(device, build))
         module = build().to(device)
-        channels_last = device.type != "cpu" or not meets_onednn_defect(module)
+        channels_last = _suits_channels_last(device, lambda: module)
         return _Probe(module, [tensor.to(device) for tensor in batch], loss, channels_last).choose()
+
+
+def _suits_channels_last(device: torch.device, build: Callable[[], nn.Module]) -> bool:
+    return device.type == "cuda" or (device.type == "cpu" and not meets_onednn_defect(build()))
 
 
 def check_loss_scaling(experiment: Experiment) -> None:

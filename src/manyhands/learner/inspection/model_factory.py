@@ -18,7 +18,7 @@ from manyhands.learner.loss import loss_of
 from manyhands.learner.state import device_of
 from manyhands.learner.synced_norm import with_own_norms
 from manyhands.tasks.batches import describe
-from manyhands.tasks.keras_models import adapt, check_backend, is_keras_model
+from manyhands.tasks.keras_models import adapt, check_backend, is_keras_model, keras_on_cpu
 from manyhands.tasks.shapes import copy_of, emptied, has_weights, on_meta
 from manyhands.tasks.task import Correction, Task
 from manyhands.tasks.wrappers import has_own_wrapper, inner_model, on_one_device, prefix_of, unwrapped
@@ -139,7 +139,7 @@ class _Prototype:
 
 def build(task: Task) -> nn.Module:
     """A model of the task; raises UserError if that fails."""
-    with blaming(f"the model of {task.name} cannot be made"), seeds.seeded(0):
+    with blaming(f"the model of {task.name} cannot be made"), seeds.seeded(0), keras_on_cpu():
         module = task.model()
     check_backend(module)
     if not isinstance(module, nn.Module):

@@ -27,7 +27,7 @@ from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.profile import Traits
 from manyhands.tasks.sampler import Batch
 from manyhands.utils import seeds
-from manyhands.utils.system.device import seed_torch
+from manyhands.utils.system.device import is_gpu, seed_torch
 from manyhands.utils.system.model_context import model_context
 from manyhands.utils.system.tensors import (
     cut,
@@ -238,7 +238,7 @@ class Stage:
         parts = dict(cut(buffers, statistics_buffers(self.modules)))
         for layer in self.modules:
             own = [(owner, name, tensor, parts[tensor]) for owner, name, tensor in self._statistics_of(layer)]
-            if own and not self.traits.known:
+            if own and (is_gpu(buffers.device) or not self.traits.known):  # see `ModelState._apart_on_gpu`
                 self._statistics[layer] = own
             else:
                 for _, _, tensor, part in own:

@@ -81,7 +81,7 @@ def _lending(model: Any, values: Values) -> Iterator[None]:
 
     It also gets a new optimizer. Keras warns when it loads one that was not built, and an old state would not fit.
     """
-    with seeds.seeded(0), ExitStack() as undoing:
+    with seeds.seeded(0), keras.device("cpu"), ExitStack() as undoing:
         if getattr(model, "optimizer", None) and parts.is_plain_optimizer(model.optimizer):
             undoing.callback(setattr, model, "optimizer", model.optimizer)
             model.optimizer = parts.new_optimizer(model, [])
@@ -93,7 +93,7 @@ def _lending(model: Any, values: Values) -> Iterator[None]:
 
 def _load(archive: bytes, custom_objects: dict[str, Any]) -> Any:
     """Only for archives of this program's own models, whose lambdas are safe to load."""
-    with TemporaryDirectory() as folder, warnings.catch_warnings(action="ignore"), seeds.seeded(0):
+    with TemporaryDirectory() as folder, warnings.catch_warnings(action="ignore"), seeds.seeded(0), keras.device("cpu"):
         (file := Path(folder, MODEL)).write_bytes(archive)
         return keras.saving.load_model(file, custom_objects=custom_objects, safe_mode=False)
 

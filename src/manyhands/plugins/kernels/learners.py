@@ -350,6 +350,7 @@ class GraphLearner(FastLearner):
         with model_context(self.device, self.traits.devices), self.precision.autocast(self.device):
             loss = self.loss(self.module(*data[:-1]), data[-1])
         pieces = torch.autograd.grad(loss, self.state.parameters, materialize_grads=True)
+        self.state.store()
         return torch.cat([piece.flatten() for piece in pieces]), loss.detach()
 
 

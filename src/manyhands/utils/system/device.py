@@ -23,6 +23,9 @@ CUDA_BUILD = "cu130"
 """the build of torch to advise for an NVIDIA GPU; on Windows, pip installs one without CUDA by default"""
 OLDER_CUDA_BUILD = "cu126"
 """the build for a driver older than 580, which cannot start CUDA 13"""
+GPU_HAS_FAILED = "auto: the GPU"
+"""begins the reason for choosing the processor if a step on the GPU has failed"""
+_NO_KERNELS = "no kernel image is available"
 _OMP_PAUSE_SOFT = 1
 _CAPTURE_MODE_THREAD_LOCAL = 1
 _recordings_seen = 0
@@ -33,6 +36,10 @@ _DEBUG_MODES = {"autotuned": "default", "repeatable": "warn", "strict": "error"}
 
 class GpuMemoryError(RunError, torch.OutOfMemoryError):
     """A run does not fit into the memory of its GPU."""
+
+
+def is_gpu(device: torch.device) -> bool:
+    return device.type not in ("cpu", "meta")
 
 
 def gpu_count() -> int:
@@ -108,6 +115,13 @@ def _for_old_driver(cuda: str) -> str:
     return f"update the driver, or run: {_install_command(OLDER_CUDA_BUILD)}"
 
 
+def _lacks_kernels() -> str:
+    """What follows "the GPU" if torch was not compiled for it. Builds for CUDA 13 need a capability of 7.5."""
+    is_old = torch.cuda.get_device_capability() < (7, 5)
+    build = OLDER_CUDA_BUILD if is_old else CUDA_BUILD
+    return f"is too {'old' if is_old else 'new'} for this build of torch; for another, run: {_install_command(build)}"
+
+
 def _install_command(build: str) -> str:
     version = torch.__version__.partition("+")[0]
     return f"pip install torch=={version}+{build} --index-url https://download.pytorch.org/whl/{build}"
@@ -130,11 +144,13 @@ def faster_device(seconds: Callable[[torch.device], float], at_once: int, nodes:
     except RuntimeError as error:  # such as a GPU that is too old for this torch, or full
         is_full = isinstance(error, torch.OutOfMemoryError)
         problem = "has too little memory" if is_full else f"fails with {str(error).partition(chr(10))[0]}"
+        if _NO_KERNELS in str(error):
+            problem = _lacks_kernels()
         warning = f"the run trains on the CPU, because the GPU {problem}"
         if is_full:
             warning += f": {_LESS_MEMORY}"
         terminal.warn([warning], always=True)
-        return CPU, f"auto: the GPU {problem}"
+        return CPU, f"{GPU_HAS_FAILED} {problem}"
     why = f"auto: a training step takes {format_seconds(on_gpu)} on the GPU"
     if sharing > 1:
         why += f", which {sharing} nodes share,"
@@ -244,6 +260,8 @@ def explaining_gpu_errors() -> Iterator[None]:
         cause = error.__cause__ or error
         if isinstance(cause, torch.OutOfMemoryError):
             raise GpuMemoryError(f"the GPU has too little memory: {_LESS_MEMORY}") from cause
+        if _NO_KERNELS in str(cause):
+            raise RunError(f"the GPU {_lacks_kernels()}") from cause
         if found := re.search(r"(\S+) does not have a deterministic implementation", str(cause)):
             raise RunError(f"PyTorch has no deterministic {found[1]}: use --gpu-algorithms repeatable") from cause
         raise
