@@ -100,21 +100,32 @@ def test_both_hosts_name_each_obstacle_and_the_remedies_remove_them(start):
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_another_clock_script_and_argument_are_named_and_do_no_harm(start):
+def test_another_script_is_refused_but_another_clock_and_argument_do_no_harm(start):
     first = start(f"{FIRST} --hosts 2 train.py --lr 1", SUM)
     join = first.join.replace("manyhands", f'python -c "{LATE_CLOCK}"').replace("--lr 1", "--lr 2")
-    for host in (start(join, SUM + "pass"), first):
+    start(first.join, SUM + "pass").ends(2, "first in line 6")
+    for host in (start(join, SUM), first):
         host.ends(0)
-        for expected in ("sum 2.0", "the clocks of", "first in line 6", "has --lr 1, where .* has --lr 2"):
+        for expected in ("sum 2.0", "the clocks of", "has --lr 1, where .* has --lr 2"):
             host.shows(expected)
 
 
 @pytest.mark.slow
 @pytest.mark.linux
+def test_skip_checks_admits_another_script(start):
+    first = start(f"{FIRST} --hosts 2 --skip-checks train.py", SUM)
+    for host in (start(first.join, SUM + "pass"), first):
+        host.ends(0, "sum 2.0")
+
+
+@pytest.mark.slow
+@pytest.mark.linux
 def test_the_cause_reaches_a_host_whose_own_script_fails_of_it(start):
-    waits = SUM + "torch.distributed.barrier()"
-    first = start(f"{FIRST} --hosts 2 train.py", waits)
-    start(first.join, SUM + "raise OSError('the disk is full')")
+    script = (
+        SUM + "if torch.distributed.get_rank():\n    raise OSError('the disk is full')\ntorch.distributed.barrier()"
+    )
+    first = start(f"{FIRST} --hosts 2 train.py", script)
+    start(first.join, script)
     first.shows("OSError: the disk is full")
 
 
@@ -135,13 +146,40 @@ def test_only_real_differences_of_scripts_are_named(tmp_path):
 
     first = fingerprint("a", b"a\nb\n", b"c", "--lr", "1", "--hub_token=a")
     assert not list(first.differences(fingerprint("b", b"a\r\nb", b"c\n", "--lr", "1", "--hub_token=b"), "A", "B"))
-    assert list(
-        first.differences(fingerprint("c", b"a\nb\nc", b"d", "--amp", "--lr", "1", "--hub_token=c"), "A", "B")
-    ) == [
-        "train.py differs between A and B, first in line 3",
+    other = fingerprint("c", b"a\nb\nc", b"d", "--amp", "--lr", "1", "--hub_token=c")
+    assert first.stale_code(other, "A", "B") == "train.py differs between A and B, first in line 3"
+    assert list(first.differences(other, "A", "B")) == [
         "files beside the script differ between A and B: model.py",
         "the script's arguments differ: A has nothing, where B has --amp",
     ]
+
+
+@pytest.mark.parametrize(
+    ("name", "is_imported"),
+    [
+        ("data.py", True),
+        ("nets/small.py", True),
+        ("nets/blocks/__init__.py", True),
+        ("settings/gpt.py", True),
+        ("eval.py", False),
+        ("utils.py", False),
+        ("old/data.py", False),
+    ],
+)
+def test_only_a_file_that_the_script_imports_is_stale_code(name, is_imported, tmp_path, monkeypatch):
+    files = dict.fromkeys(["nets/blocks/__init__.py", "settings/gpt.py", "eval.py", "utils.py", "old/data.py"], "")
+    files |= {"train.py": "import torch.utils.data\ndef main():\n    import data\n    model.eval()"}
+    files |= {"data.py": "from nets import small", "nets/small.py": "from .blocks import Block"}
+    fingerprints = []
+    for host in "ab":
+        for path, text in files.items():
+            (file := tmp_path / host / path).parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(f"{text}\nhost = '{host}'" if path == name else text)
+        monkeypatch.chdir(tmp_path / host)
+        fingerprints.append(ScriptFingerprint.of("train.py", ["--config=settings/gpt.py"], is_module=False))
+    first, other = fingerprints
+    assert first.stale_code(other, "A", "B").endswith(name) == is_imported
+    assert len(list(first.differences(other, "A", "B"))) == (not is_imported)
 
 
 @pytest.mark.parametrize(

@@ -143,7 +143,8 @@ def test_other_settings_and_another_checkpoint_are_named(room):
         "import os, signal, torch\n"
         "torch.distributed.init_process_group('gloo')\n"
         "rate = torch.load('last.pt')['lr'] if os.path.exists('last.pt') else 1\n"
-        "torch.optim.SGD([torch.ones(1, requires_grad=True)], rate).step()\n"
+        "(weights := torch.full([4], float(rate), requires_grad=True)).sum().backward()\n"
+        "torch.optim.SGD([weights], rate).step()\n"
         "signal.pause()\n"
     )
     for folder, rate in ((room.work, 1), (room.as_seen_by(3, room.work), 2)):
@@ -154,5 +155,5 @@ def test_other_settings_and_another_checkpoint_are_named(room):
     with terminals_in(room.folder) as start_elsewhere:
         words = room.command("--ssh lab3 --wait 9999 --timeout 9999 train.py")
         job = start_elsewhere(f"env --chdir={room.work}/job {words}", "")
-        job.ends(2, "rank 0 has loaded last.pt with epoch 8, but rank 1 has not found that file")
+        job.ends(2, "rank 0 has loaded last.pt with epoch 8, but rank 1 nothing")
         job.shows("lab3: these files differ from yours: settings/base.yaml")

@@ -4,7 +4,6 @@ import pytest
 
 from manyhands.clusters.launch.checkpoint_log import FileUse
 from manyhands.clusters.launch.progress import SavedProgress
-from manyhands.clusters.launch.same_start import RankStart, counters_in, difference, holds_training
 from manyhands.clusters.launch.ssh.host_list import SshHost
 from manyhands.clusters.launch.ssh.restarts import MOST_FAILURES, STABLE, AttemptEnding, Decision, RestartRule
 from manyhands.clusters.launch.ssh.seats import Seats
@@ -155,44 +154,3 @@ def test_a_checkpoint_is_finished_when_the_training_goes_on():
 )
 def test_a_script_resumes_if_it_has_looked_for_its_checkpoint(action, path, resumes):
     assert progress_after((action, path, 0), *START, ("saved", "out/step-5/model.pt", 5)).resumes == resumes
-
-
-def rank_start(rank, counters=None, sought=(), steps=0, rate=0.1):
-    return RankStart(rank, counters or {}, list(sought), steps, rate)
-
-
-@pytest.mark.parametrize(
-    ("steps", "other", "outcome", "words"),
-    [
-        (0, rank_start(1, {"out/last-9.pt": {"step": 7}}), "stop", "step 9, but rank 1 out/last-9.pt with step 7"),
-        (10, rank_start(1, {"out/last-7.pt": {"step": 7}}, steps=8), "stop", "that of rank 1 at step 8"),
-        (10, rank_start(1, sought=["out/last-9.pt"], steps=1), "stop", "has not found"),
-        (0, rank_start(1, sought=["out/"], rate=0.5), "stop", "learning rate of 0.1, and rank 1 of 0.5"),
-        (1, rank_start(1, sought=["out/last-9.pt"], steps=1), "warn", "has not found"),  # pretrained weights
-        (0, rank_start(1, sought=["out/last-9.pt"]), "warn", "has not found"),  # SGD, and rank 0 sends its step
-        (0, rank_start(1, {"out/last-7.pt": {"step": 7}}), "warn", "with step 7"),  # each rank has its own pace
-        (10, rank_start(1, steps=1), "warn", "at step 10"),  # a server whose clients begin anew in each round
-        (10, rank_start(1), None, ""),  # rank 0 loads for all
-        (10, rank_start(1, sought=["out/last-9.pt"], steps=10), None, ""),  # and sends what it has found
-        (0, rank_start(1, {"out/last-1.pt": {"step": 9}}, ["out/"]), None, ""),  # a file for each rank
-        (0, rank_start(1, {"out/decoder.pt": {"step": 9}}, ["out/"], rate=0.5), None, ""),  # a pipeline
-        (10, rank_start(1, {"teacher.pt": {"step": 3}}, steps=9), None, ""),
-    ],
-)
-def test_only_ranks_that_have_surely_resumed_differently_stop_a_job(steps, other, outcome, words):
-    first = rank_start(0, {"out/last-9.pt": {"step": 9}}, steps=steps)
-    for found in (difference(other, first), difference(first, other)):
-        assert (found and ("stop" if found.is_certain else "warn")) == outcome
-    assert not found or words in found.description
-
-
-def test_data_with_a_number_of_steps_is_no_checkpoint():
-    assert not holds_training({"num_steps": 7, "data": {"x": [1]}})
-    for content in ({"0.weight": 1}, {"epoch": 1, "model": {"weight": 1}}, {"state": {}, "param_groups": []}):
-        assert holds_training(content)
-
-
-def test_counters_are_found_in_the_usual_checkpoints():
-    content = {"EPOCHS_RUN": 8, "iter_num": 3, "global_step": 2, "filters": 4, "epoch_loss": 0.5, 1: 2}
-    assert counters_in(content) == {"EPOCHS_RUN": 8, "iter_num": 3, "global_step": 2}
-    assert counters_in([1]) == {}

@@ -336,7 +336,7 @@ def _join(options: Launch, command: ScriptCommand, supervision: Supervision | No
 
 
 def _fingerprint(command: ScriptCommand, settings: "HostSettings") -> ScriptFingerprint:
-    is_whole = not (settings.supervision or settings.is_alone)
+    is_whole = not settings.is_alone
     return ScriptFingerprint.of(command.name, command.arguments, is_module=command.is_module, is_whole=is_whole)
 
 

@@ -85,7 +85,7 @@ class Launch:
     """how the CPU processes of one machine exchange with --strategy or distribute: auto uses shared memory, and gloo
     uses sockets, as PyTorch does"""
     skip_checks: bool = False
-    """join without testing the connections, and train even if the ranks seem to resume from different checkpoints"""
+    """join without testing the connections, and train even if the machines' code, checkpoints or weights differ"""
     store_only: bool = False
     """run only the store here, and no script. Use this on a machine that stays on while the others come and go"""
     emulate: str = ""

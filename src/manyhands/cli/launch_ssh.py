@@ -79,6 +79,7 @@ def supervise(options: Launch, command: ScriptCommand, argv: Sequence[str]) -> N
         restart_arguments=_read_restart_arguments(options.restart_with),
         key=new_key(),
         command=["manyhands", "launch", *argv],
+        skips_checks=options.skip_checks,
     )
     Supervisor(job, options.say).run()
 

@@ -58,7 +58,8 @@ def prepare() -> None:
 
 def _watch_script(place: Place | None, opens: OpenRecorder | None) -> None:
     """Protect checkpoints, and count steps. A process without a ``place`` is a helper that a rank has started."""
-    from manyhands.clusters.launch.same_start import StartCheck
+    import torch.distributed
+
     from manyhands.clusters.launch.script_files import FileRecorder, protect_saves
     from manyhands.clusters.launch.script_steps import StepCounter
 
@@ -70,10 +71,12 @@ def _watch_script(place: Place | None, opens: OpenRecorder | None) -> None:
     files.install()
     if opens:
         opens.count_steps, opens.on_write = lambda: steps.count, files.log_next_step
-    if opens and place.hosts > 1 and SKIPS_CHECKS not in os.environ:
-        check = StartCheck(place, opens.sought)
-        files.on_load = check.note_load
-        steps.after_next(check.compare)
+    if place.hosts > 1 and SKIPS_CHECKS not in os.environ and torch.distributed.is_available():
+        from manyhands.clusters.launch.same_model import ModelCheck
+
+        check = ModelCheck(place)
+        check.install()
+        files.on_load = check.loads.note_file
 
 
 def _patch_torch() -> None:

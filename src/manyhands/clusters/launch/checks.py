@@ -16,6 +16,7 @@ from manyhands.clusters.launch.addresses import interface_of
 from manyhands.clusters.launch.backend_check import NcclBuild
 from manyhands.clusters.launch.descriptions import HostDescription
 from manyhands.clusters.launch.fingerprint import ScriptFingerprint
+from manyhands.clusters.launch.place import DIFFERENCE, OVERRULE, SKIPS_CHECKS
 from manyhands.clusters.launch.probe import PATIENCE, MeasuredLink, Probe, needed_mtu
 from manyhands.clusters.launch.settings import HostSettings
 from manyhands.clusters.launch.store import JobStore
@@ -88,15 +89,13 @@ class HostChecks:
         self._link: MeasuredLink | None = None
 
     def enter(self, script: ScriptFingerprint, *, tries_network: bool) -> None:
-        """Raises UserError for an obstacle. All hosts get a warning if the script differs from that of the oldest."""
+        """Raises UserError for an obstacle, or if the script's code differs from that of the oldest host."""
         store = self._store
         hosts = [host for host in range(1, self.arrival) if store.wait_for(f"present/{host}", LONGEST_CHECK)]
         if tries_network:
             hosts = self._call_all(hosts)
         if hosts:
-            _, name, fingerprint = store.read(f"script/{hosts[0]}")
-            for warning in ScriptFingerprint(*fingerprint).differences(script, name, self._settings.name):
-                store.warnings.post(warning)
+            self._compare_scripts(script, hosts[0])
         self._compare_nccl(hosts[:1])
         store.write(f"script/{self.arrival}", (self._settings.address, self._settings.name, script))
         self._describe_host()
@@ -104,6 +103,18 @@ class HostChecks:
 
     def leave(self) -> None:
         self._store.write(f"present/{self.arrival}", False)
+
+    def _compare_scripts(self, script: ScriptFingerprint, oldest: int) -> None:
+        """Other files and arguments may be right, so the ranks settle that with their weights."""
+        _, name, fingerprint = self._store.read(f"script/{oldest}")
+        first, names = ScriptFingerprint(*fingerprint), (name, self._settings.name)
+        stale = first.stale_code(script, *names)
+        if stale and SKIPS_CHECKS not in os.environ:
+            raise UserError(f"{stale}. Update the older copy. {OVERRULE}")
+        differences = list(filter(None, [stale, *first.differences(script, *names)]))
+        os.environ[DIFFERENCE] = "; ".join(differences)
+        for warning in () if self._settings.supervision else differences:  # the supervisor names the files itself
+            self._store.warnings.post(warning)
 
     def _compare_nccl(self, hosts: list[int]) -> None:
         """Warn if NCCL would refuse one of these hosts. That is no obstacle, because the script may use Gloo."""

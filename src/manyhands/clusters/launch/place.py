@@ -14,6 +14,9 @@ HOST_SIZES = "MANYHANDS_LAUNCH_HOST_SIZES"
 """a variable with the processes of each host as JSON, in the order of their ranks"""
 SKIPS_CHECKS = "MANYHANDS_LAUNCH_SKIPS_CHECKS"
 """a variable that ``--skip-checks`` sets"""
+OVERRULE = "If the difference is intended, give launch --skip-checks"
+DIFFERENCE = "MANYHANDS_LAUNCH_DIFFERENCE"
+"""a variable that says how the files or arguments of this host differ from those of the first one"""
 OWN_PROCESSES = "starts its own processes, so it must run only once on each host: give launch --per-host 1"
 
 

@@ -1,46 +1,85 @@
-"""Compares, at their first step, the checkpoints from which the ranks have resumed.
+"""How a rank has begun: the modules that it has imported, and the snapshots that it has loaded before its first step.
 
-Many scripts are right to load different files, or to load at rank 0 alone and send the others what they need. So the
-job stops only if one path holds different checkpoints, or if both the ranks' files and their optimizers differ. One of
-these two signs alone earns a warning.
+Many scripts are right to load different files, or to load at rank 0 alone and send the others what they need. So most
+differences are only a `doubt_about` two ranks, which their weights must settle.
 """
 
-import json
+import os
 import re
-from collections.abc import Collection, Iterator, Mapping
-from contextlib import suppress
+import sys
+import sysconfig
+from collections.abc import Callable, Iterator, Mapping
+from functools import wraps
 from itertools import islice
-from typing import NamedTuple
+from typing import Any, NamedTuple
+from zlib import crc32
 
 import torch
 import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
 
+from manyhands.clusters.launch.addresses import name_some
 from manyhands.clusters.launch.checkpoint_log import CheckpointLog
-from manyhands.clusters.launch.place import Place
-from manyhands.clusters.launch.progress import folders_of
-from manyhands.clusters.processes.notices import notify
+from manyhands.clusters.launch.place import DIFFERENCE, Place
+from manyhands.clusters.launch.project import checksums_of
+from manyhands.clusters.processes.replicas import arithmetic_of, is_plain
 
 COUNTER = re.compile(r"(^|_)(step|epoch|iter|iteration)s?(_|$)", re.IGNORECASE)
 """the keys under which checkpoints say how far a training has come"""
 MOST_KEYS = 100
 """of a checkpoint; a larger mapping holds weights or data"""
-REMEDY = "Give all hosts the same checkpoint, as --copy does; or if your script shares it itself, add --skip-checks"
+SAMPLED = 64
+"""numbers of each tensor"""
+SAME_CHECKPOINT = "Give all hosts the same checkpoint, as --copy does"
 
 
 class RankStart(NamedTuple):
     rank: int
+    modules: dict[str, tuple[str, int]]
+    """the file and the checksum of each imported module that is not installed, by its name"""
+    loads: list[int]
+    """the sorted checksums of the snapshots that it has loaded"""
     counters: dict[str, dict[str, int]]
-    """for each file with weights or an optimizer that the rank has loaded, by its path"""
-    sought: list[str]
-    optimizer_steps: int
-    """after the first step; 0 if the optimizer does not count them"""
-    rate: float
-    """the learning rate of the first step; 0 if the optimizer has none"""
+    """for each that ``torch.load`` has read, by its path"""
+    difference: str
+    """how the files or arguments of its host differ from those of the first host"""
+    arithmetic: str
 
 
-class StartDifference(NamedTuple):
-    description: str
-    is_certain: bool
+def contradiction(first: RankStart, other: RankStart, steps: tuple[int, int]) -> str:
+    """Return why two ranks cannot train together, whatever their weights. ``steps``: as their optimizers count them."""
+    stale = [file for name, (file, crc) in first.modules.items() if other.modules.get(name, (file, crc))[1] != crc]
+    if stale:
+        return f"imports files that differ between ranks {first.rank} and {other.rank}: {name_some(stale)}. Update them"
+    has_two_versions = any(other.counters.get(path, counters) != counters for path, counters in first.counters.items())
+    are_of_other_times = min(steps) == 1 or [*first.counters.values()] != [*other.counters.values()]
+    if has_two_versions or (first.loads != other.loads and are_of_other_times and 0 < min(steps) < max(steps)):
+        return f"would train from different checkpoints: {_compare_loads(first, other)}. {SAME_CHECKPOINT}"
+    return ""
+
+
+def doubt_about(first: RankStart, other: RankStart) -> str:
+    """Return how two ranks have begun differently; empty if nothing shows that."""
+    if first.loads != other.loads:
+        return _compare_loads(first, other)
+    return first.difference or other.difference
+
+
+def _compare_loads(*starts: RankStart) -> str:
+    first, other = (_describe_loads(start) for start in starts)
+    other = "another version of that" if other == first else other
+    return f"rank {starts[0].rank} has loaded {first}, but rank {starts[1].rank} {other}"
+
+
+def _describe_loads(start: RankStart) -> str:
+    files = [path + _in_words(counters) for path, counters in start.counters.items()]
+    return name_some(files) or ("a snapshot" if start.loads else "nothing")
+
+
+def _in_words(counters: Mapping[str, int]) -> str:
+    words = " and ".join(f"{key} {value}" for key, value in counters.items())
+    return f" with {words}" if words else ""
 
 
 def holds_training(content: object) -> bool:
@@ -57,97 +96,60 @@ def counters_in(content: object) -> dict[str, int]:
     return {str(key): value for key, value in content.items() if type(value) is int and COUNTER.search(str(key))}
 
 
-def difference(first: RankStart, other: RankStart) -> StartDifference | None:
-    """Say how two ranks have begun differently, if anything shows that."""
-    if first.optimizer_steps == other.optimizer_steps > 1:  # whatever each has loaded, both continue the same training
-        return None
-    of_files = [*_differences_of_files(first, other), *_differences_of_files(other, first)]
-    of_optimizers = _difference_of_optimizers(first, other)
-    if of_files and of_optimizers:
-        return StartDifference(f"{of_files[0].description}; {of_optimizers}", is_certain=True)
-    if of_files:
-        return max(of_files, key=lambda found: found.is_certain)
-    if min(first.optimizer_steps, other.optimizer_steps) == 1 < max(first.optimizer_steps, other.optimizer_steps):
-        return StartDifference(of_optimizers, is_certain=False)
-    return None
+def _values_in(content: object) -> Iterator[object]:
+    if isinstance(content, Mapping):
+        for value in content.values():
+            yield from _values_in(value)
+    else:
+        yield content
 
 
-def _differences_of_files(start: RankStart, other: RankStart) -> Iterator[StartDifference]:
-    """Files whose names differ only in their digits may be of different times, or each rank's own."""
-    for path, counters in start.counters.items():
-        loaded = f"rank {start.rank} has loaded {path}{_in_words(counters)}"
-        namesakes = {name: own for name, own in other.counters.items() if _kind_of(name) == _kind_of(path)}
-        if namesakes and all(own.keys() == counters.keys() and own != counters for own in namesakes.values()):
-            name = path if path in namesakes else max(namesakes)
-            yield StartDifference(f"{loaded}, but rank {other.rank} {name}{_in_words(namesakes[name])}", name == path)
-        elif not namesakes and _has_missed(other, path):
-            yield StartDifference(f"{loaded}, but rank {other.rank} has not found that file", is_certain=False)
+class LoadLog:
+    """Notes what a rank loads until its first step. A script may read its snapshot without ``torch.load``."""
 
-
-def _has_missed(start: RankStart, path: str) -> bool:
-    """Whether a rank has looked for a file or listed its folder, and has loaded no other file from there."""
-    folders = set(folders_of(path)).intersection(start.sought)
-    return path in start.sought or (bool(folders) and all(map(folders.isdisjoint, map(folders_of, start.counters))))
-
-
-def _difference_of_optimizers(first: RankStart, other: RankStart) -> str:
-    if first.optimizer_steps and other.optimizer_steps and first.optimizer_steps != other.optimizer_steps:
-        steps = f"the optimizer of rank {first.rank} is at step {first.optimizer_steps}"
-        return f"{steps}, and that of rank {other.rank} at step {other.optimizer_steps}"
-    if first.rate and other.rate and first.rate != other.rate:
-        return f"rank {first.rank} has a learning rate of {first.rate:g}, and rank {other.rank} of {other.rate:g}"
-    return ""
-
-
-def _kind_of(path: str) -> str:
-    return re.sub(r"\d+", "", path)
-
-
-def _in_words(counters: Mapping[str, int]) -> str:
-    words = " and ".join(f"{key} {value}" for key, value in counters.items())
-    return f" with {words}" if words else ""
-
-
-class StartCheck:
-    """The check in one rank. It waits for no other rank: whichever of two comes later compares them."""
-
-    def __init__(self, place: Place, sought: Collection[str]) -> None:
-        self._place, self._sought = place, sought
+    def __init__(self, place: Place) -> None:
+        self._place, self._is_open = place, True
+        self._loads: set[int] = set()
         self._counters: dict[str, dict[str, int]] = {}
 
-    def note_load(self, path: str, content: object) -> None:
-        if holds_training(content):
+    def install(self) -> None:
+        for owner in (nn.Module, Optimizer):
+            owner.load_state_dict = self._noting(owner.load_state_dict)  # type: ignore[method-assign]
+
+    def _noting(self, usual: Callable[..., Any]) -> Any:
+        @wraps(usual)
+        def load_state_dict(target: object, state_dict: object, *args: Any, **kwargs: Any) -> Any:
+            self._note(state_dict)
+            return usual(target, state_dict, *args, **kwargs)
+
+        return load_state_dict
+
+    def note_file(self, path: str, content: object) -> None:
+        if self._is_open and holds_training(content):
             self._counters[path] = counters_in(content)
+            self._note(content)
 
-    def compare(self, optimizer: torch.optim.Optimizer) -> None:
-        """Call this after the first step."""
-        if not (dist.is_available() and dist.is_initialized()) or CheckpointLog(self._place.folder).is_managed:
-            return
-        own = RankStart(dist.get_rank(), self._counters, list(self._sought), _steps_of(optimizer), _rate_of(optimizer))
-        with suppress(dist.DistError):  # the script will notice that the store is lost
-            store = dist.distributed_c10d._get_default_store()
-            store.set(f"launch/starts/{own.rank}", json.dumps(own))
-            keys = [f"launch/starts/{rank}" for rank in ([0] if own.rank else range(1, dist.get_world_size()))]
-            others = [RankStart(*json.loads(store.get(key))) for key in keys if store.check([key])]
-            for found in filter(None, (difference(own, other) for other in others)):
-                if found.is_certain:
-                    self._place.stop_script(f"would train from different checkpoints: {found.description}. {REMEDY}")
-                if store.add("launch/starts/warnings", 1) == 1:
-                    notify(f"the ranks may train from different checkpoints: {found.description}. {REMEDY}")
+    def _note(self, content: object) -> None:
+        if self._is_open:
+            samples = [tensor.detach().flatten()[:SAMPLED].tolist() for tensor in filter(is_plain, _values_in(content))]
+            self._loads.add(crc32(repr(samples).encode()))
 
-
-def _steps_of(optimizer: torch.optim.Optimizer) -> int:
-    """Return the most steps of any parameter, because some may have been frozen for a while."""
-    states = (state for state in optimizer.state.values() if isinstance(state, Mapping))
-    return int(max((_number(state.get("step")) for state in states), default=0))
+    def close(self) -> RankStart:
+        """`distribute` and the integrations compare their own checkpoints, which differ between the ranks."""
+        self._is_open = False
+        if CheckpointLog(self._place.folder).is_managed:
+            self._loads, self._counters = set(), {}
+        device = torch.device("cuda" if torch.cuda.is_initialized() else "cpu")  # type: ignore[no-untyped-call]
+        difference = os.environ.get(DIFFERENCE, "")
+        return RankStart(
+            dist.get_rank(), _own_modules(), sorted(self._loads), self._counters, difference, arithmetic_of(device)
+        )
 
 
-def _rate_of(optimizer: torch.optim.Optimizer) -> float:
-    return max((_number(group.get("lr")) for group in optimizer.param_groups), default=0)
-
-
-def _number(value: object) -> float:
-    """Return 0 for anything but a single number."""
-    if isinstance(value, int | float) or (isinstance(value, torch.Tensor) and value.numel() == 1):
-        return float(value)
-    return 0
+def _own_modules() -> dict[str, tuple[str, int]]:
+    """Some modules import others as soon as they are asked for an attribute, so this reads their dictionaries."""
+    files = {name: str(getattr(module, "__dict__", {}).get("__file__")) for name, module in sys.modules.copy().items()}
+    standard = sysconfig.get_path("stdlib")
+    own = (file for file in files.values() if file.endswith(".py") and not file.startswith(standard))
+    checksums = checksums_of(file for file in own if "-packages" + os.sep not in file)
+    return {name: (os.path.basename(file), checksums[file]) for name, file in files.items() if file in checksums}

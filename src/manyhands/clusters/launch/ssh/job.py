@@ -52,6 +52,7 @@ class SshJob:
     key: str
     command: Sequence[str]
     """as the user has typed it"""
+    skips_checks: bool = False
     token: str = field(default_factory=lambda: secrets.token_hex(4))
     """tells this job from others"""
 

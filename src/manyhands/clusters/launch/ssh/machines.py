@@ -11,7 +11,13 @@ from manyhands.clusters.launch.ssh.connection import KeeperConnection, News
 from manyhands.clusters.launch.ssh.host_list import SshHost
 from manyhands.clusters.launch.ssh.job import SshJob
 from manyhands.clusters.launch.ssh.journal import Journal, names_of
-from manyhands.clusters.launch.ssh.roll_call import RollCall, describe_obstacles, order_for_others, warnings_about
+from manyhands.clusters.launch.ssh.roll_call import (
+    RollCall,
+    describe_obstacles,
+    order_for_others,
+    refuse_stale_code,
+    warnings_about,
+)
 from manyhands.clusters.launch.ssh.seats import Seats
 from manyhands.utils.config.units import format_seconds
 from manyhands.utils.errors import RunError, UserError
@@ -90,6 +96,8 @@ class JobMachines:
             for line in lines:
                 terminal.tell(terminal.one_line(f"manyhands: error: {line}"), always=True)
             raise UserError(last_line)
+        if not (self.attempts or self._job.here or self._job.skips_checks):
+            refuse_stale_code([call.connections[host] for host in chosen], self._job, self._checksums)
         self._note_obstacles(call)
         return chosen
 

@@ -5,8 +5,11 @@ import sys
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import takewhile
+from pathlib import Path
 
 from manyhands.clusters.launch.addresses import name_some
+from manyhands.clusters.launch.fingerprint import code_of
+from manyhands.clusters.launch.place import OVERRULE
 from manyhands.clusters.launch.project import CODE, SETTINGS
 from manyhands.clusters.launch.ssh.client import KEEPER, Obstacle
 from manyhands.clusters.launch.ssh.connection import KeeperConnection, News, Patience, close_all
@@ -99,6 +102,19 @@ def describe_obstacles(obstacles: Mapping[SshHost, Obstacle]) -> list[str]:
     for host, obstacle in obstacles.items():
         hosts_by_problem[obstacle.problem].append(host)
     return [f"{', '.join(host.name for host in hosts)}: {obstacles[hosts[0]]}" for hosts in hosts_by_problem.values()]
+
+
+def refuse_stale_code(connections: Sequence[KeeperConnection], job: SshJob, checksums: Mapping[str, int]) -> None:
+    """Raise UserError if a host has other code than the user. Hosts compare themselves only with each other."""
+    code = code_of(job.order.script, (), is_module=job.order.is_module)
+    own = {name: checksum for name, checksum in checksums.items() if Path(os.path.abspath(name)) in code}
+    for connection in connections:
+        assert connection.facts
+        if stale := [name for name in own if connection.facts.checksums.get(name, own[name]) != own[name]]:
+            raise UserError(
+                f"{connection.host.name}: these files differ from yours: {name_some(stale, most=8)}. Update them "
+                f"there, or add --copy. {OVERRULE}"
+            )
 
 
 def warnings_about(connections: Sequence[KeeperConnection], job: SshJob, checksums: Mapping[str, int]) -> list[str]:
