@@ -43,7 +43,7 @@ from worth_ways import POWERSGD_START, end_launched, launcher_variables
 
 HOOKS = ("DDP", "bf16", "PowerSGD")
 TRIAL = "trial"
-"""the way that ends when auto has said its choice. With streaming-sgd, eight copies of BERT would need over 20 GB"""
+"""the way that ends when auto has said its choice"""
 TIMELINE_BINS = 24
 
 

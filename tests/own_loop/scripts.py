@@ -327,15 +327,6 @@ def warned(_):
     return results
 
 
-def initialised_late(_):
-    run, optimizer = start("diloco")
-    run.model.module[0].weight.data.add_(RANK)
-    with redirect_stderr(io.StringIO()) as printed:
-        step(run, optimizer, *batch(0))
-    run.finish()
-    return printed.getvalue()
-
-
 def with_aliases(_):
     """The script has taken the model's tensors before, as a moving average may."""
     results = {}

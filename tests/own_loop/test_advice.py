@@ -252,6 +252,13 @@ def finishes_before_the_last(script):
     train(script)
 
 
+class CallsClosureTwice(IgnoresClosure):
+    def step(self, closure):
+        closure()
+        return closure()
+
+
+TWO_PASSES = {"optimize": CallsClosureTwice, "step": has_a_closure}
 LBFGS = {"optimize": lambda model: torch.optim.LBFGS(model.parameters(), 0.1, max_iter=2), "step": has_a_closure}
 LOOPS = {
     "with run.model(…), outside of run.no_sync(), or call run.backward": (
@@ -272,7 +279,7 @@ LOOPS = {
         {"options": BY_STEPS, "step": clips(lambda script, loss: loss.backward())},
     ),
     "use local-sgd:period=50, or all-reduce without options": (
-        LBFGS | {"strategy": LOSSLESS},
+        TWO_PASSES | {"strategy": LOSSLESS},
         LBFGS | {"strategy": "local-sgd:period=50"},
         LBFGS,
     ),

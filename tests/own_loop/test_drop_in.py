@@ -41,7 +41,6 @@ from manyhands.own_loop.drop_in.replacement import replace_ddp
 from manyhands.own_loop.drop_in.supported import read_ddp_strategy
 from manyhands.own_loop.link import WorkersLink
 from manyhands.report.contents import Contents
-from manyhands.strategies.auto import StrategyChoice
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
 STEPS = 30
@@ -378,30 +377,10 @@ def divides_its_update():
     return str(error.value)
 
 
-def streams_after_a_trial_with_ddp():
-    """The trial has a bucket for each tensor."""
-    model, said = nn.Sequential(*(nn.Linear(8, 8) for _ in range(9))), listening()
-    with patch.object(choosing, "measure_link", return_value=WorkersLink(2e8, 1, 2)):
-        net, optimizer = wrap(model, "auto", bucket_cap_mb=1e-5), adam(model)
-    choice = StrategyChoice(strategy=STREAMING, reason="", seconds_per_step=1, worth=2)
-    with patch.object(choosing, "choose", return_value=choice):
-        for _ in range(STEPS):
-            step(net, optimizer)
-    return said()
-
-
-def wraps_again():
-    step(wrap(model := network()), optimizer := adam(model))
-    net = wrap(model, "auto")
-    for _ in range(8):
-        step(net, optimizer)
-    return bits(model)
-
-
 def resumed(*, differs, has_optimizer=False, is_late=False):
-    """What is said at the start. Without an optimizer, the snapshots have only weights."""
+    """The last weights. Without an optimizer, the snapshots have only weights."""
     torch.manual_seed(0)
-    snapshot, model, said = nn.Linear(8, 32), network(), listening()
+    snapshot, model = nn.Linear(8, 32), network()
     snapshot.weight.data += 0.01 * torch.randn(32, 8) * own_rank() * differs
     optimizer = adam(model)
     if has_optimizer:
@@ -413,7 +392,7 @@ def resumed(*, differs, has_optimizer=False, is_late=False):
         model[0].load_state_dict(snapshot.state_dict())
     for _ in range(4):
         step(net, optimizer)
-    return bits(model), said()
+    return bits(model)
 
 
 def resumes():
@@ -536,8 +515,6 @@ CHECKS = [
     broadcasts_buffers,
     prunes_once,
     divides_its_update,
-    streams_after_a_trial_with_ddp,
-    wraps_again,
     resumes,
     features_of_torch,
     too_late,
@@ -645,27 +622,15 @@ def test_pruned_weights_stay_zero(at_ranks):
         assert "weights" not in said
 
 
-def test_the_operations_of_ddp_do_not_count_as_the_scripts(at_ranks):
-    said, _ = at_ranks(streams_after_a_trial_with_ddp)
-    assert 'chose "streaming-sgd"' in said
-    assert "collective" not in said
-
-
 def test_an_optimizer_that_communicates_is_refused(at_ranks):
     for error in at_ranks(divides_its_update):
         assert "the ranks communicate within the step of Adam: use the strategy all-reduce" in error
 
 
-def test_a_model_that_has_streamed_goes_on_with_that_in_a_new_wrapper(at_ranks):
-    assert_same_bits(*at_ranks(wraps_again))
-
-
-def test_each_host_hears_of_different_snapshots(at_ranks):
+def test_hosts_with_different_snapshots_stream_from_the_weights_of_rank_0(at_ranks):
     first, second = at_ranks(resumes)
     for case in first:
-        assert_same_bits(first[case][0], second[case][0])
-        for _, said in (first[case], second[case]):
-            assert ("copy the snapshot of rank 0" in said) == case.startswith("other"), case
+        assert_same_bits(first[case], second[case])
 
 
 def test_a_script_that_needs_pytorchs_class_gets_its_bits_and_one_line(at_ranks):

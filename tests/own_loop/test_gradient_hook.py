@@ -11,7 +11,6 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.distributed.optim import ZeroRedundancyOptimizer
-from torch.optim import optimizer as optimizers
 
 from ddp_scripts import IMPORTED, adam, assert_same_bits, bits, listening, loss_of, needs_torch, network, step, wrap
 from hosts import on_hosts, own_rank
@@ -208,7 +207,6 @@ def everything(combinations, features):
         results[str(habits)] = [train_with(habits, strategy) for strategy in (TWO_BITS, None)]
     for feature in features:
         results[feature] = [needs_torch(feature, strategy) for strategy in (TWO_BITS, None)]
-    assert not optimizers._global_optimizer_pre_hooks
     return results | {"late hook": registers_a_hook_late(), "mask": masks_gradients(), "folder": writes_a_folder()}
 
 
@@ -244,10 +242,10 @@ def test_the_gradient_is_ddps_with_the_error_of_theory(ranks):
 
 
 @pytest.mark.parametrize("feature", FEATURES)
-def test_only_a_hook_of_the_script_replaces_the_compression(feature, ranks):
+def test_only_lbfgs_and_a_hook_of_the_script_replace_the_compression(feature, ranks):
     (ours, said), (theirs, _) = ranks[0][feature]
-    assert ours.equal(theirs) == ("did nothing" in said) == (feature == "communication hook")
-    if feature != "communication hook":  # PyTorch leaves the last batch statistics local
+    assert ours.equal(theirs) == ("did nothing" in said) == (feature in ("LBFGS", "communication hook"))
+    if "did nothing" not in said:  # PyTorch leaves the last batch statistics local
         assert_same_bits(ours, ranks[1][feature][0][0])
 
 

@@ -237,7 +237,7 @@ def resume_in_several_ways():
 
 def test_whatever_goes_wrong_with_a_scripts_own_snapshots_names_the_remedy(tmp_path):
     first, second = on_hosts(tmp_path, resume_in_several_ways)
-    ((at_end,), (at_start, _), (refusal,), _), (*_, (error,)) = first.result, second.result
+    ((at_end,), (at_start, *_), (refusal,), _), (*_, (error,)) = first.result, second.result
     assert "finished after 3 of its 10 steps" in at_end
     assert "the optimizer of rank 1 has taken 3 steps, and that of rank 0 7" in at_start
     assert "rank 0 has steps=3, but rank 1 has steps=7" in refusal

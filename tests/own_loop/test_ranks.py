@@ -87,7 +87,7 @@ def resumed(resumed_folder):
 @pytest.fixture(scope="module")
 def two(tmp_path_factory):
     names = "own_group", "mistakes", "beside_ddp", "local_overflow", "gan", "stopped_early", "warned"
-    more = "initialised_late", "with_aliases", "file_per_rank", "under_other_defaults"
+    more = "with_aliases", "file_per_rank", "under_other_defaults"
     return torchrun(2, shared_folder(tmp_path_factory, "two"), *names, *more)
 
 
@@ -167,11 +167,6 @@ def test_tensors_that_the_script_holds_follow_the_model(two):
 def test_each_rank_can_resume_from_its_own_file(two):
     for rank in two:
         assert_close(*rank["file_per_rank"], atol=0, rtol=0)
-
-
-def test_ranks_that_begin_with_different_weights_get_a_warning(two):
-    assert "begin with different weights" in two[0]["initialised_late"]
-    assert "different weights" not in str(two[0]["warned"])
 
 
 def test_data_that_are_not_sharded_get_a_warning(two):

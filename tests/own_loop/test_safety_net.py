@@ -1,4 +1,7 @@
-"""Faults in a script's coded means and weights. Wrong means become exact, and weights that differ are named."""
+"""Faults in a script's coded means and weights. Wrong means become exact, and weights that differ are named.
+
+If the ranks also have other settings or have begun differently, the run stops.
+"""
 
 import os
 from contextlib import contextmanager
@@ -17,6 +20,7 @@ import manyhands
 from ddp_scripts import IMPORTED
 from emulated_nccl import own_gpus
 from hosts import LivingHosts, on_hosts, own_rank
+from manyhands.clusters.launch.place import SKIPS_CHECKS
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.own_loop import choosing
 from manyhands.own_loop.drop_in.training import DropInTraining
@@ -169,10 +173,7 @@ def test_a_later_wrong_mean_becomes_exact_before_the_script_gets_it(step, hosts,
 def train_with_a_change(way, strategy, change):
     def before_step(step, model, optimizer):
         if step == 8 and own_rank() == 1:
-            if change == "rate":
-                optimizer.param_groups[0]["lr"] = 0.02
-            else:
-                model[2].weight.data[3, 5] += change
+            model[2].weight.data[3, 5] += change
 
     with listening() as lines:
         return train(way, strategy, before_step), train("DDP", None, before_step), lines
@@ -188,11 +189,54 @@ def test_ranks_that_drift_apart_are_named_twice_and_keep_their_weights(way, stra
     assert not [line for line in lines if "uncompressed" in line]
 
 
-@pytest.mark.parametrize("way", ["wrapper", "distribute"])
-def test_a_setting_that_differs_is_named_with_both_values(way, hosts, tmp_path):
-    for weights, of_ddp, lines in hosts.call(tmp_path, train_with_a_change, way, "all-reduce", "rate"):
-        assert_close(weights, of_ddp, rtol=0, atol=0)
-        assert "`lr` of Adam is 0.01 at rank 0, but 0.02 at rank 1" in one_line_with("ranks train different", lines)
+def train_until_stopped(way, strategy, mistake, skips_checks=False):
+    """Return the step that the second rank's mistake lets the run reach, and the error."""
+    steps = []
+
+    def before_step(step, model, optimizer):
+        steps.append(step)
+        if own_rank() == 1 and (step, mistake) == (8, "rate"):
+            optimizer.param_groups[0]["lr"] = 0.02
+        if own_rank() == 1 and (step, mistake) == (1, "weights"):
+            model[0].reset_parameters()
+        if own_rank() == 1 and (step, mistake) == (1, "optimizer"):
+            bias = model[0].bias
+            optimizer.state[bias] = {
+                "step": torch.tensor(0.0),
+                "exp_avg": bias.detach() + 1,
+                "exp_avg_sq": bias.detach() ** 2,
+            }
+
+    if not dist.is_initialized():
+        dist.init_process_group("gloo")
+    patch.dict(os.environ, {SKIPS_CHECKS: "1"} if skips_checks and own_rank() else {}).start()
+    try:
+        train(way, strategy, before_step)
+    except manyhands.UserError as error:
+        return steps[-1], str(error)
+    return steps[-1], ""
+
+
+@pytest.mark.parametrize(
+    ("way", "strategy", "mistake", "step", "words"),
+    [
+        ("wrapper", "all-reduce", "rate", 12, "`lr` of Adam is 0.01 at rank 0, but 0.02 at rank 1"),
+        ("distribute", EDEN, "rate", 12, "`lr` of Adam is 0.01 at rank 0, but 0.02 at rank 1"),
+        ("wrapper", "auto", "optimizer", 3, "begun with different weights or optimizers"),
+        ("distribute", "all-reduce", "weights", 3, "begun with different weights or optimizers"),
+        ("distribute", "diloco:period=4", "weights", 1, "begin with different weights"),
+    ],
+)
+def test_different_weights_with_a_cause_stop_the_run(way, strategy, mistake, step, words, tmp_path):
+    for rank in on_hosts(tmp_path, train_until_stopped, way, strategy, mistake, imported=IMPORTED):
+        assert rank.result[0] == step
+        assert words in rank.result[1]
+        assert "--skip-checks" in rank.result[1]
+
+
+@pytest.mark.parametrize(("strategy", "mistake"), [("all-reduce", "rate"), ("diloco:period=4", "weights")])
+def test_one_rank_can_overrule_that(strategy, mistake, hosts, tmp_path):
+    assert hosts.call(tmp_path, train_until_stopped, "distribute", strategy, mistake, True) == [(STEPS, "")] * 2
 
 
 def test_rounding_is_no_drift(hosts, tmp_path):

@@ -95,6 +95,37 @@ def test_work_that_only_one_rank_does_now_and_then_makes_no_slow_host(tmp_path):
     assert pace.speedup == pytest.approx(2 * 0.12 / 0.22, abs=0.1)
 
 
+def update_slowly(wrap, strategy):
+    """A pass takes 4 ticks, clipping 1, and the optimizer 15. One host would need 24 for both halves of the batch."""
+    clock = SimpleNamespace(ticks=0)
+    time.perf_counter_ns = lambda: clock.ticks * 10**7
+    model = torch.nn.Linear(4, 1)
+    optimizer = torch.optim.AdamW(model.parameters())
+    optimizer.register_step_pre_hook(lambda *_: setattr(clock, "ticks", clock.ticks + 15))
+    if wrap == "distribute":
+        run = distribute(model, optimizer, strategy, out="run")
+    else:
+        dist.init_process_group("gloo")
+        run = SimpleNamespace(model=DistributedDataParallel(model, strategy=strategy, out="run"), finish=int)
+    for _ in range(26):
+        clock.ticks += 4
+        optimizer.zero_grad()
+        run.model(torch.randn(2, 4) + own_rank()).square().mean().backward()
+        clock.ticks += 1
+        optimizer.step()
+    run.finish()
+
+
+@pytest.mark.parametrize(
+    ("wrap", "strategy"),
+    [("distribute", "all-reduce"), ("distribute", "local-sgd:period=2"), ("unchanged", "all-reduce")],
+)
+def test_the_optimizers_time_counts_once_in_the_speedup_and_in_the_record_for_advise(tmp_path, wrap, strategy):
+    assert [host.result for host in on_hosts(tmp_path, update_slowly, wrap, strategy)] == [None, None]
+    assert read_pace(tmp_path / "a/run").speedup == pytest.approx(24 / 20)
+    assert json.loads((tmp_path / "a/run/step.json").read_text())["update"] == pytest.approx(0.16)
+
+
 def code_at_a_cost(wrap):
     """A step takes 10 ticks, and each piece of eden's work 2 more. Returns those of a step, and the meetings."""
     clock, run_in_order, pieces = SimpleNamespace(ticks=0), CodedMean._run_in_order, []
@@ -159,6 +190,7 @@ def test_the_pace_has_the_pauses_of_the_link_but_not_the_first_checks_of_eden():
 def test_a_pace_has_only_steps_since_auto_has_changed_its_choice(change):
     node, status, seconds = MagicMock(booked_collectives=0), MagicMock(interval=0), 0
     node.compressor.compression, node.timer.later = Eden(), lambda book: book(None)
+    node.updates.seconds = 0
     timer = StepTimer(node, None, status, None)
     for number in range(1, change + 30):
         seconds += 3 if number <= change else 1

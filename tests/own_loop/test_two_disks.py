@@ -78,6 +78,29 @@ def test_hosts_stop_if_they_cannot_tell(held):
         choose_run(held, TODAY)
 
 
+@pytest.mark.parametrize(
+    ("step", "settings", "out", "is_refused"),
+    [
+        (20, {"lr": 0.5, "out": "other"}, "today", True),
+        (20, {"lr": 0.5, "out": "runs/12345"}, "runs/12346", True),
+        (20, {"lr": 0.5, "out": None}, None, True),
+        (100, {"out": "other seed"}, "today", True),
+        (100, {"lr": 0.5}, "today", True),
+        (20, {"out": "renamed"}, "today", False),
+        (20, {"lr": 0.5}, "today", False),
+        (100, {}, None, False),  # a script that only evaluates
+        (100, {"out": "runs/12345"}, "runs/12346", False),  # a job that was queued again
+    ],
+)
+def test_another_experiment_is_refused_with_the_settings_of_both(step, settings, out, is_refused):
+    held, present = [[saved(step, settings=settings)]] * 2, replace(TODAY, settings=TODAY.settings | {"out": out})
+    if is_refused:
+        with pytest.raises(UserError, match=r"of another experiment: host a \(.* instead of .*choose another folder"):
+            choose_run(held, present)
+    else:
+        assert choose_run(held, present).saved.step == step
+
+
 def test_a_rate_may_follow_the_number_of_ranks():
     assert not choose_run([[saved(20, settings={"lr": 0.05}, world=1)], []], TODAY).warnings
 

@@ -10,11 +10,16 @@ def pace_of(seconds, shares, together, **changes):
     return RunPace({"unit": "host", "hosts": hosts, "seconds": together, "batch": 60, "hides_waits": False} | changes)
 
 
+def test_one_host_would_run_its_optimizer_only_once():
+    hosts = [{"name": "host", "ranks": 1, "seconds": 0.2, "update": 0.16, "share": 0.5}] * 2
+    assert pace_of([], [], 0.2, hosts=hosts).speedup == pytest.approx((0.16 + 2 * 0.04) / 0.2)
+
+
 def test_a_slow_host_makes_the_pair_slower_than_the_fast_one():
     pace = pace_of([0.3, 0.1], [0.5, 0.5], 0.3, efficiency=0.75)
     assert pace.status() == (
         "the hosts take 300 ms, 100 ms per step; waiting 67 %; 200 samples/s, 0.67 times the throughput of the fastest "
-        "host alone at its present batch size; at equal loss, expect a speedup of at most 0.5, but only if you use "
+        "host alone; at equal loss, expect a speedup of at most 0.5, but only if you use "
         "the same total batch and steps as on one host"
     )
     assert pace.imbalance().startswith("host 0 takes 3.0 times as long per step as host 1")

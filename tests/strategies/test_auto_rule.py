@@ -268,8 +268,7 @@ def test_it_says_if_one_host_is_faster():
     assert "batch" not in unequal  # none would help
 
 
-@pytest.mark.parametrize("may_stream", [False, True])
-def test_it_names_a_batch_that_pays_for_bert(may_stream):
+def test_it_names_a_batch_that_pays_for_bert():
     """The times are those of 4 × 128 tokens on each of eight RTX 3060, with gigabit Ethernet."""
 
     def choice(factor, allowed):
@@ -290,14 +289,13 @@ def test_it_names_a_batch_that_pays_for_bert(may_stream):
         return choose(conditions)
 
     synchronous = {"all-reduce", "eden"}
-    line = str(choice(1, synchronous | {"streaming-sgd"} if may_stream else synchronous))
+    line = str(choice(1, synchronous))
     assert "ne machine alone would be faster" in line
     factor, worth = re.search(
         r"a batch (\d+) times as large, that would give a speedup of up to (\d\.\d)", line
     ).groups()
     assert choice(int(factor), synchronous).worth == pytest.approx(float(worth), abs=0.05)
     assert choice(int(factor) // 2, synchronous).worth < 8**0.5 <= float(worth)
-    assert not choice(int(factor), {"streaming-sgd"}).remark  # a script that has streamed resumes with that batch
 
 
 def test_an_update_that_was_timed_longer_than_the_step_leaves_no_batch_that_pays():

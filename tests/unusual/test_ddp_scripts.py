@@ -241,7 +241,6 @@ def test_auto_keeps_one_set_of_weights_for_a_script_that_disturbs_them(name, hos
     (first, said), (second, _) = hosts.call(tmp_path, train_on_a_very_slow_link, name)
     assert first.dist(second) < 1e-5
     assert 'auto chose "all-reduce:compression=eden' in said
-    assert "between a backward pass and the update" in said
 
 
 # ---- buffers

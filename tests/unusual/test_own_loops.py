@@ -188,17 +188,18 @@ def test_so_does_weight_noise_with_accelerate(tmp_path):
         assert_close(weights, expected, rtol=0, atol=1e-6)
 
 
-def initialise_too_late():
+def train_locally_with_noise(strategy):
     model, said = new_model(), listening()
-    with manyhands.distribute(model, optimizer := sgd(model), "all-reduce", steps=STEPS) as run:
-        model[0].reset_parameters()
-        fit(optimizer, lambda: loss_of(run.model).backward())
-    return said()
+    with manyhands.distribute(model, optimizer := sgd(model), strategy, steps=STEPS) as run:
+        fit(optimizer, lambda: noisy_pass(model, run.model))
+    return nn.utils.parameters_to_vector(model.parameters()).detach(), said()
 
 
-def test_weights_that_stay_different_still_get_a_warning(hosts, tmp_path):
-    said, _ = hosts.call(tmp_path, initialise_too_late)
-    assert "the ranks train different models: in step 3, '0.weight'" in said
+@pytest.mark.parametrize("strategy", ["local-sgd:period=4", "gossip"])
+def test_noise_in_the_first_pass_is_no_other_start(strategy, hosts, tmp_path):
+    (first, said), (second, _) = hosts.call(tmp_path, train_locally_with_noise, strategy)
+    assert first.equal(second)
+    assert "begin with different" not in said
 
 
 def train_sharded():

@@ -154,7 +154,6 @@ def float64(wrap):
 # ---- optimizers
 
 
-@script
 def lbfgs(wrap):
     net, inputs = wrap(new_model()), torch.randn(32, 64)
     optimizer = torch.optim.LBFGS(net.parameters(), 0.1, max_iter=3, tolerance_change=0)
@@ -261,7 +260,47 @@ def first_rank_loads_a_layer_and_all_add_noise(wrap):
     return fit_with_noise(net)
 
 
+def train_with_noise_in_the_update():
+    net = manyhands.DistributedDataParallel(new_model(), strategy="all-reduce")
+    optimizer = sgd(net)
+    for _ in range(STEPS):
+        move(net, noise := [0.01 * torch.randn_like(parameter) for parameter in net.parameters()])
+        fit(net, optimizer, steps=1)
+        move(net, noise, -1)
+    DropInTraining.running[-1].end()
+    return nn.utils.parameters_to_vector(net.parameters()).detach()
+
+
+def test_noise_that_stays_on_during_the_update_stops_nothing(hosts, tmp_path):
+    first, second = hosts.call(tmp_path, train_with_noise_in_the_update)
+    assert first.dist(second) < 1e-5
+
+
+def train_with_lbfgs():
+    said, ends = listening(), []
+    for wrap in (partial(manyhands.DistributedDataParallel, strategy=EDEN), nn.parallel.DistributedDataParallel):
+        ends.append(nn.utils.parameters_to_vector(lbfgs(wrap).parameters()).detach())
+    return *ends, said()
+
+
+def test_lbfgs_gets_exact_gradients_although_eden_is_named(hosts, tmp_path):
+    for ours, of_ddp, said in hosts.call(tmp_path, train_with_lbfgs):
+        assert_close(ours, of_ddp, rtol=0, atol=0)
+        assert "trains with LBFGS" in said
+
+
 # ---- models
+
+
+@script
+def embedding_whose_rows_each_rank_shortens(wrap):
+    """The ranks have other rows from the start, and keep them. They train the same dense layers all the same."""
+    model = new_model()
+    model.insert(0, nn.Embedding(50, 64, max_norm=1))
+    net = wrap(model)
+    model[0](torch.tensor(own_rank()))
+    fit(net, loss_of=lambda net: (net(torch.randint(50, (8,))) - 1).square().mean())
+    return model[1:]
 
 
 class Tables(nn.Module):
@@ -336,18 +375,18 @@ def train_in_all_ways(*names):
     return [{strategy: train(name, strategy) for strategy in (None, "all-reduce", EDEN)} for name in names]
 
 
-def check(ranks, *, suits_noise=True):
+def check(ranks):
     for rank in ranks:
         assert_close(rank["all-reduce"][0], rank[None][0], rtol=0, atol=0)
         assert not [words for words in ALARMS if words in str(rank)]
         assert rank[EDEN][0].dist(ranks[0][EDEN][0]) < 1e-5
-        assert rank[EDEN][0].dist(rank[None][0]) < (0.05 if suits_noise else 0.2) * rank[None][0].norm()
+        assert rank[EDEN][0].dist(rank[None][0]) < 0.05 * rank[None][0].norm()
     assert "DDP would have sent" in ranks[0][EDEN][1]
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_script_gets_ddps_weights_and_no_warning(name, hosts, tmp_path):
-    check([results for (results,) in hosts.call(tmp_path, train_in_all_ways, name)], suits_noise=name != "lbfgs")
+    check([results for (results,) in hosts.call(tmp_path, train_in_all_ways, name)])
 
 
 @pytest.mark.parametrize(("disks", "per_host"), [("abc", 1), ("ab", 2)])

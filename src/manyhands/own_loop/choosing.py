@@ -121,8 +121,6 @@ class StrategyChooser:
         self._gradients: dict[Tensor, Timestamp] = {}
         """when each parameter has got its gradient in the present step of a trial"""
         self._sparse_bytes: dict[Tensor, int] = {}
-        self._updating = 0.0
-        """the seconds that `note_update` has counted"""
         self.choice: StrategyChoice | None = None
         """None during the first trial, and for as long as there is only one worker"""
         self._running = ALL_REDUCE
@@ -180,10 +178,6 @@ class StrategyChooser:
         return bool(self.link) and (not self.choice or bool(self._changed_link))
 
     @property
-    def meets_after_next_step(self) -> bool:
-        return self.is_in_trial or bool(self._follower and self._follower.meets_after_next_step)
-
-    @property
     def _streams(self) -> bool:
         return self._node.capabilities.has_shared_weights
 
@@ -197,15 +191,6 @@ class StrategyChooser:
         self._gradients[parameter] = self._node.timer.timestamp()
         if parameter.grad is not None and parameter.grad.is_sparse:
             self._sparse_bytes[parameter] = sparse_bytes(parameter.grad)
-
-    def note_update(self, start: Timestamp) -> None:
-        """Note that an optimizer has run until now. A larger batch would not lengthen that."""
-        end = self._node.timer.timestamp()
-
-        def count(now: Timestamp) -> None:
-            self._updating += (end.before(now) - start.before(now)) / 1e9
-
-        self._node.timer.later(count)
 
     def after_step(self) -> None:
         """Follow the link, or else time a step of the trial, and choose if it was the last one."""
@@ -264,7 +249,7 @@ class StrategyChooser:
         overflows = account.figures.get("overflows", 0)
         computing, elapsed = account.ledger.compute / 1e9, node.watch.now() / 1e9
         self._moments.append(
-            _Moment(computing, elapsed, overflows, count_compilations(), busy_seconds(), self._updating)
+            _Moment(computing, elapsed, overflows, count_compilations(), busy_seconds(), node.updates.seconds)
         )
         if len(self._moments) >= TRIAL_STEPS:
             self._end_trial()
@@ -281,7 +266,7 @@ class StrategyChooser:
         if self._changed_link and not self._confirm_change():
             return
         choice = self._agree_on_choice(told)
-        if self._needs_another_trial(choice, told):
+        if self._needs_another_trial(choice):
             return
         needs_equal_replicas = capabilities_of(parse_strategy(choice.strategy)).keeps_replicas_equal
         if self._running == LOCAL_STEPS and needs_equal_replicas and not self._make_replicas_equal():
@@ -294,7 +279,7 @@ class StrategyChooser:
     def _agree_on_choice(self, told: Sequence[Mapping[str, Any]]) -> StrategyChoice:
         return StrategyChoice(**self._job.gather(CALL, asdict(self._choose(told)))[0])
 
-    def _needs_another_trial(self, choice: StrategyChoice, told: Sequence[Mapping[str, Any]]) -> bool:
+    def _needs_another_trial(self, choice: StrategyChoice) -> bool:
         return False
 
     def _confirm_change(self) -> bool:

@@ -1,10 +1,14 @@
-"""Warns if ranks that should have the same weights do not. It never changes them.
+"""Compares the weights of ranks that should have the same. It never changes them.
+
+Different weights alone get a warning, because a script may want them. The run stops if there is also a sign of a
+mistake: the ranks have begun differently, their optimizers have other settings, or their batches are unequal.
 
 A script may disturb its weights for a pass, as SAM and weight noise do, or send them to the others after an update. So
 each rank looks twice between two steps: right after the optimizer's update, and before the next forward pass. Weights
 differ only if they do so both times. The ranks compare what they have seen at the end of a step, where all can meet.
 """
 
+import os
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
@@ -13,21 +17,26 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from manyhands.clusters.launch.place import OVERRULE, SKIPS_CHECKS
+from manyhands.clusters.processes import replicas
 from manyhands.clusters.processes.digests import sketch
 from manyhands.clusters.processes.notices import notify
 from manyhands.learner.safety_net import is_look, next_look
 from manyhands.own_loop.checks import parameters_of
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.steps.node import ScriptNode
-from manyhands.own_loop.torch_private import local
+from manyhands.own_loop.steps.weights import checksum_of_all
+from manyhands.own_loop.torch_private import local, tree_leaves
 from manyhands.own_loop.watchers.watcher import RunWarnings
+from manyhands.utils.errors import UserError
 from manyhands.utils.system.device import is_recording
 
 CALL = "the comparison of its weights"
-MOST_ROUNDING = 0.02
-"""the share of a tensor by which ranks with different devices may differ. Muon, for one, computes in bfloat16"""
 SMALLEST_NORM = 0.01
 """A parameter that passes through zero keeps its earlier rounding errors."""
+STEADY = 0.5
+"""the share by which a lasting difference may change from one look to the next. Noise changes more"""
+SAME_START = "give all hosts the same snapshot, and initialise the model before you wrap it"
 UNKNOWN_CAUSE = "Unless you want that, let all ranks load the same snapshot, and change their weights in the same way"
 
 
@@ -43,6 +52,9 @@ class _Replica(NamedTuple):
     updates: int
     settings: dict[str, str]
     """the settings of its optimizers, by their description"""
+    start: int | None
+    """a checksum of the weights and the optimizers' states before the first pass"""
+    skips_checks: bool
 
 
 class ReplicaGuard:
@@ -61,8 +73,10 @@ class ReplicaGuard:
         """the steps that have had an update, the last of them, and the most steps from one to the next"""
         self._difference = ""
         """the first one that the ranks have found"""
-        self.cause = ""
-        """how the ranks' optimizers differed then; empty if they seemed alike"""
+        self.optimizers_at_start: list[Optimizer] | None = []
+        """set this before the first pass"""
+        self._start: int | None = None
+        self._doubt, self._doubted_at = "", 0
 
     @property
     def _applies(self) -> bool:
@@ -71,12 +85,16 @@ class ReplicaGuard:
         should_be_equal = bool(node.capabilities.keeps_replicas_equal)
         return is_replicated and should_be_equal and not is_recording(self._weights.device)
 
+    def doubt(self, reason: str) -> None:
+        """Stop for this reason if the weights differ from now on, and look soon. All ranks must call this together."""
+        self._doubt, self._doubted_at = reason, self._node.done
+
     def after_update(self, optimizer: Optimizer) -> None:
         """Look at what an optimizer has just changed, if that may be its last update before a comparison."""
         updated = [parameter for parameter in parameters_of(optimizer) if parameter in self._parameters]
         if not updated:
             return
-        step = self._node.done
+        step, age = self._node.done, self._node.done - self._doubted_at
         self._optimizers[optimizer] = None
         if step != self._updated_in:
             self._updates += 1
@@ -84,20 +102,23 @@ class ReplicaGuard:
             self._updated_in = step
             self._after_update.clear()
         self._before_pass.clear()
-        self._awaits_pass = step + self._longest_gap >= next_look(step) and self._applies
+        self._awaits_pass = self._longest_gap >= next_look(age) - age and self._applies
         if self._awaits_pass:
             self._after_update |= _sketches(updated)
 
     def before_forward(self) -> None:
         """Look again, if this is the first pass after such an update."""
+        if self.optimizers_at_start is not None:
+            self._start = self._checksum_of_start(self.optimizers_at_start) if self._applies else None
+            self.optimizers_at_start = None
         if self._awaits_pass and self._applies:
             self._before_pass = _sketches(list(self._after_update))
         self._awaits_pass = False
 
     def after_step(self) -> None:
-        """Compare the weights, if that is due. All ranks must call this together."""
+        """Compare the weights, if that is due. All ranks must call this together, and all may get UserError."""
         node = self._node
-        if not (is_look(node.done) and self._applies):
+        if not (is_look(node.done - self._doubted_at) and self._applies):
             return
         node.timer.lap("compute", "between steps")
         told = self._job.gather(CALL, tuple(self._replica()), may_take_long=True)
@@ -111,85 +132,72 @@ class ReplicaGuard:
         if self._difference and self._job.place.local_rank == 0:
             notify(f"the ranks may have trained different models: {self._difference}")
 
+    def _checksum_of_start(self, optimizers: Sequence[Optimizer]) -> int:
+        states = tree_leaves([list(optimizer.state.values()) for optimizer in optimizers])
+        tensors = filter(replicas.is_plain, map(local, [*self._weights.parameters, *states]))
+        return checksum_of_all([tensor.detach().flatten() for tensor in tensors])
+
     def _replica(self) -> _Replica:
         device, parameters = self._weights.device, self._weights.parameters
-        kind = f"{torch.backends.cpu.get_cpu_capability()} {torch.get_num_threads()}"
-        if device.type == "cuda":
-            kind = torch.cuda.get_device_name(device)
         is_updated = [parameter in self._after_update for parameter in parameters]
         first = self._after_update | _sketches([one for one in parameters if one not in self._after_update])
         second = first | self._before_pass
         sketches = torch.stack([torch.stack([first[parameter], second[parameter]]) for parameter in parameters])
         return _Replica(
-            arithmetic=f"{kind} {torch.__version__}",
+            arithmetic=replicas.arithmetic_of(device),
             sketches=sketches.cpu(),
             is_updated=torch.tensor(is_updated, dtype=torch.bool, device="cpu"),
             updates=self._updates,
-            settings=_settings_of(list(self._optimizers)),
+            settings=replicas.settings_of(list(self._optimizers)),
+            start=self._start,
+            skips_checks=SKIPS_CHECKS in os.environ,
         )
 
-    def _compare(self, replicas: Sequence[_Replica]) -> None:
-        """Warn of the first rank that differs from its counterpart in the first worker."""
-        for rank, replica in enumerate(replicas):
+    def _compare(self, told: Sequence[_Replica]) -> None:
+        """Report the first rank that differs from its counterpart in the first worker."""
+        for rank, replica in enumerate(told):
             first = rank % self._node.grid.ranks_per_worker if self._weights.is_sharded else 0
-            if name := self._differing_parameter(replicas[first], replica):
-                self.cause = _cause({first: replicas[first], rank: replica})
-                self._difference = f"in step {self._node.done:,}, '{name}' differed between ranks {first} and {rank}"
-                if self.cause:
-                    self._difference += f", and {self.cause}"
-                if self._job.place.local_rank == 0:
-                    remedy = "Stop the job, and make that equal at all ranks" if self.cause else UNKNOWN_CAUSE
-                    self._warn(f"the ranks train different models: {self._difference}. {remedy}")
-                return
+            if (number := self._differing_parameter(told[first], replica)) is None:
+                continue
+            names = {parameter: name for name, parameter in self._weights.model.named_parameters()}
+            name = names.get(self._weights.parameters[number], f"parameter {number}")
+            self._difference = f"in step {self._node.done:,}, '{name}' differed between ranks {first} and {rank}"
+            text = f"the ranks train different models: {self._difference}"
+            cause = self._cause({first: told[first], rank: replica}, number)
+            if cause and not any(other.skips_checks for other in told):
+                raise UserError(f"{text}, and {cause}. {OVERRULE}")
+            if self._job.place.local_rank == 0:
+                self._warn(f"{text}. {UNKNOWN_CAUSE}")
+            return
 
-    def _differing_parameter(self, first: _Replica, other: _Replica) -> str:
-        """Return the name of a parameter that differs by more than the optimizers' rounding; empty if none does."""
+    def _differing_parameter(self, first: _Replica, other: _Replica) -> int | None:
+        """Return the number of a parameter that differs by more than the optimizers' rounding, if any does."""
+        parameters, tolerance = self._weights.parameters, replicas.MOST_ROUNDING
+        if first.arithmetic == other.arithmetic:
+            tolerance = replicas.rounding_of(parameters, self._node.done)
         expected, seen = first.sketches.double(), other.sketches.double()
-        limits = self._tolerance(first.arithmetic == other.arithmetic) * (expected.norm(dim=-1) + SMALLEST_NORM)
-        is_far = (seen - expected).norm(dim=-1) > limits
+        is_far = (seen - expected).norm(dim=-1) > tolerance * (expected.norm(dim=-1) + SMALLEST_NORM)
         is_finite_at_one = (seen.isfinite() != expected.isfinite()).any(-1)
         differs = (is_far | is_finite_at_one).all(-1) & (first.is_updated | other.is_updated)
-        if not differs.any():
-            return ""
-        names = {parameter: name for name, parameter in self._weights.model.named_parameters()}
-        number = int(differs.nonzero()[0])
-        return names.get(self._weights.parameters[number], f"parameter {number}")
+        exempt = replicas.renormalised_in(self._weights.model.modules())
+        return next((number for number in differs.nonzero()[:, 0].tolist() if parameters[number] not in exempt), None)
 
-    def _tolerance(self, is_alike: bool) -> float:
-        """Allow each step to round differently in the last bit of float32, and one such bit of a shorter type."""
-        if not is_alike:
-            return MOST_ROUNDING
-        last_bit = max(torch.finfo(parameter.dtype).eps for parameter in self._weights.parameters)
-        return min(MOST_ROUNDING, last_bit + torch.finfo(torch.float32).eps * (64 + self._node.done))
+    def _cause(self, pair: Mapping[int, _Replica], number: int) -> str:
+        """Return what else differs between two ranks at which this parameter does, with a remedy; empty if nothing."""
+        (first_rank, first), (rank, other) = pair.items()
+        if self._doubt:
+            return self._doubt
+        if first.updates != other.updates:
+            return (
+                f"rank {first_rank} has updated its weights {first.updates:,} times, but rank {rank} {other.updates:,}"
+            )
+        if setting := replicas.differing_setting({first_rank: first.settings, rank: other.settings}):
+            return setting
+        after_update, before_pass = other.sketches[number] - first.sketches[number]
+        if first.start != other.start and before_pass.dist(after_update) <= STEADY * after_update.norm():
+            return f"they have begun with different weights or optimizers: {SAME_START}"
+        return ""
 
 
 def _sketches(parameters: Sequence[Tensor]) -> dict[Tensor, Tensor]:
     return {parameter: sketch(local(parameter)) for parameter in parameters}
-
-
-def _settings_of(optimizers: Sequence[Optimizer]) -> dict[str, str]:
-    """Return the plain settings of all groups. A key reads like "`lr` of Adam"."""
-    settings = {}
-    for optimizer in optimizers:
-        for number, group in enumerate(optimizer.param_groups):
-            owner = type(optimizer).__name__
-            if len(optimizer.param_groups) > 1:
-                owner += f"'s group {number}"
-            for name, value in group.items():
-                if isinstance(value, Tensor) and value.numel() == 1:
-                    value = value.item()
-                numbers = value if isinstance(value, tuple) else (value,)
-                if all(isinstance(one, int | float) for one in numbers):
-                    settings[f"`{name}` of {owner}"] = str(value)
-    return settings
-
-
-def _cause(replicas: Mapping[int, _Replica]) -> str:
-    """Return how the optimizers of these two ranks differ; empty if they seem alike."""
-    (first_rank, first), (rank, other) = replicas.items()
-    if first.updates != other.updates:
-        return f"rank {first_rank} has updated its weights {first.updates:,} times, but rank {rank} {other.updates:,}"
-    for name, value in first.settings.items():
-        if other.settings.get(name, value) != value:
-            return f"{name} is {value} at rank {first_rank}, but {other.settings[name]} at rank {rank}"
-    return ""

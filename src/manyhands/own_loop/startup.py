@@ -34,7 +34,7 @@ from manyhands.own_loop.grid import RankGrid
 from manyhands.own_loop.hints import OWN_LOOP, Hints, in_script
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.run_logger import RunLogger, describe
-from manyhands.own_loop.safety import all_stay_plain, is_coded
+from manyhands.own_loop.safety import COMPARES_GRADIENTS, all_stay_plain, is_coded, needs_exact_mean
 from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.steps.shards import is_sharded
 from manyhands.own_loop.steps.storage import ScriptStorage
@@ -161,6 +161,8 @@ def _start(model: nn.Module, optimizer: Optimizer, options: RunOptions) -> tuple
         job.catch_sigterm(options.grace)
     if isinstance(named, AutoStrategy):
         worker.add_chooser(shares=batch_sizes if all(batch_sizes) else all_weights)
+    if needs_exact_mean(node, optimizer):
+        worker.stay_exact(COMPARES_GRADIENTS)
     with job.explaining():
         may_compress = is_coded(node) or (worker.chooser and grid.workers > 1)
         if may_compress and all_stay_plain(job):

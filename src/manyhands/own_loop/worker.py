@@ -129,6 +129,7 @@ class Worker:
         self.step.rebase([slice(0, len(node.part))])
         self._mean, self.overheads = WorkersMean(job, node, warn, intervals), Overheads(job, node)
         self.guard = ReplicaGuard(job, node, warn)
+        self.guard.optimizers_at_start = [optimizer]
         self._stays_exact = False
         """whether the run has given up eden for good"""
         self._mean_advice, self._planned_steps = MeanAdvice(node, warn, intervals), node.plan.steps
@@ -244,8 +245,7 @@ class Worker:
         if is_coded(self.node) and self.node.compressor.is_exact and not self._stays_exact:
             self.warn.shown.append(f"a coded mean was wrong, so the means are exact from step {self.done:,} on")
             self.stay_exact("a coded mean was wrong")
-        if not self.chooser or self.chooser.choice:  # auto may yet stream, if the ranks' optimizers differ
-            self.guard.after_step()
+        self.guard.after_step()
         if self.chooser:
             if self._step_timer and self.chooser.is_in_trial:
                 self._step_timer.restart_pace()

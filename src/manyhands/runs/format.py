@@ -278,6 +278,8 @@ class HostPaceRecord(TypedDict):
     ranks: Count
     seconds: Positive
     """of its step, without exchanges"""
+    update: NotRequired[NotNegative]
+    """the part of that step which comes after the backward pass, and so does not grow with the batch"""
     share: Positive
     """of the total batch"""
 

@@ -23,12 +23,12 @@ class RunPace:
         self.hides_waits = record["hides_waits"]
         """if so, `speedup` is an upper bound, and `waiting` a lower one"""
         self.rates = [host["share"] / host["seconds"] for host in self.hosts]
-        """the total batches per second that each host would compute alone"""
+        """the total batches per second that each host computes at its present batch size"""
 
     @property
     def speedup(self) -> float:
-        """The samples per second of the run, divided by those of its fastest host alone."""
-        return 1 / self._record["seconds"] / max(self.rates)
+        """The time that the fastest host alone would need for a step with the total batch, divided by the run's."""
+        return min(map(_seconds_alone, self.hosts)) / self._record["seconds"]
 
     @property
     def worth(self) -> float | None:
@@ -66,7 +66,7 @@ class RunPace:
         unit = self._record["unit"]
         steps = ", ".join(format_seconds(host["seconds"]) for host in self.hosts)
         waiting = f"{100 * self.waiting:.0f} %"
-        speed = f"{self.speedup:.2f} times the throughput of the fastest {unit} alone at its present batch size"
+        speed = f"{self.speedup:.2f} times the throughput of the fastest {unit} alone"
         if self.hides_waits:
             waiting, speed = f"at least {waiting}", f"at most {speed}"
         if self._rate:
@@ -130,6 +130,12 @@ class RunPace:
         """`status` and `imbalance`, for a page."""
         texts = filter(None, (f"in this run, {self._measured()}", self._expected(), self.imbalance()))
         return [f"{text[0].upper()}{text[1:]}." for text in texts]
+
+
+def _seconds_alone(host: HostPaceRecord) -> float:
+    """Return the time of a host's step with the total batch. It would still run its optimizer only once."""
+    update = min(host.get("update", 0.0), host["seconds"])
+    return update + (host["seconds"] - update) / host["share"]
 
 
 def apportion(total: int, weights: Sequence[float]) -> list[int]:

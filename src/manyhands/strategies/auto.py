@@ -71,7 +71,7 @@ SLOWER_LINK = 2 / 3
 """the share of the measured bandwidth with which four bits must still beat two. They learn only a little more, but
 lose much on a full link, and a short measurement overrates a link that allows bursts"""
 WORTH_TWO_MODELS = 1.15
-"""the factor by which streaming SGD must raise the worth, before an unchanged script gets a second set of weights"""
+"""the factor by which streaming SGD must raise the worth, before it is recommended for an unchanged script"""
 TOLERATED_LATENCY = 0.2
 """the share of a step for which such a script may wait for a far host, without that counting towards this factor"""
 MESSAGE_BYTES = 400
@@ -80,10 +80,6 @@ MOST_BUCKETS, SHORTEST_MESSAGE = 16, 4e-3
 """of a small model; and the seconds for which a bucket should keep the link busy"""
 BATCH_FACTORS = tuple(2**doublings for doublings in range(1, 11))
 """the multiples of the batch that the rule tries, if one worker alone would be faster"""
-ONLY_STREAMING_PAYS = (
-    "But your steps are very short for this link: if all averaged every gradient, as in DDP, one machine alone would "
-    "be faster. Streaming learns less in each step, so compare its loss and time with those of one machine."
-)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -185,7 +181,7 @@ class StrategyChoice:
     """the expected speedup over one worker at equal final loss; below 1, one worker alone is faster. It is exactly 1
     if there is nothing to expect: for one worker, or if the choice was made for another number of workers"""
     remark: str = ""
-    """whole sentences on the batch that would pay, if one worker alone beats all that average every gradient"""
+    """whole sentences on what would be faster: a larger batch, or a strategy that the user must name"""
 
     def __str__(self) -> str:
         return self.describe(with_condition=True)
@@ -210,14 +206,11 @@ def choose(conditions: TrainingConditions) -> StrategyChoice:
     choice = _best_choice(conditions)
     if choice.worth < 1:
         return replace(choice, remark=_batch_that_pays(conditions))
-    script_streams = conditions.ddp and choice.strategy.startswith(StreamingSGD.name)
-    if script_streams and _synchronous_worth(conditions) < 1:
-        return replace(choice, remark=f"{ONLY_STREAMING_PAYS} {_batch_that_pays(conditions)}".rstrip())
     return choice
 
 
 def _synchronous_worth(conditions: TrainingConditions) -> float:
-    """Return the worth of the best choice that averages every gradient. A resumed script may be allowed none."""
+    """Return the worth of the best choice that averages every gradient, even if none is allowed."""
     return _best_choice(replace(conditions, allowed=conditions.allowed & SYNCHRONOUS or SYNCHRONOUS)).worth
 
 

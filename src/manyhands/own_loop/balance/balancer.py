@@ -42,8 +42,7 @@ STREAMING_VOTES = 16
 LEAST_FOR_BATCH_NORM = 16
 NOTABLE = 0.2
 """the change of a rank's batch that is worth another line"""
-EARLY_STEPS = 100
-"""steps after the first unequal batches. Until then, little is lost if the job stops"""
+COUNTS_SAMPLES = f"--balance has given them unequal batches, on whose size their updates seem to depend: {BY_HAND}"
 
 
 class _Report(NamedTuple):
@@ -96,8 +95,6 @@ class Balancer(LoaderCallbacks):
         self._last_new_batch = 0, 0
         """the step, and the account's number"""
         self._settled_at: int | None = None
-        self._divided_at = 0
-        """the step in which the ranks first chose unequal batches"""
         self._shown: Sizes = ()
         loaders.callbacks, Collectives.around = self, self._around_collective
         Collectives.patch()
@@ -119,6 +116,8 @@ class Balancer(LoaderCallbacks):
             self.give_up("no strategy can train its model")
         if worker:
             self._workers.append(worker)
+            if self._has_divided:
+                worker.guard.doubt(COUNTS_SAMPLES)
         norms = [layer for layer in wrapper.modules() if isinstance(layer, BatchNorm)]
         self._has_batch_norm |= not all(isinstance(layer, nn.SyncBatchNorm) for layer in norms)
         nodes = self._accumulators[wrapper] = [get_gradient_edge(parameter).node for parameter in trainable(wrapper)]
@@ -271,8 +270,6 @@ class Balancer(LoaderCallbacks):
         if batch and batch.is_full:  # streaming SGD, auto and the status line need the share of this host
             host_size = sum(batch.sizes[rank] for rank in node.grid.row)
             node.weighting.factor = node.grid.workers * host_size / sum(batch.sizes)
-        if worker.guard.cause and self._has_divided:
-            self._heed_difference(worker)
         if self._is_off or worker is not self._leader:
             return
         self._steps, self._training_modes = self._steps + 1, self._modes()
@@ -283,14 +280,6 @@ class Balancer(LoaderCallbacks):
         if self._account.new_batches > self._last_new_batch[1]:
             self._last_new_batch = self._steps, self._account.new_batches
         self._vote(worker)
-
-    def _heed_difference(self, worker: Worker) -> None:
-        """Ranks with unequal batches have updated their weights differently. Only a new start makes one model again."""
-        if worker.node.done <= self._divided_at + EARLY_STEPS:
-            raise UserError(
-                f"with --balance, {worker.guard.cause}, perhaps because each counts its own samples: {BY_HAND}"
-            )
-        self._object_to("its ranks update their weights differently")
 
     def _vote(self, leader: Worker) -> None:
         """Read the last step's votes, meet if they or the schedule call for it, and vote again."""
@@ -418,9 +407,10 @@ class Balancer(LoaderCallbacks):
         if self._search.has_undone:
             inform_on_host(f"step {self._steps:,}: --balance undoes its last change, which has saved no time")
         if sizes != now.sizes:
-            self._divided_at = self._divided_at or self._steps
             self._shares, self._has_divided = sizes if min(sizes) < max(sizes) else (), True
             self._skips.expect(() if proven_size else sizes)
+            for worker in self._workers:
+                worker.guard.doubt(COUNTS_SAMPLES)
         elif proven_size and not self._has_told_limit and (best := self._search.better_sizes(now, least)) != sizes:
             self._has_told_limit = True
             inform_on_host(

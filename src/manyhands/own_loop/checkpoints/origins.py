@@ -60,13 +60,18 @@ class Origin:
     def lineage(self) -> list[str]:
         return [self.run, *self.continues]
 
-    def differences(self, present: Self) -> list[str]:
-        """The settings in which this run differs from the present one, in words."""
+    def differing_names(self, present: Self) -> list[str]:
+        """The settings in which this run differs from the present one."""
         names = [
             name for name in self.settings if name in present.settings and self.settings[name] != present.settings[name]
         ]
         if "lr" in names and self._has_scaled_rate(present):
             names.remove("lr")
+        return names
+
+    def differences(self, present: Self) -> list[str]:
+        """Those settings, with both values."""
+        names = self.differing_names(present)
         return [f"{name}={self.settings[name]} instead of {present.settings[name]}" for name in names]
 
     def is_like(self, present: Self) -> bool:
@@ -194,9 +199,25 @@ def _doubt(saved: SavedRun, present: Origin, *, is_everywhere: bool) -> str:
             f"only some hosts have checkpoints, and these have other settings: {saved.describe(present)}; to start a "
             "new training, move that folder away; to continue, use its settings, or copy it to all hosts"
         )
+    if _is_other_experiment(saved, present):
+        raise UserError(
+            f"the checkpoints are of another experiment: {saved.describe(present)}; to start a new training, choose "
+            "another folder for its checkpoints; to continue that one, use its settings"
+        )
     if saved.origin.differences(present):
         return "one with other settings, and takes over its optimizer"
     return "an old one that only some hosts have" if is_old_and_rare else ""
+
+
+def _is_other_experiment(saved: SavedRun, present: Origin) -> bool:
+    """Whether it is more than a new name for the saved run, or an edit of the script while that run goes on."""
+    if saved.origin.is_like(present):
+        return False
+    names, is_named = set(saved.origin.differing_names(present)), present.settings.get("out", "") is not None
+    if names - {"out"} and ("out" in names or not is_named):
+        return True
+    would_train_nothing = saved.is_at_end and saved.origin.length == present.length
+    return would_train_nothing and is_named  # without `out`, a script may only evaluate the saved run
 
 
 def _unclear(runs: Iterable[SavedRun], present: Origin) -> UserError:

@@ -24,7 +24,6 @@ BEFORE_THE_WRAPPER = (
     "the script computes with a parameter outside of the wrapper. It has older values there, which can ruin the "
     f"training: use it only in forward(), or {REMEDY}"
 )
-OUTSIDE = "the script trains a part of the model outside of the wrapper"
 
 
 class PassWatcher:
@@ -32,8 +31,6 @@ class PassWatcher:
 
     def __init__(self, parameters: Set[Tensor], warn: Callable[[str], None]) -> None:
         self._warn = warn
-        self.habit = ""
-        """why the steps are not plain; empty if the script uses its model only in the wrapper's training passes"""
         self._only_inside = set(parameters)
         """the parameters that have the host's own values only within the wrapper"""
         self._steps = self._passes = 0
@@ -41,7 +38,7 @@ class PassWatcher:
         """the numbers of such training passes"""
         self._overdue: set[int] = set()
         """those that were waiting at the end of the last step"""
-        self.updates = self._updated_at = 0
+        self._updates = self._updated_at = 0
         """of the weights, each of which may follow many backward passes; and the step of the last one"""
         self._last_other_pass = self._last_plain_update = 0
 
@@ -50,7 +47,6 @@ class PassWatcher:
             return
         leaves = (getattr(node, "variable", None) for node in graph_of(*with_gradients(inputs)))
         if not self._only_inside.isdisjoint(leaves):
-            self.habit = OUTSIDE
             self._warn(BEFORE_THE_WRAPPER)
 
     def after_training_pass(self, outputs: list[Tensor]) -> None:
@@ -62,24 +58,20 @@ class PassWatcher:
 
     def note_layer_outside(self, layer: nn.Module) -> None:
         """Note that the script trains a layer outside of the wrapper."""
-        self.habit = OUTSIDE
         self._only_inside.difference_update(layer.parameters())
 
     def note_other_pass(self) -> None:
-        """Note a pass that is not for training. It is no habit if it is as rare as an evaluation."""
-        is_at_start = self.updates <= 1  # many scripts evaluate before or after their first step
-        if not is_at_start and 0 < self.updates - self._last_other_pass < IN_A_ROW:
-            self.habit = "the script also calls its model outside of training passes"
-        self._last_other_pass = self.updates
+        """Note a pass that is not for training."""
+        self._last_other_pass = self._updates
 
     def after_update(self) -> None:
         if self._updated_at == self._steps:  # a further optimizer
             return
-        if self._last_other_pass < self.updates:
-            self._last_plain_update = self.updates
-        elif self.updates - self._last_plain_update >= IN_A_ROW:
+        if self._last_other_pass < self._updates:
+            self._last_plain_update = self._updates
+        elif self._updates - self._last_plain_update >= IN_A_ROW:
             self._warn(WITHOUT_GRADIENTS)
-        self.updates += 1
+        self._updates += 1
         self._updated_at = self._steps
 
     def after_step(self, *, is_within_forward: bool) -> None:
@@ -87,7 +79,6 @@ class PassWatcher:
         if is_within_forward:
             self._awaiting_backward.clear()
         if self._overdue & self._awaiting_backward:  # a script may make two passes, and then two backward passes
-            self.habit = "a pass with gradients had no backward pass"
             self._warn(WITHOUT_BACKWARD)
         self._awaiting_backward -= self._overdue
         self._overdue = set(self._awaiting_backward)

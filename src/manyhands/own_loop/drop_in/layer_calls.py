@@ -10,25 +10,11 @@ from torch.nn.modules.module import register_module_forward_hook, register_modul
 from manyhands.own_loop.torch_private import count_compilations, current_pass
 
 
-class _CallHook:
-    def __init__(self, report: Callable[[nn.Module], None]) -> None:
-        self._report = report
-
-    def __call__(self, layer: nn.Module, inputs: object) -> None:
-        if not torch.compiler.is_compiling() and current_pass() < 0:
-            self._report(layer)
-
-    def __reduce__(self) -> tuple[object, ...]:
-        """A copy or a pickle of the model gets a built-in that returns the inputs."""
-        return getattr, ({}, "get")
-
-
 class LayerCalls:
     """Calls ``before`` and ``after`` around the outermost layer that has some of the ``parameters``.
 
     It uses PyTorch's hooks for all modules, because a hook on a layer would keep the script from exporting its model
-    with TorchScript. They would make ``torch.compile`` compile again, so a script with that is watched only in a
-    trial, with hooks on its layers, and without ``after``.
+    with TorchScript. They would make ``torch.compile`` compile again, so a script with that is not watched.
     """
 
     def __init__(
@@ -38,20 +24,16 @@ class LayerCalls:
         before: Callable[[nn.Module], None],
         after: Callable[[nn.Module, object], None],
     ) -> None:
-        self._layers = {id(layer): layer for layer in model.modules() if not parameters.isdisjoint(layer.parameters())}
+        self._layers = {id(layer) for layer in model.modules() if not parameters.isdisjoint(layer.parameters())}
         self._before, self._after = before, after
         self._outermost: nn.Module | None = None
         self._hooks = ExitStack()
 
-    def start(self, *, is_trial: bool) -> None:
+    def start(self) -> None:
         self.stop()
         if not count_compilations():
             self._hooks.enter_context(register_module_forward_pre_hook(self._enter))
             self._hooks.enter_context(register_module_forward_hook(self._leave, always_call=True))
-        elif is_trial:
-            for layer in self._layers.values():
-                if not isinstance(layer, torch.jit.ScriptModule):
-                    self._hooks.enter_context(layer.register_forward_pre_hook(_CallHook(self._before)))
 
     def stop(self) -> None:
         self._hooks.close()

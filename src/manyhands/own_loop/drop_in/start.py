@@ -22,7 +22,6 @@ from manyhands.own_loop import checks
 from manyhands.own_loop.balance.balancer import Balancer
 from manyhands.own_loop.choosing import ALL_REDUCE
 from manyhands.own_loop.drop_in.auto import AutoTraining
-from manyhands.own_loop.drop_in.snapshots import SnapshotCheck
 from manyhands.own_loop.drop_in.streaming import StreamingTraining
 from manyhands.own_loop.drop_in.training import DropInTraining, say_unused
 from manyhands.own_loop.drop_in.worker import DropInWorker
@@ -124,7 +123,7 @@ def start_training(
     _watch_end()
     _watch_updates()
     _end_replaced_trainings(model)
-    job, snapshots = ScriptJob.join(TIMEOUT), SnapshotCheck(model)
+    job = ScriptJob.join(TIMEOUT)
     ranks_per_host = gcd(*job.gather(HINTS.call("distribute()"), job.place.local_world))
     if str(strategy) != ALL_REDUCE and all_stay_plain(job):
         strategy = checks.read_strategy(ALL_REDUCE)
@@ -151,19 +150,17 @@ def start_training(
         allows_nccl=dist.get_backend(group) != "gloo",
     )
     worker, logger = start_run(model, NoOptimizer(), options)
-    worker.replica_watcher.compares_weights = False  # the snapshots' check does that
+    worker.replica_watcher.compares_weights = False  # the guard does, and streaming begins with those of rank 0
     grid, gradient_bytes = worker.node.grid, sum(parameter.nbytes for parameter in trainable(model))
     training: DropInTraining
     if isinstance(strategy, AutoStrategy) and grid.workers > 1:
-        _prepare_for_streaming()
-        training = AutoTraining(worker, logger, snapshots, share_buffers)
+        training = AutoTraining(worker, logger, share_buffers)
         _prepare_choice(training, arguments, gradient_bytes)
     elif _streams(strategy):
-        _prepare_for_streaming()
-        training = StreamingTraining(worker, logger, snapshots, share_buffers)
+        training = StreamingTraining(worker, logger, share_buffers)
         training.link = measure_link(worker.weights.ranks, worker.weights.device, gradient_bytes)
     else:
-        training = DropInTraining(worker, logger, snapshots, share_buffers)
+        training = DropInTraining(worker, logger, share_buffers)
         if isinstance(strategy.compression, Eden):
             training.hook = _hook_for(training, group)
             training.bucket_bytes = coded_bucket_bytes(gradient_bytes)
@@ -203,9 +200,7 @@ def _prepare_choice(training: AutoTraining, arguments: Mapping[str, Any], gradie
     """Tell the chooser what the model and the arguments allow. On a fast link, PyTorch keeps its buckets."""
     model, chooser, link = arguments["module"], training.chooser, training.chooser.link
     assert link
-    if training.has_streamed_before:
-        chooser.keep_streaming()
-    elif _why_not_compressing(arguments):
+    if _why_not_compressing(arguments):
         chooser.never_compress()
     else:
         grid = training.worker.node.grid
@@ -218,8 +213,6 @@ def _prepare_choice(training: AutoTraining, arguments: Mapping[str, Any], gradie
             latency = 0 if sends_directly(_group_in(arguments), training.worker.weights.device) else link.latency
             training.bucket_bytes = bucket_bytes(weights, gradient_bytes, grid.workers, link.bandwidth, latency)
             chooser.bucket_bytes = training.bucket_bytes
-    if obstacle := _why_not_streaming(model):
-        training.rule_out_streaming(obstacle)
 
 
 def _free_folder(out: Path | str | None) -> Path | None:
@@ -254,20 +247,14 @@ def _watch_end() -> None:
 
 @cache
 def _watch_updates() -> None:
-    """A DDP script does not name its optimizers. The hook stays, because none can go during a step."""
+    """A DDP script does not name its optimizers. The hooks stay, because none can go during a step."""
     register_optimizer_step_post_hook(uncompiled(_after_optimizer))
-
-
-@cache
-def _prepare_for_streaming() -> None:
-    """Streaming SGD must also act before each update."""
     register_optimizer_step_pre_hook(uncompiled(_before_optimizer))
 
 
 def _before_optimizer(optimizer: Optimizer, arguments: tuple[Any, ...], named: dict[str, Any]) -> Arguments:
     for training in DropInTraining.running.copy():
-        if isinstance(training, StreamingTraining):
-            arguments, named = training.before_optimizer(optimizer, arguments, named) or (arguments, named)
+        arguments, named = training.before_optimizer(optimizer, arguments, named) or (arguments, named)
     return arguments, named
 
 

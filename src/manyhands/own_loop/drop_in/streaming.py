@@ -1,31 +1,28 @@
-"""The run behind a `DistributedDataParallel` that trains with ``streaming-sgd``, or may choose to.
+"""The run behind a `DistributedDataParallel` that trains with ``streaming-sgd``.
 
 The script gets to see new shared weights at the end of each backward pass outside of ``no_sync``.
 
 If the step needs no meeting, it ends a little later, so that its message has the optimizer's update.
 """
 
-import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
-from torch.utils.weak import WeakIdKeyDictionary
 
 from manyhands.clusters.processes.notices import inform_on_host
-from manyhands.own_loop.checks import parameters_of
 from manyhands.own_loop.drop_in.habits import PassWatcher
 from manyhands.own_loop.drop_in.layer_calls import LayerCalls
-from manyhands.own_loop.drop_in.snapshots import SnapshotCheck
 from manyhands.own_loop.drop_in.states import Gradient, Phase
 from manyhands.own_loop.drop_in.training import DropInTraining
 from manyhands.own_loop.drop_in.weight_pair import WeightPair
 from manyhands.own_loop.first_weights import take_first_weights
 from manyhands.own_loop.link import WorkersLink
 from manyhands.own_loop.run_logger import RunLogger
+from manyhands.own_loop.safety import COMPARES_GRADIENTS
 from manyhands.own_loop.steps.hooks import Arguments, Closure, uncompiled, with_closure, with_gradients
 from manyhands.own_loop.torch_private import at_end_of_pass, base_of, count_collectives
 from manyhands.own_loop.watchers.mistakes import WATCHED
@@ -39,23 +36,16 @@ from manyhands.utils.errors import RunError, UserError
 class StreamingTraining(DropInTraining):
     """Follows the model of one `DistributedDataParallel`, and all optimizers that have some of its parameters.
 
-    While the strategy is all-reduce, PyTorch does the work, and the run only keeps the accounts. Once it *streams*,
-    the model has a `WeightPair`, and there is no way back, because the optimizers of the hosts differ.
+    From its first step on, the model has a `WeightPair`. There is no way back, because the hosts' optimizers differ.
     """
 
-    _streamed: ClassVar = WeakIdKeyDictionary()
-    """has as keys the parameters that have streamed, through whichever wrapper"""
-
-    def __init__(
-        self, worker: Worker, logger: RunLogger | None, snapshots: SnapshotCheck, share_buffers: Callable[[], None]
-    ) -> None:
-        super().__init__(worker, logger, snapshots, share_buffers)
-        self._passes = PassWatcher(self._parameters, self._warn_if_streaming)
+    def __init__(self, worker: Worker, logger: RunLogger | None, share_buffers: Callable[[], None]) -> None:
+        super().__init__(worker, logger, share_buffers)
+        self._passes = PassWatcher(self._parameters, worker.warn)
         self._layer_calls = LayerCalls(self._weights.model, self._parameters, self._before_layer, self._after_layer)
         worker.hooks.callback(self._layer_calls.stop)
         self._trained_outside: set[nn.Module] = set()
         """the layers whose calls outside of the wrapper have been a part of a step's loss"""
-        self._optimizers = weakref.WeakSet[Optimizer]()
         self._copy_watchers: dict[Optimizer, OptimizerCopyWatcher] = {}
         """those that are not done"""
         self._pair: WeightPair | None = None
@@ -64,24 +54,6 @@ class StreamingTraining(DropInTraining):
         self._collectives = 0
         """those of the script until the optimizer's present update"""
         self.link: WorkersLink | None = None
-
-    @property
-    def has_streamed_before(self) -> bool:
-        """Whether some of its parameters have, through an earlier wrapper."""
-        return any(parameter in self._streamed for parameter in self._parameters)
-
-    @property
-    def _streams(self) -> bool:
-        return bool(self._node.capabilities.has_shared_weights)
-
-    @property
-    def _may_stream(self) -> bool:
-        """Whether it streams, or may soon."""
-        return self._streams
-
-    def _warn_if_streaming(self, warning: str) -> None:
-        if self._streams:
-            self.worker.warn(warning)
 
     # ---- forward passes
 
@@ -106,10 +78,9 @@ class StreamingTraining(DropInTraining):
             self._passes.before_training_pass(inputs)
         else:
             self._passes.note_other_pass()
-        if super().enter_forward(inputs, is_synced=is_synced):
-            return True
-        self._begin_pass()
-        return self._streams
+        if not super().enter_forward(inputs, is_synced=is_synced):
+            self._begin_pass()
+        return True
 
     def _begin_pass(self) -> None:
         if self._pair:
@@ -126,8 +97,8 @@ class StreamingTraining(DropInTraining):
         super().leave_forward(outputs)
         if torch.is_grad_enabled():
             self._end_pass(outputs)
-        if self.worker.is_running and self._phase in (Phase.AVERAGING, Phase.STREAMING) and self._may_stream:
-            self._layer_calls.start(is_trial=not self._streams)
+        if self.worker.is_running and self._phase in (Phase.AVERAGING, Phase.STREAMING):
+            self._layer_calls.start()
 
     def _end_pass(self, outputs: object) -> None:
         if self._pair and self._pair.is_held_for("forward"):
@@ -183,9 +154,6 @@ class StreamingTraining(DropInTraining):
 
     def _after_synced_pass(self) -> None:
         self._passes.after_step(is_within_forward=self._is_in_forward)
-        if not self._streams:
-            super()._after_synced_pass()
-            return
         self._pair = self._pair or self._begin_streaming()
         with self._pair.updating_shown() as have_met:
             if have_met or self._step_needs_meeting:
@@ -217,8 +185,6 @@ class StreamingTraining(DropInTraining):
         self.worker.overheads.book()
         self._step.rebase([slice(0, len(self._weights.part))])
         pair, self._phase = WeightPair(self.worker), Phase.STREAMING
-        for parameter in self._parameters:
-            self._streamed[parameter] = True
         if self._is_in_forward:
             pair.hold("forward")
         return pair
@@ -226,47 +192,34 @@ class StreamingTraining(DropInTraining):
     # ---- the script's optimizers
 
     def _note_optimizers(self, optimizers: list[Optimizer]) -> None:
-        """The first gradient comes before any step hook."""
-        for optimizer in filter(self._follows, optimizers):
-            self._snapshots.note_optimizer(optimizer)
+        super()._note_optimizers(optimizers)
         if self.worker.is_running and not self._optimizers:
-            self._wait_for_optimizer()
-
-    def _wait_for_optimizer(self) -> None:
-        self._phase = Phase.WITHOUT_OPTIMIZER
-        inform_on_host(
-            "no optimizer has the model's parameters, so PyTorch averages the gradients until one takes a step"
-        )
+            self._phase = Phase.WITHOUT_OPTIMIZER
+            inform_on_host(
+                "no optimizer has the model's parameters, so PyTorch averages the gradients until one takes a step"
+            )
 
     def _follows(self, optimizer: Optimizer) -> bool:
-        """Whether this optimizer is one of the run's. A new one may end the run."""
-        if optimizer in self._optimizers:
-            return True
-        if not self.worker.is_running or self._parameters.isdisjoint(parameters_of(optimizer)):
-            return False
+        is_new, is_followed = optimizer not in self._optimizers, super()._follows(optimizer)
+        if is_new and is_followed:
+            self._copy_watchers[optimizer] = OptimizerCopyWatcher(self._node, optimizer, self.worker.warn)
+        return is_followed
+
+    def _obstacle_in(self, optimizer: Optimizer) -> str:
         if isinstance(optimizer, LBFGS):
-            self.step_aside("the script trains with LBFGS, which compares the gradients of several passes")
-        elif problem := why_replicas_must_be_equal(optimizer, self._node.grid):
-            self.rule_out_streaming(f"the script trains with {problem}")
-        if not self.worker.is_running:
-            return False
-        if not self._optimizers:
-            self._note_first_optimizer(optimizer)
-        self._optimizers.add(optimizer)
-        self._copy_watchers[optimizer] = OptimizerCopyWatcher(self._node, optimizer, self.worker.warn)
-        return True
+            return COMPARES_GRADIENTS
+        return why_replicas_must_be_equal(optimizer, self._node.grid)
 
     def _note_first_optimizer(self, optimizer: Optimizer) -> None:
         if self._phase is Phase.WITHOUT_OPTIMIZER:
             self._phase = Phase.AVERAGING
-        if self._logger:
-            self._logger.note_optimizer(optimizer)
+        super()._note_first_optimizer(optimizer)
 
     def before_optimizer(
         self, optimizer: Optimizer, arguments: tuple[Any, ...], named: dict[str, Any]
     ) -> Arguments | None:
-        """The step pre-hook, for any optimizer of the process."""
-        if not self._follows(optimizer):
+        super().before_optimizer(optimizer, arguments, named)
+        if optimizer not in self._optimizers:
             return None
         self._hold_for_update()
         return with_closure(self._outside_of_update, arguments, named)
@@ -299,7 +252,7 @@ class StreamingTraining(DropInTraining):
         pair = self._pair
         try:
             if count_collectives() > self._collectives:
-                self.rule_out_streaming(f"the ranks communicate within the step of {type(optimizer).__name__}")
+                self.step_aside(f"the ranks communicate within the step of {type(optimizer).__name__}")
             if pair:
                 pair.after_update()
                 self._end_open_step()
@@ -310,9 +263,6 @@ class StreamingTraining(DropInTraining):
                 pair.let_go("update")
 
     # ---- the end
-
-    def rule_out_streaming(self, reason: str) -> None:
-        self.step_aside(reason)
 
     def step_aside(self, reason: str) -> None:
         """Leave the model to PyTorch. Raises UserError if it is too late for that."""

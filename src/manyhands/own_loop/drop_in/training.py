@@ -8,13 +8,13 @@ such pass, and ranks meet only at the end of one, where DDP could hang too.
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
-from torch.optim import Optimizer
+from torch.optim import LBFGS, Optimizer
 
 from manyhands.clusters.processes.account import Timestamp
 from manyhands.clusters.processes.ddp import GradientHook, count_gathered, count_numbers, sparse_bytes
@@ -25,10 +25,11 @@ from manyhands.nodes.layout import NORMS
 from manyhands.own_loop.balance.balancer import Balancer
 from manyhands.own_loop.checks import parameters_of
 from manyhands.own_loop.drop_in.buffers import LARGE, EarlyStatistics, EqualBuffers
-from manyhands.own_loop.drop_in.snapshots import SnapshotCheck
+from manyhands.own_loop.drop_in.snapshots import LoadedWeights
 from manyhands.own_loop.drop_in.states import Phase
 from manyhands.own_loop.run_logger import RunLogger
-from manyhands.own_loop.steps.hooks import LoopHooks, uncompiled
+from manyhands.own_loop.safety import COMPARES_GRADIENTS
+from manyhands.own_loop.steps.hooks import Arguments, LoopHooks, uncompiled
 from manyhands.own_loop.steps.shared_reducer import SharedProcessGroup
 from manyhands.own_loop.steps.states import StepEvent
 from manyhands.own_loop.torch_private import count_collectives
@@ -58,14 +59,13 @@ class DropInTraining(LoopHooks):
 
     running: ClassVar[list["DropInTraining"]] = []
 
-    def __init__(
-        self, worker: Worker, logger: RunLogger | None, snapshots: SnapshotCheck, share_buffers: Callable[[], None]
-    ) -> None:
+    def __init__(self, worker: Worker, logger: RunLogger | None, share_buffers: Callable[[], None]) -> None:
         super().__init__(worker)
         self._node, self._weights, self._logger = worker.node, worker.weights, logger
-        self._snapshots, self._share_buffers = snapshots, weakref.WeakMethod(share_buffers)
+        self._loaded, self._share_buffers = LoadedWeights(worker), weakref.WeakMethod(share_buffers)
         self.group = dist.group.WORLD
         self._parameters = set(self._weights.parameters)
+        self._optimizers = weakref.WeakSet[Optimizer]()
         self._dense_bytes = sum(parameter.nbytes for parameter in self._parameters)
         self._sparse_bytes: dict[Tensor, int] = {}
         """the size of each sparse gradient in the latest pass. Its parameter does not count as dense"""
@@ -91,7 +91,6 @@ class DropInTraining(LoopHooks):
         self.bucket_bytes: float | None = None
         """None if PyTorch's buckets suit"""
         self.balancer: Balancer | None = None
-        snapshots.watch(worker)
         worker.give_way = self._give_way
         self.running.append(self)
 
@@ -163,10 +162,8 @@ class DropInTraining(LoopHooks):
         return [optimizer for optimizer in optimizers if not self._parameters.isdisjoint(parameters_of(optimizer))]
 
     def _note_optimizers(self, optimizers: list[Optimizer]) -> None:
-        for optimizer in optimizers:
-            self._snapshots.note_optimizer(optimizer)
-        if self._logger and optimizers:
-            self._logger.note_optimizer(optimizers[0])
+        """The first gradient comes before any step hook."""
+        self.worker.guard.optimizers_at_start = [optimizer for optimizer in optimizers if self._follows(optimizer)]
 
     @uncompiled
     def enter_forward(self, inputs: object, *, is_synced: bool) -> bool:
@@ -174,10 +171,10 @@ class DropInTraining(LoopHooks):
         if not torch.is_grad_enabled():
             return True
         self._is_last, self._is_in_forward = is_synced, True
-        self.worker.guard.before_forward()
         if not self.worker.has_started:
             with self.worker.calling():
-                self._snapshots.share_loaded(self.worker)
+                self._loaded.share()
+        self.worker.guard.before_forward()
         if self.worker.is_paused:
             self.worker.unpause(is_forward=True)
         return False
@@ -223,12 +220,12 @@ class DropInTraining(LoopHooks):
                         self.balancer.clock.note_wait(self._node.timer, self._last_gradient)
                     self.balancer.after_backward(self.worker)
                 self._after_synced_pass()
+                self._node.updates.start()
 
     def _meet_after_first_pass(self) -> None:
         self._node.timer.lap("compute", "gradient")
-        self._snapshots.warn_if_different(self.worker)
-        if self.statistics:
-            self.reads_statistics = any(self.worker.job.gather("its first step", self.statistics.are_read))
+        are_read = bool(self.statistics and self.statistics.are_read)
+        self.reads_statistics = any(self.worker.job.gather("its first step", are_read, may_take_long=True))
         self._node.timer.lap("waiting", "for all")
 
     def _after_synced_pass(self) -> None:
@@ -275,9 +272,42 @@ class DropInTraining(LoopHooks):
         self._step.handle(StepEvent.OPTIMIZER_END)
         self._broadcast_bytes = 0
 
+    # ---- the script's optimizers
+
+    def _follows(self, optimizer: Optimizer) -> bool:
+        """Whether this optimizer is one of the run's. A new one may end the run."""
+        if optimizer in self._optimizers:
+            return True
+        if not self.worker.is_running or self._parameters.isdisjoint(parameters_of(optimizer)):
+            return False
+        if obstacle := self._obstacle_in(optimizer):
+            self.step_aside(f"the script trains with {obstacle}")
+            return False
+        if not self._optimizers:
+            self._note_first_optimizer(optimizer)
+        self._optimizers.add(optimizer)
+        return True
+
+    def _obstacle_in(self, optimizer: Optimizer) -> str:
+        """Return why the strategy does not suit this optimizer; empty if it does."""
+        return COMPARES_GRADIENTS if self.hook and isinstance(optimizer, LBFGS) else ""
+
+    def _note_first_optimizer(self, optimizer: Optimizer) -> None:
+        if self._logger:
+            self._logger.note_optimizer(optimizer)
+
+    def before_optimizer(
+        self, optimizer: Optimizer, arguments: tuple[Any, ...], named: dict[str, Any]
+    ) -> Arguments | None:
+        """The step pre-hook, for any optimizer of the process."""
+        if self._follows(optimizer) and self.worker.is_running and not self._node.updates.is_running:
+            self._node.updates.start()
+        return None
+
     def after_optimizer(self, optimizer: Optimizer) -> None:
         """The step post-hook, for any optimizer of the process."""
         if self.worker.is_running:
+            self._node.updates.stop()
             self.worker.guard.after_update(optimizer)
 
     # ---- the end

@@ -41,7 +41,7 @@ class DistributedDataParallel(TorchDataParallel):
       ``module``.
     - ``"all-reduce:compression=eden:2"``: a communication hook sends them between hosts with two bits per number.
     - ``"streaming-sgd"``: each host keeps its own gradients, and its progress travels while it computes.
-    - ``"auto"`` prefers them in this order, chooses the bits or the period, and follows the link.
+    - ``"auto"`` chooses between the first two, sets the bits, and follows the link. It may recommend the third.
 
     A communication hook of your script takes the place of the strategy, and you get a message. So does ``join()``,
     except with eden. Raises UserError if you use either after streaming-sgd has begun, if the strategy is none of the

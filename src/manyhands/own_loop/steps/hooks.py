@@ -106,6 +106,7 @@ class LoopHooks:
         finally:
             job.in_backward = False
         step.handle(StepEvent.BACKWARD_END)
+        step.node.updates.start()
 
     def _follow_plain_pass(self) -> bool:
         """Ask autograd to report the end of the running pass, as DDP does. False if the run does not follow it."""
@@ -141,6 +142,7 @@ class LoopHooks:
         if self._has_begun_pass:
             self._has_begun_pass = False
             self._step.handle(StepEvent.BACKWARD_END)
+            self._step.node.updates.start()
 
     def _abort_pass(self) -> None:
         """Forget a plain pass that has raised an error, because autograd has not reported its end."""
@@ -200,12 +202,15 @@ class LoopHooks:
         if self.worker.is_paused:
             self.worker.unpause(is_forward=False)
         self._step.handle(StepEvent.OPTIMIZER_STEP)
+        if not self._step.node.updates.is_running:  # the run has not followed the backward pass
+            self._step.node.updates.start()
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         if self._awaits_closure:
             self._awaits_closure = False
             raise UserError("the optimizer has not called its closure: call it yourself, and then optimizer.step()")
         self._is_last = None
+        self._step.node.updates.stop()
         self._step.handle(StepEvent.OPTIMIZER_END)
         self.worker.guard.after_update(optimizer)
 

@@ -26,6 +26,7 @@ from manyhands.own_loop.steps.flat import PIECE
 from manyhands.own_loop.steps.step_start import StepStart
 from manyhands.own_loop.steps.storage import ROUNDING_ERRORS, ScriptStorage
 from manyhands.own_loop.steps.turns import UNREAD, InlineTurns, ScriptRequest, ThreadTurns, Turns, Watch
+from manyhands.own_loop.steps.update_timer import UpdateTimer
 from manyhands.own_loop.steps.weights import SharedWeights
 from manyhands.own_loop.suitability import LOCAL_SGD
 from manyhands.strategies import AllReduce, Strategy
@@ -87,13 +88,14 @@ class ScriptNode(ConnectedNode):
     """what the strategy and its compression kept before they got the gradient of this step"""
     overflow_placeholder: Tensor | None = None
     """zeros in the place of a gradient that has overflowed, for a step that all workers skip"""
+    updates: UpdateTimer = field(init=False)
     _used: Batch | None = None
     _turns: Turns = field(init=False)
 
     def __post_init__(self) -> None:
         super().__post_init__()
         self.part, self._script_thread = self.shared.part, threading.current_thread()
-        self.last_step = self.plan.steps
+        self.last_step, self.updates = self.plan.steps, UpdateTimer(self.timer)
         self.reserve_first_weights()
         self._launch()
 

@@ -23,6 +23,7 @@ from manyhands.own_loop.steps.overflows import Overflows
 from manyhands.own_loop.steps.states import StepEvent as Event
 from manyhands.own_loop.steps.states import StepState as State
 from manyhands.own_loop.steps.turns import UNREAD
+from manyhands.own_loop.steps.unused import UnusedParameters
 from manyhands.own_loop.watchers.probes import LoadWatcher
 from manyhands.own_loop.watchers.watcher import StepView, StepWatcher
 from manyhands.strategies import Strategy
@@ -137,7 +138,7 @@ class LoopStep:
     ) -> None:
         self.node, self.optimizer, self.overflows = node, optimizer, overflows
         self._others, self._loads, self._watchers, self._on_end = others, loads, [*watchers, loads], on_end
-        self._weights, self._mean = node.shared, mean
+        self._weights, self._mean, self._unused = node.shared, mean, UnusedParameters(node)
         self._exchanged_ids = set(map(id, node.shared.parameters))
         self.state = IDLE
         self._is_last_pass = False
@@ -257,11 +258,12 @@ class LoopStep:
         gradient = self._weights.gradient()
         rewind.remember_state(node)
         self._others.hand_over_gradient()
-        node.take_turn("gradient", gradient if scale == 1 else gradient.div_(scale))
-        if node.request.kind != "step":
-            self.optimizer.zero_grad()
-            return Event.STRATEGY_STEPPED
-        self._weights.set_gradient(node.request.gradient if scale == 1 else node.request.gradient * scale)
+        with self._unused.staying_unused():
+            node.take_turn("gradient", gradient if scale == 1 else gradient.div_(scale))
+            if node.request.kind != "step":
+                self.optimizer.zero_grad()
+                return Event.STRATEGY_STEPPED
+            self._weights.set_gradient(node.request.gradient if scale == 1 else node.request.gradient * scale)
         cannot_repeat = node.loops_over_epochs  # and the script may drop a gradient that is not finite
         if self.overflows.scaler_will_skip() or (cannot_repeat and not self.overflows.is_finite()):
             return Event.OVERFLOW_EVERYWHERE

@@ -1,5 +1,7 @@
 """Watchers for mistakes in a script that would spoil its run without a sign. Most look only at the first steps."""
 
+import os
+from collections.abc import Sequence
 from contextlib import ExitStack
 from math import inf
 
@@ -8,14 +10,17 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from manyhands.clusters.launch.place import OVERRULE, SKIPS_CHECKS
 from manyhands.clusters.processes.accumulation import SURVIVORS
+from manyhands.clusters.processes.digests import sketch
+from manyhands.clusters.processes.replicas import rounding_of, steps_of
 from manyhands.own_loop.hints import LIBRARIES
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.steps.ddp import StandIn
 from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.steps.overflows import Overflows
 from manyhands.own_loop.steps.weights import values_of
-from manyhands.own_loop.torch_private import count_collectives, has_gradient_hooks
+from manyhands.own_loop.torch_private import count_collectives, has_gradient_hooks, local
 from manyhands.own_loop.watchers.watcher import RunWarnings, StepView, StepWatcher, instances
 from manyhands.updates.eden import bits_in_buckets
 from manyhands.utils.errors import UserError
@@ -26,11 +31,15 @@ MASKS_GET_NOISE = (
     "a parameter has a gradient hook. If it masks single weights, eden adds noise to their zeros: use all-reduce, and "
     "register the hook before the first step or apply the mask after backward()"
 )
+OTHER_FIRST_WEIGHTS = (
+    "the ranks begin with different weights, which most strategies never correct: "
+    "initialise or load the model before you call distribute"
+)
 ACCUMULATES = "the script accumulates gradients, and each backward pass sends them: to save that traffic, {}"
 
 
 class ReplicaWatcher(StepWatcher):
-    """Warns unless the ranks begin with the same weights and at the same step, but with different samples.
+    """Checks that the ranks begin with the same weights and at the same step, but with different samples.
 
     The first gradient that is finite and not zero decides. ``hooks``: closes when the run finishes.
     ``may_skip``: whether a scaler skips steps, so that the optimizers of the ranks may count differently.
@@ -53,6 +62,8 @@ class ReplicaWatcher(StepWatcher):
         """otherwise the `ReplicaGuard` does, which allows for noise that the script adds only for a pass"""
         self._first_weights: int | None = None
         """their checksum"""
+        self._before_update: Tensor | None = None
+        """a sketch of the weights at the first step, when the script has taken off any noise for its pass"""
         self._earlier_steps = 0
         """that the optimizer had taken before the run"""
         self._norms: dict[int, Tensor] = {}
@@ -60,6 +71,11 @@ class ReplicaWatcher(StepWatcher):
         self._hooks = hooks.enter_context(ExitStack())
         for parameter in () if self.is_done else node.shared.parameters:
             self._hooks.enter_context(parameter.register_post_accumulate_grad_hook(self._note_gradient))  # type: ignore[no-untyped-call]
+        self._hooks.enter_context(optimizer.register_step_pre_hook(torch.compiler.disable(self._note_update)))  # type: ignore[no-untyped-call]
+
+    def _note_update(self, *_: object) -> None:
+        if self.compares_weights and not self.is_done and not self._node.done:
+            self._before_update = torch.stack([sketch(local(one)) for one in self._node.shared.parameters]).cpu()
 
     def _note_gradient(self, parameter: Tensor) -> None:
         if parameter.grad is not None:
@@ -68,30 +84,23 @@ class ReplicaWatcher(StepWatcher):
     def after_change(self, *, is_exchange: bool) -> None:
         if self.is_done or is_exchange or self._node.done:
             return
-        self._earlier_steps = _steps_taken(self._optimizer)
+        self._earlier_steps = steps_of(self._optimizer)
         if self.compares_weights:
             self._first_weights, _ = self._node.shared.checksums()
 
     def after_step(self, step: StepView) -> None:
         node, grid = self._node, self._node.grid
         start = (self._first_weights, self._earlier_steps) if step.number == 1 else (None, 0)
-        own = sum(map(float, self._norms.values())), *start
+        own = sum(map(float, self._norms.values())), SKIPS_CHECKS in os.environ, self._before_update, *start
         node.timer.lap("compute", "between steps")
         told = self._job.gather("its first step", own, may_take_long=True)
         node.timer.lap("waiting", "for all")
-        norms, first_weights, earlier_steps = zip(*told, strict=True)
-        first, last = min(earlier_steps), max(earlier_steps)
-        if first != last and not self._may_skip:
-            self._warn.for_all(
-                f"the ranks have resumed from different snapshots: the optimizer of rank {earlier_steps.index(first)} "
-                f"has taken {first:,} steps, and that of rank {earlier_steps.index(last)} {last:,}. Give all hosts the "
-                f"same file, or {node.hints.resume}"
-            )
-        elif self.compares_weights and grid.differ_between_workers(first_weights):
-            self._warn.for_all(
-                "the ranks begin with different weights, which most strategies never correct: "
-                "initialise or load the model before you call distribute"
-            )
+        norms, skips_checks, sketches, first_weights, earlier_steps = zip(*told, strict=True)
+        differ = grid.differ_between_workers(first_weights) and self._still_differ(sketches)
+        if difference := self._difference_of_starts(earlier_steps, weights_differ=differ):
+            if differ and not (node.capabilities.keeps_replicas_equal or any(skips_checks)):
+                raise UserError(f"{difference}. {OVERRULE}")
+            self._warn.for_all(difference)
         decides = all(0 < norm < inf for norm in norms)
         compared = norms[:: grid.ranks_per_worker] if grid.workers > 1 else norms
         if decides and len(set(compared)) == 1:
@@ -102,6 +111,24 @@ class ReplicaWatcher(StepWatcher):
         self.is_done, self._norms = decides or step.number > WATCHED, {}
         if self.is_done:
             self._hooks.close()
+
+    def _still_differ(self, sketches: Sequence[Tensor | None]) -> bool:
+        """A rank has no sketch if its scaler has skipped the step."""
+        tolerance, per_worker = rounding_of(self._node.shared.parameters, steps=1), self._node.grid.ranks_per_worker
+        pairs = ((sketches[rank % per_worker], other) for rank, other in enumerate(sketches))
+        return any(
+            first is None or other is None or first.dist(other) > tolerance * first.norm() for first, other in pairs
+        )
+
+    def _difference_of_starts(self, earlier_steps: Sequence[int], *, weights_differ: bool) -> str:
+        first, last = min(earlier_steps), max(earlier_steps)
+        if first != last and not self._may_skip:
+            return (
+                f"the ranks have resumed from different snapshots: the optimizer of rank {earlier_steps.index(first)} "
+                f"has taken {first:,} steps, and that of rank {earlier_steps.index(last)} {last:,}. Give all hosts the "
+                f"same file, or {self._node.hints.resume}"
+            )
+        return OTHER_FIRST_WEIGHTS if weights_differ else ""
 
 
 class DdpWatcher(StepWatcher):
@@ -175,13 +202,6 @@ class ScriptWatcher(StepWatcher):
                 f"round trip and the wait for the slowest rank, which {strategy.name} would save: "
                 "gather metrics less often"
             )
-
-
-def _steps_taken(optimizer: Optimizer) -> int:
-    """Return the steps that an optimizer has counted, as Adam does; 0 if it counts none."""
-    counts = [state.get("step") for state in optimizer.state.values() if isinstance(state, dict)]
-    numbers = [count for count in counts if isinstance(count, int) or (isinstance(count, Tensor) and not count.dim())]
-    return max(map(int, numbers), default=0)
 
 
 def _refuse_training(*_: object) -> None:

@@ -33,6 +33,8 @@ class _RankPace(NamedTuple):
     """nanoseconds of a step without its exchanges, on average"""
     median: int
     """of those steps"""
+    update: int
+    """the part of a step that does not grow with the batch"""
     elapsed: int
     """nanoseconds from one step to the next"""
     hides_waits: int
@@ -78,13 +80,14 @@ class StatusLine:
         self._shares_job = False
         """whether the script trains another model too, whose exchanges count as the computing of this one"""
 
-    def tell(self, computing: Sequence[float], elapsed: float, *, hides_waits: bool) -> None:
+    def tell(self, computing: Sequence[float], elapsed: float, *, update: float, hides_waits: bool) -> None:
         """Let the other ranks know the seconds of this rank's steps without exchanges, and their mean with these."""
         place = self._job.place
         self._shares_job |= len(self._job.trainings) > 1
         pace = _RankPace(
             computing=max(1, round(1e9 * fmean(computing))),
             median=max(1, round(1e9 * median_low(computing))),
+            update=round(1e9 * update),
             elapsed=round(1e9 * elapsed),
             hides_waits=int(hides_waits),
             batch_size=self._node.batch_size,
@@ -110,6 +113,7 @@ class StatusLine:
                 "name": f"{unit} {number} ({self._job.hostnames[group[0]]})",
                 "ranks": len(group),
                 "seconds": max(seconds[rank] for rank in group),
+                "update": min(ranks[rank].update for rank in group) / 1e9,
                 "share": sum(sizes[rank] for rank in group) / sum(sizes),
             }
             for number, group in enumerate(groups)

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
-from statistics import fmean, median
+from statistics import fmean
 from typing import NamedTuple
 
 import numpy as np
@@ -52,12 +52,19 @@ class _StepCosts(NamedTuple):
 
     computing: float
     """seconds without exchanges"""
+    updating: float
+    """the part of these that comes after the backward pass"""
     elapsed: float
     """seconds on the run's clock"""
     collectives: float
     """of the script's own. Their waits count as computing"""
     round_trips: float
     compilations: float
+
+
+def _usual_update(steps: Sequence[_StepCosts]) -> float:
+    """Return the mean, because a script that accumulates has an update only in some of its steps."""
+    return fmean(step.updating for step in steps)
 
 
 class StepTimer(StepWatcher):
@@ -80,7 +87,7 @@ class StepTimer(StepWatcher):
         self._counts_collectives = len(node.workers) > 1 or not node.shared.is_sharded
         """in a single worker, FSDP uses the script's group too, but its operations would never cross a link"""
         self._steps, self._watched_step = 0, FEWEST_STEPS
-        self._booked = 0, _StepCosts(0, 0, 0, 0, 0)
+        self._booked = 0, _StepCosts(0, 0, 0, 0, 0, 0)
         """the node's steps and their costs at the end of the last step"""
         self._costs = deque[_StepCosts](maxlen=MOST_STEPS)
         self._strategy = node.strategy
@@ -100,8 +107,6 @@ class StepTimer(StepWatcher):
         """when each parameter has last got a gradient in the watched step, by its id"""
         self._leads: list[list[float]] = []
         """for each watched step, by parameter: the seconds from its gradient to the last one"""
-        self._updates: list[float] = []
-        """for each watched step, the seconds from the last gradient to its end"""
         self._gradient_hooks = ExitStack()
 
     def close(self) -> None:
@@ -139,7 +144,7 @@ class StepTimer(StepWatcher):
         self.is_done = self._steps == MOST_STEPS and not self._status
         collectives = count_collectives() - node.booked_collectives if self._counts_collectives else 0
         round_trips = self._count_round_trips() if self._count_round_trips else collectives
-        sums = _StepCosts(0, node.watch.now() / 1e9, collectives, round_trips, count_compilations())
+        sums = _StepCosts(0, 0, node.watch.now() / 1e9, collectives, round_trips, count_compilations())
         was_plain, is_settled = step.number == self._plain_step, self._settled_steps > WARM_UP
         node.timer.later(lambda _: self._book(step.number, sums, was_plain=was_plain, is_settled=is_settled))
         is_coded = self._status and bits_in_buckets(node.compressor.compression)
@@ -149,8 +154,7 @@ class StepTimer(StepWatcher):
             self._watched_step *= 2
             self._gradient_hooks.close()
             if gradients := self._gradients:
-                end = None if step.has_exchanged else node.timer.timestamp()
-                node.timer.later(partial(self._book_gradients, gradients, end))
+                node.timer.later(partial(self._book_gradients, gradients))
             self._gradients = {}
             self._refresh()
         elif self._status and self._is_pace_due():
@@ -189,12 +193,12 @@ class StepTimer(StepWatcher):
         elapsed = fmean(seconds)
         if bits_in_buckets(self._node.compressor.compression):
             elapsed = pace_after_checks(seconds, self._steps - self._steps_before_strategy)
-        status.tell(self._usual_seconds(steps), elapsed, hides_waits=hides_waits)
+        status.tell(self._usual_seconds(steps), elapsed, update=_usual_update(steps), hides_waits=hides_waits)
         status.show(self._node.done)
 
     def _book(self, done: int, sums: _StepCosts, *, was_plain: bool, is_settled: bool) -> None:
         """Note the costs of a step. A scaler may have skipped some since the last call, or a checkpoint undone some."""
-        sums = sums._replace(computing=self._node.account.ledger.compute / 1e9)
+        sums = sums._replace(computing=self._node.account.ledger.compute / 1e9, updating=self._node.updates.seconds)
         (done_before, sums_before), self._booked = self._booked, (done, sums)
         steps = max(1, done - done_before)
         costs = _StepCosts(*(max(0, new - old) / steps for new, old in zip(sums, sums_before, strict=True)))
@@ -203,12 +207,10 @@ class StepTimer(StepWatcher):
             self._costs.append(costs)
             self._settled_costs = self._settled_costs + 1 if is_settled else 0
 
-    def _book_gradients(self, gradients: dict[int, Timestamp], end: Timestamp | None, now: Timestamp) -> None:
+    def _book_gradients(self, gradients: dict[int, Timestamp], now: Timestamp) -> None:
         moments = {key: timestamp.before(now) for key, timestamp in gradients.items()}
         last = max(moments.values())
         self._leads.append([(last - moments.get(id(parameter), last)) / 1e9 for parameter in self._parameters])
-        if end:
-            self._updates.append(max(0, end.before(now) - last) / 1e9)
 
     def _after_warm_up(self) -> list[_StepCosts]:
         """Return the later steps, except those in which torch.compile has met a new shape."""
@@ -240,9 +242,8 @@ class StepTimer(StepWatcher):
             "itemsize": max(self._parameters, key=Tensor.numel).element_size(),
             "leads": np.median(self._leads, axis=0).round(7).tolist(),
             "round_trips": fmean(step.round_trips for step in self._after_warm_up()),
+            "update": _usual_update(self._after_warm_up()),
         }
-        if len(self._node.workers) == 1 and self._updates:  # otherwise it may include an exchange
-            record["update"] = median(self._updates)
         if self._status and (pace := self._status.record()):
             record["pace"] = pace
         if (device := self._parameters[0].device).type == "cuda":
