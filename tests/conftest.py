@@ -299,11 +299,3 @@ def ray_cluster() -> Iterator[Any]:
     yield cluster
     ray.shutdown()
     cluster.shutdown()
-
-
-@pytest.fixture
-def no_rehearsal(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For tests that watch the simulation from inside, and would take a rehearsal's steps for those of the run."""
-    from manyhands.trainer.recognition.fingerprint import Fingerprint
-
-    monkeypatch.setattr(Fingerprint, "rehearsal", {"problem": "the test has switched rehearsals off"})

@@ -228,7 +228,7 @@ def test_a_run_goes_on_if_another_torch_prints_its_norms_differently(endings, tm
     print_norms(endings[0])
     with pytest.raises(KeyboardInterrupt):
         lab.train(specify(), task=make_task(Normed), out=tmp_path / "run", observer=stop_at(2))
-    stored = RunFolder(tmp_path / "run")  # only a run without a rehearsal needs the printed model
+    stored = RunFolder(tmp_path / "run")  # only a run without a digest of its code needs the printed model
     earlier = ("manyhands", "revisions", "files", "data", "model", "own")
     stored.update_run(source={key: stored.read_run()["source"][key] for key in earlier})
     print_norms(endings[1], eps=0.1)
@@ -247,6 +247,6 @@ def test_a_run_with_another_model_cannot_go_on(tmp_path: Path) -> None:
     with pytest.raises(KeyboardInterrupt):
         lab.train(specify(), task=make_task(), out=tmp_path / "run", observer=stop_at(2))
     before = json.loads((tmp_path / "run" / "run.json").read_text())
-    with pytest.raises(UserError, match=r"cannot continue, because its code changed"):
+    with pytest.raises(UserError, match=r"cannot continue, because .+ changed"):
         lab.resume(tmp_path / "run", task=make_task(Wider))
     assert json.loads((tmp_path / "run" / "run.json").read_text()) == before

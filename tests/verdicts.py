@@ -4,8 +4,9 @@ import json
 from pathlib import Path
 
 from manyhands.runs.folder import RunFolder
+from manyhands.trainer.recognition import verdict
 from manyhands.trainer.recognition.fingerprint import Fingerprint
-from manyhands.trainer.recognition.verdict import StoredRun
+from manyhands.trainer.recognition.stored import StoredRun
 
 
 def verdict_on(before, prepare_today, change_stored=lambda source: source):
@@ -13,7 +14,7 @@ def verdict_on(before, prepare_today, change_stored=lambda source: source):
     record = {
         "specification": before.specification.to_json(),
         "metrics": [metric.to_json() for metric in before.task.metrics],
-        "source": change_stored(Fingerprint(before).to_json()),
+        "source": change_stored(Fingerprint(before).source),
     }
     stored = StoredRun(RunFolder(Path("no such run")), json.loads(json.dumps(record)))
-    return stored.verdict(Fingerprint(prepare_today(), prepare_today))
+    return verdict.verdict_on(stored, Fingerprint(prepare_today()))

@@ -81,8 +81,8 @@ def resume(
 
     If the run's task was a Python object, pass it again as ``task``. ``trust=True`` allows manyhands to execute the
     Python files that the run folder refers to. ``memory`` gives a simulation a new memory budget, such as "8GB". Raises
-    UserError if the data have changed, or if a rehearsal shows that your code behaves differently. ``unchanged=True``
-    overrules the rehearsal.
+    UserError if the data have changed, or your code, or a file that it reads. With ``unchanged=True``, you
+    declare that the code and its files still give the same training.
     """
     specification = stored_specification(RunFolder(Path(folder)), trust=trust)
     if memory:

@@ -31,7 +31,6 @@ from manyhands.report.live.index import Index
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.targets import seconds_to_target
 from manyhands.studies.networks import parse_network
-from manyhands.trainer.recognition.rehearsal import Rehearsal
 from manyhands.trainer.trainer import Trainer
 from manyhands.utils.errors import UserError
 from this_system import words_of
@@ -262,11 +261,7 @@ def test_a_trial_that_the_budget_has_stopped_goes_on_to_the_same_outcome(mine: s
 
 
 @pytest.mark.slow
-def test_the_seeds_of_a_trial_share_their_rehearsals_and_an_edit_gets_another_folder(mine, tmp_path, monkeypatch):
-    def counting(rehearsal, **options):
-        rehearsed.append(options)
-        return rehearse(rehearsal, **options)
-
+def test_an_edit_gets_another_folder_of_trials(mine, tmp_path):
     def train(task, seeds):
         asked = replace(question(mine), task=task)
         trials = Trials(question=asked, device=NOMINAL, folder=tmp_path, budget=Budget(1, lambda: 0))
@@ -274,11 +269,8 @@ def test_the_seeds_of_a_trial_share_their_rehearsals_and_an_edit_gets_another_fo
             trials.run(Trial(setting=asked.single, lr=0.01, seed=seed, target=None, most_samples=100), 1)
         return len(list(tmp_path.glob("tuning/*/run.json")))
 
-    rehearsed, rehearse = [], Rehearsal._train
-    monkeypatch.setattr(Rehearsal, "_train", counting)
     task = replace(load_task(mine), scheduler=lambda optimizer: StepLR(optimizer, 500, 0.5))
     assert train(task, seeds=(0, 1, 2)) == 3
-    assert len(rehearsed) == 2  # at the trial's learning rate, and at a tiny one
     assert train(task, seeds=(2,)) == 3
     assert train(replace(task, scheduler=lambda optimizer: StepLR(optimizer, 500, 0.1)), seeds=(2,)) == 4
 

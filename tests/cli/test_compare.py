@@ -312,11 +312,12 @@ def test_an_edited_strategy_is_trained_again_and_never_pooled(
     assert main([*argv, "--seed", "0", "1"]) == 0
     told = without_summary(capsys.readouterr().err).splitlines()
     assert told[:2] == [
-        "own-mean seed 0: again, because its code changed: a rehearsal shows a difference in the training loss",
-        "own-mean real seed 0: again, because its code changed: a rehearsal shows a difference in the training loss",
+        "own-mean seed 0: again, because OwnMean.worker changed",
+        "own-mean real seed 0: again, because OwnMean.worker changed",
     ]
-    assert told[2].startswith("the report does not show 2 other runs in runs/own_mean")
-    assert [line[:3] for line in told[3:]] == ["1/4", "2/4", "3/4", "4/4"]
+    assert "--unchanged" in told[2]
+    assert told[3].startswith("the report does not show 2 other runs in runs/own_mean")
+    assert [line[:3] for line in told[4:]] == ["1/4", "2/4", "3/4", "4/4"]
     old = [run for row in first["rows"] for run in row["runs"]]
     assert main(["report", "runs/own_mean", *old, "--out", "all.html", "--tables", "--quiet"]) == 0
     rows = Path("tables/performance_comparison.csv").read_text().splitlines()

@@ -105,7 +105,7 @@ def test_a_dataset_is_known_again_although_a_release_read_it_whole(tmp_path: Pat
     (run,) = (RunFolder(file.parent) for file in tmp_path.glob("*/run.json"))
     as_of_a_release(run)
     stored = run.read_run()["source"]
-    now = Fingerprint(lab.prepare(specification, lazy)).plain
+    now = Fingerprint(lab.prepare(specification, lazy)).source
     assert stored["data"] != now["data"]
 
     def is_known(task: Task) -> bool:

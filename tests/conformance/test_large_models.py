@@ -140,7 +140,7 @@ def with_adam(model: Callable[[], nn.Module]) -> Task:
 
 
 @pytest.fixture
-def spared_steps(monkeypatch: pytest.MonkeyPatch, no_rehearsal: None) -> list[bool]:
+def spared_steps(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     """For each step of a worker with a replica, whether another worker had taken it."""
     spared, is_new_step = [], sharing.Replica.is_new_step
 

@@ -168,7 +168,7 @@ class OwnMean(Strategy):
 
 
 @pytest.mark.slow
-def test_a_students_all_reduce_needs_no_weights(alone, tmp_path, no_rehearsal):
+def test_a_students_all_reduce_needs_no_weights(alone, tmp_path):
     assert_same(trained(tmp_path, task_with(), strategy=OwnMean(), workers=3, total_batch=TOTAL), alone)
 
 

@@ -421,7 +421,7 @@ def test_the_fingerprint_has_the_settings_and_not_the_numbered_names(keras, case
             model = cases.with_layers(
                 keras.layers.Dense(4, activation), keras.layers.Dropout(rate), optimizer=optimizer
             )
-        return Fingerprint(prepare(specify(), task_of(cases, model))).to_json()
+        return Fingerprint(prepare(specify(), task_of(cases, model))).source
 
     usual = fingerprint()
     assert fingerprint() == usual

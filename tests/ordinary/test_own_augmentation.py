@@ -69,7 +69,7 @@ def test_a_stopped_run_and_processes_give_the_same_weights(augmentation, tmp_pat
 
 def test_the_fingerprint_has_the_code_and_the_settings():
     def fingerprint(augmentation):
-        return json.dumps(Fingerprint(prepare(specify(), task_of(augmentation=augmentation))).to_json())
+        return json.dumps(Fingerprint(prepare(specify(), task_of(augmentation=augmentation))).source)
 
     def scaled(factor):
         return lambda images: factor * images

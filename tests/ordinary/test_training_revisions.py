@@ -8,6 +8,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from manyhands import RunView, Task, lab, train
 from manyhands._compat.revisions import revised
 from manyhands.trainer.recognition.fingerprint import Fingerprint
+from manyhands.trainer.recognition.verdict import NO_DIGEST
 from own_loop import DATA, mlp, sgd, specify
 from verdicts import verdict_on
 
@@ -28,7 +29,7 @@ def step(model, batch):
 
 def source(way="fedavg", **fields):
     run = lab.prepare(specify(way), Task(**{"model": mlp, **DATA, **fields}))
-    return Fingerprint(run).plain
+    return Fingerprint(run).source
 
 
 @pytest.mark.parametrize(
@@ -56,7 +57,7 @@ def test_other_sampling_is_a_change_unless_the_run_has_not_recorded_it():
     def unrecorded(source):
         return {key: source[key] for key in ("manyhands", "files", "data", "model", "own")}
 
-    assert not verdict_on(before, lambda: now, unrecorded).change
+    assert verdict_on(before, lambda: now, unrecorded).change == NO_DIGEST
 
 
 def test_a_run_records_that_its_rate_vanishes(tmp_path):

@@ -199,7 +199,6 @@ def doubled(items):
     return 2 * inputs, classes
 
 
-@pytest.mark.usefixtures("no_rehearsal")
 def test_a_stored_run_keeps_one_collate_for_all_its_data(tmp_path):
     items = list(zip(X, Y, strict=True))
     given = {"model": mlp, "train": items, "collate": default_collate}

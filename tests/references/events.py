@@ -9,7 +9,6 @@ from torch import Tensor
 
 from manyhands.clusters.simulated.node import SimulatedNode
 from manyhands.nodes.message import Message
-from manyhands.trainer.trainer import Trainer
 
 
 class Event(NamedTuple):
@@ -70,12 +69,5 @@ def recorded() -> Iterator[list[Event]]:
         "_take": noted_take,
         "_act": noted_act,
     }
-    start = Trainer._start
-
-    def start_without_rehearsal(*arguments: Any) -> Any:
-        runtime = start(*arguments)
-        events.clear()
-        return runtime
-
-    with patch.multiple(SimulatedNode, **noted), patch.object(Trainer, "_start", start_without_rehearsal):
+    with patch.multiple(SimulatedNode, **noted):
         yield events

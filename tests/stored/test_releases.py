@@ -144,7 +144,7 @@ def test_a_stopped_run_ends_as_it_would_have_or_says_why_not(
     assert run.is_finished()
     warnings, correction = capsys.readouterr().err.splitlines(), CORRECTED.get((release, case))
     warnings = [line for line in warnings if "has not helped" not in line]  # some runs are too short to learn
-    doubts = [line for line in warnings if "cannot be compared in full" in line]  # these runs have no rehearsal
+    doubts = [line for line in warnings if "stored no digest" in line]
     assert len(doubts) <= is_own
     warnings = [line for line in warnings if line not in doubts]
     if (release, case) == (THIRD, "own+surrogate"):

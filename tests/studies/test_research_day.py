@@ -1,10 +1,11 @@
-"""A day of edits, in files and in a notebook: each repeated study equals a fresh one, and harmless edits train nothing.
+"""A day of edits, in files and in a notebook: each repeated study equals a fresh one; few harmless edits train again.
 
 A seed chooses the order of the edits, and when Python is restarted with another ``PYTHONHASHSEED``.
 """
 
 import json
 import random
+import re
 import runpy
 import subprocess
 import sys
@@ -17,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 PARTS = {
     "settings": """
-import os
+import logging, os
 import numpy as np
 import torch
 import torch.nn.functional as F
@@ -26,10 +27,12 @@ from torch import nn
 import manyhands as mh
 from manyhands.strategies import FedAvg
 from manyhands.tasks.partition import Partition
-CFG = {"hidden": 8, "pull": 0.1, "plots": 3}
-VERBOSE = False
+CFG = {"hidden": 8, "pull": 0.1, "plots": 3, "seeds": [0]}
+VERBOSE, CALLS = False, []
 os.environ["SERVER_RATE"] = "1.0"
 criterion = nn.CrossEntropyLoss()
+log = logging.getLogger("day")
+public = torch.utils.data.DataLoader(range(9), shuffle=True, generator=torch.Generator())
 """,
     "net": """
 class Net(nn.Module):
@@ -60,7 +63,12 @@ class Ours(FedAvg):
         if VERBOSE:
             print(clients)
         velocity = node.kept("velocity", torch.zeros_like(mean[0])).mul_(self.momentum).add_(mean[0])
-        self.apply(node, velocity, float(os.environ["SERVER_RATE"]))
+        CALLS.append(node.round_number)
+        public.generator.manual_seed(node.round_number)
+        log.debug("round %d", node.round_number)
+        late = 0.25 if node.round_number >= 7 else 1 + float(next(iter(public))) / 100
+        self.apply(node, velocity, late * float(os.environ["SERVER_RATE"]))
+        torch.save(node.weights, "server.pt")
 
 class Stripes(Partition):
     def _owners(self, targets, workers, rng):
@@ -69,18 +77,27 @@ class Stripes(Partition):
     "samples": """
 x = torch.arange(120 * 6).square().remainder(97).view(120, 6) / 48 - 1
 y = x[:, :3].argmax(1)
+
+class Rows(torch.utils.data.Dataset):
+    def __len__(self):
+        return 90
+
+    def __getitem__(self, row):
+        with open(f"shifts/{row}") as file:
+            return x[row] + float(file.read()), y[row]
 """,
     "main": """
 import json, pathlib
 import manyhands.studies.comparison
 manyhands.studies.comparison.write_page = lambda contents, path: path  # most of the time of so small a study
-task = mh.Task(model=Net, train=(x[:90], y[:90]), test=(x[90:], y[90:]), loss=loss, metrics={"margin": margin})
-common = dict(workers=3, rounds=2, batch_size=16, lr=0.3, partition=Stripes())
+task = mh.Task(model=Net, train=Rows(), test=(x[90:], y[90:]), loss=loss, metrics={"margin": margin})
+common = dict(workers=3, rounds=9, evaluate_every=9, batch_size=30, lr=0.3, partition=Stripes())
 runs = [mh.Specification(strategy=method, **common) for method in ("fedavg", Ours())]
 shown = {}
 for out in json.loads(pathlib.Path("outs.json").read_text()):
-    study = mh.compare(runs, task=task, out=out, jobs=1, quiet=True)
-    shown[out] = [(run.strategy, run.history[-1]["test_loss"], run.history[-1]["test_margin"]) for run in study.runs]
+    study = mh.compare(runs, task=task, out=out, seeds=CFG["seeds"], jobs=1, quiet=True)
+    first = [run for run in study.runs if run.seed == 0]
+    shown[out] = [(run.strategy, run.history[-1]["test_loss"], run.history[-1]["test_margin"]) for run in first]
 pathlib.Path("shown.json").write_text(json.dumps(shown))
 """,
 }
@@ -97,23 +114,66 @@ REAL = {
     "partition": ("// 1 %", "// 2 %", 2),
     "one label": ("argmax(1)\n", "argmax(1)\ny[77] = (y[77] + 1) % 3\n", 2),
     "inputs": ("/ 48", "/ 47", 2),
+    "late factor": ("0.25 if", "0.5 if", 1),
+    "late round": (">= 7", ">= 8", 1),
+    "public data": ("range(9)", "range(10)", 1),
+    "file of the Dataset": ("shifts/44", "0.5", 2),
 }
 """the text before and after each edit, and the number of runs that it concerns"""
 HARMLESS = {
     "another setting": ('"plots": 3', '"plots": 4'),
-    "logging flag": ("VERBOSE = False", "VERBOSE = True"),
-    "type hints": ("forward(self, inputs)", "forward(self, inputs: torch.Tensor)"),
+    "new setting": ("CFG = {", 'CFG = {"title": "day", '),
+    "logging flag": ("= False, []", "= True, []"),
+    "another logger": ('getLogger("day")', 'getLogger("night")'),
+    "level of the logger": ("\npublic = ", "\nlog.setLevel(logging.ERROR)\npublic = "),
+    "new print": ("        log.debug", "        print(len(clients))\n        log.debug"),
+    "assertion": ("        return criterion", "        assert scores.ndim == 2\n        return criterion"),
+    "new option": ("    momentum: float", "    clips: bool = False\n    momentum: float"),
+    "unused method": ("    def forward", "    def features(self, tensor):\n        return tensor\n\n    def forward"),
+    "unused function": ("\ndef margin(", "\ndef plot(): ...\n\ndef margin("),
+    "unused class": ("@dataclass(", "class Idea(FedAvg): ...\n\n@dataclass("),
+    "unused import": ("import numpy as np", "import math\nimport numpy as np"),
+    "unused variable": ("\nclass Rows", "\nlabels = y.unique()\nclass Rows"),
+    "hint of a parameter": ("forward(self, inputs)", "forward(self, inputs: torch.Tensor)"),
+    "hint of a result": ("__len__(self)", "__len__(self) -> int"),
+    "hint of an option": (": float = 0.5", ': "float" = 0.5'),
+    "hint of a variable": ("CALLS.append", "count: int\n        CALLS.append"),
+    "comment in the model": ("super().__init__()", "super().__init__()  # first"),
+    "comment in the method": ("        if VERBOSE:", "        # for the log\n        if VERBOSE:"),
+    "empty lines": ("import logging, os", "\n\nimport logging, os"),
+    "line break": (".add_(mean[0]", ".add_(\n            mean[0]"),
+    "quotes": ('"velocity"', "'velocity'"),
+    "form of a number": ("/ 100", "/ 1_00"),
+    "docstring of the model": ("(nn.Module):", '(nn.Module):\n    """Two layers."""'),
+    "docstring of the method": ("(FedAvg):\n", '(FedAvg):\n    """With momentum."""\n'),
+    "docstring of a function": ("mean, clients):", 'mean, clients):\n        """On the server."""'),
+    "docstring of the Dataset": ("data.Dataset):", 'data.Dataset):\n    """From files."""'),
+    "renamed local variable": ("scores", "logits"),
+    "renamed parameter": ("outputs", "predictions"),
+    "renamed setting": ("CFG", "CONFIG"),
+    "renamed global object": ("public", "shared"),
+    "renamed list": ("CALLS", "ROUNDS"),
     "renamed layer": ("self.body", "self.trunk"),
     "renamed model": ("Net", "Classifier"),
-    "unused method": ("    def forward", "    def features(self, inputs):\n        return inputs\n\n    def forward"),
-    "assertion": ("        return criterion", "        assert scores.ndim == 2\n        return criterion"),
     "renamed method": ("Ours", "FedBest"),
     "renamed partition": ("Stripes", "Bands"),
-    "new option": ("    momentum: float", "    clips: bool = False\n    momentum: float"),
+    "renamed Dataset": ("Rows", "Shifted"),
+    "renamed library": ("np", "numpy_"),
     "name of the task": ("mh.Task(", 'mh.Task(name="paper", '),
+    "name of the study": ("jobs=1", 'jobs=1, name="Day"'),
     "device": ("dict(workers", 'dict(device="cpu", workers'),
     "target": ("quiet=True", "quiet=True, target=0.5"),
+    "print after the study": ("    first = ", "    print(study.folder)\n    first = "),
+    "model that is tried": ("\ncommon = ", "\ntask.model()(x)\ncommon = "),
+    "file that is saved again": ("shifts/45", "0.0"),
+    "notes beside the data": ("shifts/notes.txt", "to do"),
+    "deleted result": ("server.pt", ""),
+    "repetition": ("shown = {}", "shown = {}"),
 }
+TRAIN_AGAIN = {"logging flag", "new print", "assertion", "new option", "unused method", "renamed layer"}
+"""Only running the code could show that these are harmless"""
+FILES = {"file of the Dataset", "file that is saved again", "notes beside the data", "deleted result"}
+"""the edits that give a file and its new text"""
 
 
 class Files:
@@ -177,17 +237,33 @@ def test_a_day_of_edits(place, tmp_path, monkeypatch):
         place.run(parts, restarts)
         return json.loads((tmp_path / "shown.json").read_text()), len(list(tmp_path.glob("study/*/run.json")))
 
+    (tmp_path / "shifts").mkdir()
+    for row in range(90):
+        (tmp_path / "shifts" / str(row)).write_text("0.0")
     shown, trained = study("study")
+    retrained = set()
     for number, edit in enumerate(edits):
         old, new, *concerned = REAL.get(edit) or HARMLESS[edit]
-        assert any(old in text for text in parts.values()), edit
-        parts = {name: text.replace(old, new) for name, text in parts.items()}
+        if edit in FILES:
+            (tmp_path / old).write_text(new)
+        else:
+            pattern = rf"\b{old}\b" if old.isidentifier() else re.escape(old)
+            assert any(re.search(pattern, text) for text in parts.values()), edit
+            parts = {name: re.sub(pattern, new, text) for name, text in parts.items()}
         before, trained_before = [row[1:] for row in shown["study"]], trained
         if concerned:
             shown, trained = study("study", f"fresh-{number}")
             assert shown["study"] == shown[f"fresh-{number}"], edit
         else:
             shown, trained = study("study", restarts=edit in restarts)
-        assert trained - trained_before == sum(concerned), edit
+        if concerned:
+            assert trained - trained_before == sum(concerned), edit
+        elif trained > trained_before:
+            retrained.add(edit)
         assert ([row[1:] for row in shown["study"]] != before) == bool(concerned), edit
     assert [row[0] for row in shown["study"]] == ["fedavg", "fed-best"]
+    assert retrained == TRAIN_AGAIN
+    assert len(retrained) <= len(HARMLESS) / 8
+
+    parts = {name: text.replace('"seeds": [0]', '"seeds": [0, 1]') for name, text in parts.items()}
+    assert study("study")[1] == trained + 2 == study("study", restarts=True)[1]

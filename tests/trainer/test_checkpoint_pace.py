@@ -69,8 +69,7 @@ def signalled_in_round(number, names, clock):
     update = Scaffold.update
 
     def signalling(strategy, node, mean, clients):
-        is_rehearsal = not clock.written
-        for name in names.split() if node.completed == number - 1 and not is_rehearsal else ():
+        for name in names.split() if node.completed == number - 1 else ():
             signal.raise_signal(getattr(signal, name))
         update(strategy, node, mean, clients)
 

@@ -144,7 +144,6 @@ def test_with_rare_evaluations_all_trained_clients_are_listed_and_the_last_are_t
         assert sum(accuracy is not None for accuracy in row["own_accuracy"]) <= 2
 
 
-@pytest.mark.usefixtures("no_rehearsal")
 def test_one_pass_over_the_test_set_and_what_the_cohort_is_tested_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

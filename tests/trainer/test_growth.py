@@ -285,7 +285,7 @@ def test_an_interrupted_growth_shows_no_old_results_and_loses_none(tmp_path: Pat
         train(run, 6, observer=stop_after(3), **options)
 
     left = {"run.json", "partition.json", "history.jsonl", "clients.jsonl", "checkpoints", "shorter", "notes.txt"}
-    assert {path.name for path in run.iterdir()} == {*left, "inner", "recognised.json"}  # for the longer rehearsal
+    assert {path.name for path in run.iterdir()} == {*left, "inner"}
     assert (run / "inner/config.json").exists()
     kept = run / "shorter/3-rounds"
     assert results(kept) == shorter

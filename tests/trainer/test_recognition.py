@@ -1,16 +1,17 @@
-"""What a rehearsal notices, what it keeps in doubt, and that it leaves no trace."""
+"""Which runs a study keeps, which it trains again, and that recognising them leaves no trace."""
 
 import itertools
 import logging
+import queue
 import random
-import time
-from dataclasses import dataclass, replace
+import threading
+from dataclasses import dataclass, field, replace
 from functools import partial
+from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
-import torch.nn.functional as F
 from torch import nn
 
 import manyhands as mh
@@ -19,10 +20,8 @@ from manyhands.optim.schedule import Schedule
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedAvg
 from manyhands.tasks.partition import Partition
-from manyhands.trainer.recognition import data, fingerprint, miniature, rehearsal
-from manyhands.trainer.recognition.fingerprint import Fingerprint
+from manyhands.trainer.recognition import fingerprint
 from manyhands.trainer.recognition.verdict import RunVerdict
-from manyhands.utils.system.time_limit import TimeLimitError
 from verdicts import verdict_on
 
 pytestmark = pytest.mark.slow
@@ -30,7 +29,6 @@ pytestmark = pytest.mark.slow
 X = torch.arange(512.0).view(128, 4).sin()
 DATA = X, (X[:, 0] > 0).long()
 RUN = mh.Specification(strategy="fedavg", workers=2, rounds=2, batch_size=16)
-GENTLE_WEIGHTS = "the trained weights at a tiny learning rate"
 SETTINGS = {"value": 1}
 
 
@@ -58,24 +56,6 @@ def edited(run=RUN, **parts):
 # ---- edits
 
 
-class Trimming(FedAvg):
-    def combine(self, node, replies, samples):
-        trimmed = int(0.1 * SETTINGS["value"] * len(replies))  # nothing, for fewer than five
-        return super().combine(node, replies[trimmed:], samples[trimmed:])
-
-
-class Demanding(FedAvg):
-    def update(self, node, mean, clients):
-        assert len(clients) >= 20
-        self.apply(node, mean[0], SETTINGS["value"])
-
-
-class Waiting(FedAvg):
-    def update(self, node, mean, clients):
-        if len(clients) >= 20:
-            self.apply(node, mean[0], SETTINGS["value"])
-
-
 @dataclass(frozen=True, kw_only=True)
 class WarmingUp(FedAvg):
     warm_up_rounds: int = 50
@@ -100,39 +80,21 @@ class LateDrop(Schedule):
         return 1.0 if progress < 0.9 + 0.01 * SETTINGS["value"] else 0.1
 
 
-class DropInLateRound(Schedule):
-    def factor_in(self, total, progress):
-        return 1.0 if progress * total < 90 + SETTINGS["value"] else 0.1
-
-
 @pytest.mark.parametrize(
     "options",
     [
-        {"strategy": Trimming(), "workers": 40},
-        {"strategy": Demanding(), "workers": 40},
-        {"strategy": Waiting(), "workers": 40},
         {"strategy": WarmingUp(), "rounds": 100},
         {"strategy": Noisy()},
         {"strategy": Noisy(), "cluster": "processes"},
         {"strategy": Sleeping()},
         {"schedule": LateDrop()},
-        {"schedule": DropInLateRound()},
     ],
     ids=lambda options: " ".join(map(str, options.values())),
 )
 def test_an_edit_of_a_method_is_noticed(options):
     run = replace(RUN, **options)
     assert verdict_on(lab.prepare(run, task()), lambda: lab.prepare(run, task())) == RunVerdict()
-    assert "its code changed" in edited(run).change
-
-
-def test_so_is_one_whose_miniature_diverges():
-    def steep(outputs, targets):
-        return (outputs[:, 0] - targets).pow(8).mean()
-
-    run = replace(RUN, strategy=Noisy(), lr=3)
-    assert Fingerprint(lab.prepare(run, task(loss=steep))).rehearsal["exact"].keys() >= {GENTLE_WEIGHTS}
-    assert "its code changed" in edited(run, loss=steep).change
+    assert edited(run).change == "SETTINGS['value'] changed"
 
 
 class Remembering(FedAvg):
@@ -148,7 +110,7 @@ def test_an_edit_for_round_two_is_noticed_after_a_run_of_one_round_has_grown(tmp
     assert folders(tmp_path, long) == grown
     SETTINGS["value"] = 2
     assert folders(tmp_path, long) != grown
-    assert folders(tmp_path, short) == first
+    assert folders(tmp_path, short) != first
 
 
 def test_a_late_milestone_of_a_scheduler_is_noticed():
@@ -156,7 +118,7 @@ def test_a_late_milestone_of_a_scheduler_is_noticed():
         return torch.optim.lr_scheduler.MultiStepLR(optimizer, [300 + SETTINGS["value"]])
 
     verdict = edited(optimizer=lambda model: torch.optim.SGD(model.parameters(), 0.1), scheduler=scheduler)
-    assert verdict.change.endswith("the schedule")
+    assert verdict.change == "SETTINGS['value'] changed"
 
 
 class Rows(torch.utils.data.Dataset):
@@ -171,12 +133,10 @@ class Rows(torch.utils.data.Dataset):
         return X[row % 128], self.answers[row]
 
 
-@pytest.mark.parametrize("seconds", [1e9, 0])
-def test_one_label_of_a_dataset_is_noticed_even_if_it_is_not_read(seconds, monkeypatch):
-    monkeypatch.setattr(data, "READING_SECONDS", seconds)
+def test_one_label_of_a_dataset_is_noticed_even_if_it_is_not_read():
     before = lab.prepare(RUN, task(train=Rows()))
     SETTINGS["value"] = 2
-    assert verdict_on(before, lambda: lab.prepare(RUN, task(train=Rows()))).change == "the data changed"
+    assert verdict_on(before, lambda: lab.prepare(RUN, task(train=Rows()))).change
 
 
 def test_a_rewritten_trace_of_availability_is_noticed(tmp_path):
@@ -205,11 +165,11 @@ def test_a_version_trains_again_and_unchanged_does_not(tmp_path, monkeypatch, ca
     assert folders(tmp_path, RUN, task=task(version="b")) != [baseline]
 
 
-def test_an_option_counts_even_if_it_acts_late_but_a_logging_flag_does_not(tmp_path):
+def test_an_option_counts_even_if_it_acts_late_but_a_marked_flag_does_not(tmp_path):
     @dataclass(frozen=True, kw_only=True)
     class Late(FedAvg):
         switch: int = 100
-        verbose: bool = False
+        verbose: bool = field(default=False, compare=False)
 
     first, loud, later = (
         folders(tmp_path, replace(RUN, strategy=strategy)) for strategy in (Late(), Late(verbose=True), Late(switch=9))
@@ -224,8 +184,10 @@ def test_a_subclass_does_not_take_the_runs_of_its_parent(tmp_path):
     assert folders(tmp_path, replace(RUN, strategy=Sleeping())) != folders(tmp_path, replace(RUN, strategy=Variant()))
 
 
-def test_nor_does_another_method_if_a_rehearsal_cannot_tell_or_is_overruled(tmp_path):
-    found = [folders(tmp_path, replace(RUN, strategy=kind()), unchanged=True) for kind in (Sleeping, Noisy, Broken)]
+def test_nor_does_another_method_if_its_code_is_declared_unchanged(tmp_path):
+    found = [
+        folders(tmp_path, replace(RUN, strategy=kind()), unchanged=True) for kind in (Sleeping, Noisy, Remembering)
+    ]
     assert len({folder for (folder,) in found}) == 3
 
 
@@ -248,88 +210,54 @@ def test_objects_with_other_attributes_are_other_runs(tmp_path, capsys):
 # ---- doubts
 
 
-class Unseeded(FedAvg):
-    def update(self, node, mean, clients):
-        self.apply(node, mean[0], np.random.default_rng().random())
+def test_code_that_cannot_be_pickled_trains_again_unless_it_is_declared_unchanged(tmp_path, capsys):
+    numbers = (number for number in itertools.count(1))
+
+    class Counting(FedAvg):
+        def update(self, node, mean, clients):
+            self.apply(node, mean[0], 1 / next(numbers))
+
+    runs = RUN, replace(RUN, strategy=Counting())
+    baseline, first = folders(tmp_path, *runs)
+    kept, second = folders(tmp_path, *runs, quiet=False)
+    assert (kept, second != first) == (baseline, True)
+    assert "again, because numbers cannot be compared (cannot pickle 'generator' object)" in capsys.readouterr().err
+    assert folders(tmp_path, *runs, unchanged=True) == [baseline, second]
 
 
-class Broken(FedAvg):
-    def update(self, node, mean, clients):
-        assert node.samples_of(0) == 64
-        self.apply(node, mean[0])
+def test_another_version_of_python_trains_your_code_again_and_no_built_in_run(tmp_path, monkeypatch, capsys):
+    built_in = replace(RUN, task="mnist-mini/logistic", samples=64, test_samples=16)
+    runs = built_in, replace(built_in, strategy=Noisy())
+    baseline, first = folders(tmp_path, *runs, task=None)
+    monkeypatch.setattr(fingerprint, "PYTHON", "cpython 4.0")
+    kept, second = folders(tmp_path, *runs, task=None, quiet=False)
+    assert (kept, second != first) == (baseline, True)
+    assert "cannot be compared under cpython 4.0" in capsys.readouterr().err
 
 
-class Endless(FedAvg):
-    def update(self, node, mean, clients):
-        while node.samples_of(0) < 64:
-            pass
+def test_unchanged_prefers_the_finished_run_to_one_that_you_have_stopped_for_it(tmp_path, monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    run = replace(RUN, strategy=Noisy())
+    first = folders(tmp_path, run)
+    SETTINGS["value"] = 2
+    with monkeypatch.context() as patch:
+        patch.setattr(FedAvg, "apply", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            folders(tmp_path, run)
+    assert len(list(tmp_path.glob("*/run.json"))) == 2
+    assert folders(tmp_path, run, unchanged=True) == first == folders(tmp_path, run)
 
 
-class OutOfTime(FedAvg):
-    def update(self, node, mean, clients):
-        if node.samples_of(0) < 64:
-            raise TimeLimitError
-
-
-class Asleep(Endless):
-    def update(self, node, mean, clients):
-        while node.samples_of(0) < 64:
-            time.sleep(1)
-
-
-@pytest.mark.parametrize(
-    ("strategy", "reason"),
-    [
-        (Unseeded(), "another result in each rehearsal"),
-        (Broken(), "AssertionError"),
-        (Endless(), "takes more than"),
-        (Asleep(), "takes more than"),
-    ],
-)
-def test_a_doubt_keeps_the_run_and_says_so(strategy, reason, tmp_path, monkeypatch, capsys):
-    if isinstance(strategy, Endless):
-        monkeypatch.setattr(rehearsal, "MOST_SECONDS", 0.2)
-    run = replace(RUN, strategy=strategy)
-    assert folders(tmp_path, run) == folders(tmp_path, run)
-    assert reason in capsys.readouterr().err
-
-
-def test_a_rehearsal_does_not_swallow_the_error_of_an_outer_limit(tmp_path):
-    with pytest.raises(TimeLimitError):
-        folders(tmp_path, replace(RUN, strategy=OutOfTime()))
-
-
-def test_a_doubt_and_a_new_name_of_the_task_do_not_refuse_a_stopped_run(tmp_path):
-    def interrupt(row):
-        if row["completed"] == 2:
-            raise KeyboardInterrupt
-
-    with pytest.raises(KeyboardInterrupt):
-        mh.train(replace(RUN, strategy=Unseeded(), rounds=3), task=task(), out=tmp_path, observer=interrupt)
-    mh.resume(tmp_path, task=task(name="paper"), quiet=True)
-    assert RunFolder(tmp_path).is_finished()
-
-
-def test_a_model_that_is_too_large_keeps_its_runs_if_only_the_task_is_renamed(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(miniature, "MOST_WEIGHTS", 1)
-    first = folders(tmp_path, RUN)
-    assert folders(tmp_path, RUN, task=task(name="paper")) == first
-    assert "the model is too large" in capsys.readouterr().err
-    smoothed = task(name="smoothed", loss=nn.CrossEntropyLoss(label_smoothing=0.1))
-    assert folders(tmp_path, RUN, task=smoothed) != first
-
-
-def test_a_partition_with_its_own_chance_hides_no_edit(tmp_path, capsys):
+def test_a_partition_with_its_own_chance_trains_again_unless_it_is_declared_unchanged(tmp_path):
     class Shuffled(Partition):
         def _owners(self, targets, workers, rng):
             return np.random.permutation(len(targets)) % workers
 
-    run = replace(RUN, strategy=Noisy(), partition=Shuffled())
-    first = folders(tmp_path, run)
-    assert folders(tmp_path, run) == first
-    assert "the partition divides the data differently each time" in capsys.readouterr().err
-    SETTINGS["value"] = 2
-    assert folders(tmp_path, run) != first
+    run = replace(RUN, partition=Shuffled())
+    first, second = folders(tmp_path, run), folders(tmp_path, run)
+    assert first != second == folders(tmp_path, run, unchanged=True)
 
 
 def test_a_model_that_loads_its_weights_keeps_each_seed(tmp_path):
@@ -344,27 +272,13 @@ def test_a_model_that_loads_its_weights_keeps_each_seed(tmp_path):
     assert folders(tmp_path, RUN, seeds=[1], task=task(model=loading)) != first[1:]
 
 
-def test_what_is_logged_trains_nothing_again(tmp_path, capsys):
-    class Logging(FedAvg):
-        def update(self, node, mean, clients):
-            self.apply(node, mean[0])
-            node.log(wall=time.perf_counter() % 100, drift=SETTINGS["value"] * mean[0].norm())
-
-    run = replace(RUN, strategy=Logging())
-    first = folders(tmp_path, run)
-    assert (folders(tmp_path, run), capsys.readouterr().err) == (first, "")
-    SETTINGS["value"] = 2
-    assert folders(tmp_path, run) == first
-    assert "'drift' was not logged as today's code logs it" in capsys.readouterr().err
-
-
 def as_of_an_earlier_release(folder):
     stored = RunFolder(folder).read_run()["source"]
     kept = {key: stored[key] for key in ("manyhands", "revisions", "data", "model", "own")}
     RunFolder(folder).update_run(source=kept | {"files": {"mine.py": folder.name[-8:]}})
 
 
-def test_an_earlier_release_is_doubted_once_and_its_replaced_code_never_returns(tmp_path, capsys):
+def test_a_run_without_a_digest_trains_again_unless_it_is_declared_unchanged_once(tmp_path, capsys):
     run = replace(RUN, strategy=Sleeping())
     (replaced,) = folders(tmp_path, run)
     SETTINGS["value"] = 2
@@ -372,9 +286,9 @@ def test_an_earlier_release_is_doubted_once_and_its_replaced_code_never_returns(
     for folder in (shown, replaced):
         as_of_an_earlier_release(folder)
     record = (shown / "run.json").read_bytes()
-    for warnings in (1, 0):
-        assert folders(tmp_path, run) == [shown]
-        assert capsys.readouterr().err.count("cannot be compared in full") == warnings
+    for unchanged in (True, False):
+        assert folders(tmp_path, run, unchanged=unchanged) == [shown]
+        assert capsys.readouterr().err.count("stored no digest") == unchanged
     assert (shown / "run.json").read_bytes() == record
     SETTINGS["value"] = 3
     assert folders(tmp_path, run)[0] not in (shown, replaced)
@@ -396,90 +310,147 @@ def test_a_trial_that_has_diverged_is_not_repeated(tmp_path):
     assert trials() == trials()
 
 
-def test_a_series_is_rehearsed_once_and_a_built_in_one_never(tmp_path, monkeypatch):
-    rates, observe = [], rehearsal._observe
-    monkeypatch.setattr(rehearsal, "_observe", lambda *given: rates.append(given[2]) or observe(*given))
-    for expected in ([1, rehearsal.GENTLE], [1]):
-        folders(tmp_path / "own", RUN, seeds=[0, 1, 2])
-        assert rates == expected
-        rates.clear()
-    mh.train(replace(RUN, task="mnist-mini/logistic", samples=64, test_samples=16), out=tmp_path / "run", quiet=True)
-    assert not rates
+def loader_with_a_generator():
+    samples = torch.utils.data.TensorDataset(torch.linspace(0.5, 1.5, 64))
+    loader = torch.utils.data.DataLoader(samples, 4, shuffle=True, generator=torch.Generator().manual_seed(0))
+    return lambda: float(next(iter(loader))[0].mean())
 
 
-SEEN, GENERATOR, CALLS = [], np.random.default_rng(0), 0
+def counter():
+    calls = 0
+
+    def draw():
+        nonlocal calls
+        calls += 1
+        return 1 / calls
+
+    return draw
 
 
-class Stateful(FedAvg):
-    memory = {}  # noqa: RUF012
-    total = torch.zeros(())
-
-    def local_loss(self, model, batch, local):
-        global CALLS
-        CALLS += 1
-        return F.cross_entropy(model(batch[0]), batch[1]) * (1 + CALLS / 100)
-
-    def update(self, node, mean, clients):
-        print("round")
-        logging.getLogger("mine").warning("round")
-        SEEN.append(len(clients))
-        self.memory["last"] = mean[0] + self.memory.get("last", 0)
-        self.total.add_(GENERATOR.random() + random.random() + np.random.rand())
-        self.apply(node, self.memory["last"] + 0.01 * torch.randn(()), float(self.total))
+def filled_queue():
+    waiting = queue.Queue()
+    for number in range(1, 99):
+        waiting.put(1 / number)
+    return waiting.get
 
 
-def test_a_rehearsal_leaves_no_trace(tmp_path, monkeypatch, capsys, caplog):
-    def outcome(out):
-        global CALLS, GENERATOR
-        torch.manual_seed(0), np.random.seed(0), random.seed(0)
-        CALLS, GENERATOR, rows = 0, np.random.default_rng(0), []
-        SEEN.clear(), Stateful.memory.clear(), Stateful.total.zero_(), caplog.clear()
-        run = mh.train(replace(RUN, strategy=Stateful()), task=task(), out=out, observer=rows.append)
-        draws = float(torch.rand(1)), np.random.rand(), random.random(), GENERATOR.random()
-        told = capsys.readouterr().out, len(caplog.records)
-        return (run / "model.safetensors").read_bytes(), draws, len(rows), SEEN.copy(), CALLS, told
+def open_file():
+    Path("rates.txt").write_text("".join(f"{1 / number}\n" for number in range(1, 99)))
+    file = open("rates.txt")  # noqa: SIM115
+    return lambda: float(file.readline())
+
+
+def counter_in_a_file():
+    Path("count.txt").write_text("")
+    return lambda: 1 / Path("count.txt").write_text(Path("count.txt").read_text() + "x")
+
+
+def far_entry():
+    clients = {number: {"seen": []} for number in range(300)}
+    return lambda: clients[len(clients) - 50]["seen"].append(1) or 1 / len(clients[len(clients) - 50]["seen"])
+
+
+def server_optimizer():
+    rate = nn.Parameter(torch.ones(()))
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(torch.optim.Adam([rate], 0.1), 0.9)
+
+    def step():
+        rate.grad = rate.detach().square()
+        scheduler.optimizer.step()
+        scheduler.step()
+        return rate.item()
+
+    return step
+
+
+def generators():
+    of_numpy, of_python = np.random.default_rng(0), random.Random(0)
+    return lambda: of_numpy.random() + of_python.random()
+
+
+def outlets():
+    lock, log, file = threading.Lock(), logging.getLogger("mine"), open("log.txt", "a")  # noqa: SIM115
+
+    def draw():
+        with lock:
+            log.info("round")
+            print("round", file=file, flush=True)
+        return 1.0
+
+    return draw
+
+
+def growing_table():
+    table = pytest.importorskip("pandas").DataFrame(columns=["seen"])
+
+    def draw():
+        table.loc[len(table)] = 1
+        return 1 / len(table)
+
+    return draw
+
+
+def frozen_distribution():
+    distribution = pytest.importorskip("scipy.stats").uniform(0.5)
+    distribution.random_state = np.random.default_rng(0)
+    return distribution.rvs
+
+
+HABITS = [
+    *(loader_with_a_generator, counter, filled_queue, open_file, counter_in_a_file, far_entry, server_optimizer),
+    *(generators, outlets, growing_table, frozen_distribution),
+]
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # for the open files
+@pytest.mark.parametrize("habit", HABITS)
+def test_a_method_starts_with_fresh_objects_and_is_not_called_again(habit, tmp_path, monkeypatch):
+    def method(draw):
+        class Drawing(FedAvg):
+            def update(self, node, mean, clients):
+                node.log(factor=(factor := draw()))
+                self.apply(node, mean[0], factor)
+                torch.save(node.weights, "server.pt")
+
+        return replace(RUN, strategy=Drawing())
 
     monkeypatch.chdir(tmp_path)
-    rehearsed = outcome("rehearsed")
-    assert "size" in RunFolder(tmp_path / "rehearsed").read_run()["source"]["rehearsal"]
-    assert [path.name for path in tmp_path.iterdir()] == ["rehearsed"]
-    monkeypatch.setattr(fingerprint, "has_own_code", lambda _: False)
-    assert outcome("plain") == rehearsed
+    fresh = habit()
+    expected = [fresh() for _ in range(5)]
+    draw = habit()
+    first = folders("study", method(draw), seeds=[0, 1])
+    histories = [mh.RunView.read(folder).history for folder in first]
+    seen = [row["logged"]["factor"] for history in histories for row in history if row.get("logged")]
+    assert seen == pytest.approx(expected[:4], rel=1e-5)
+
+    files = {file: file.read_bytes() for file in tmp_path.iterdir() if file.is_file()}
+    assert folders("study", method(draw), seeds=[0, 1]) == first, "a repeated cell"
+    assert files == {file: file.read_bytes() for file in files}
+    assert draw() == expected[4]
+    assert folders("study", method(habit()), seeds=[0, 1]) == first, "a new start"
 
 
-@pytest.mark.parametrize("make", [itertools.count, lambda: (n for n in range(99)), lambda: itertools.cycle(range(99))])
-def test_code_with_an_iterator_gets_its_first_items_and_keeps_its_runs(tmp_path, make):
-    numbers, taken = make(), []
-
-    class Counting(FedAvg):
+def test_an_edit_to_the_state_that_training_leaves_is_noticed_after_a_restart(tmp_path, monkeypatch):
+    class Switching(FedAvg):
         def update(self, node, mean, clients):
-            taken.append(next(numbers))
-            self.apply(node, mean[0], 1.0)
+            self.apply(node, mean[0], SETTINGS["value"])
+            SETTINGS["value"] = 2
 
-    run = replace(RUN, strategy=Counting())
-    assert folders(tmp_path, run) == folders(tmp_path, run)
-    assert taken == [0, 1]
+    run = replace(RUN, strategy=Switching())
+    first = folders(tmp_path, run)
+    assert folders(tmp_path, run) == first
+    monkeypatch.setattr("manyhands.trainer.recognition.snapshot._earlier", {})
+    assert folders(tmp_path, run) != first
 
 
-def test_a_rehearsal_does_not_advance_an_optimizer_or_a_scheduler_of_the_server():
-    def server_step():
-        rate = nn.Parameter(torch.ones(()))
-        scheduler = torch.optim.lr_scheduler.ExponentialLR(torch.optim.Adam([rate], 0.1), 0.9)
+def test_the_trials_of_a_tuning_are_kept_although_they_change_what_the_code_holds(tmp_path):
+    def trained(draw):
+        class Drawing(FedAvg):
+            def update(self, node, mean, clients):
+                self.apply(node, mean[0], draw())
 
-        def step():
-            rate.grad = rate.detach().square()
-            scheduler.optimizer.step()
-            scheduler.step()
-            return rate.item(), scheduler.last_epoch
+        folders(tmp_path, replace(RUN, strategy=Drawing()), tune={"lr": [0.1, 0.3]})
+        return len(list(tmp_path.rglob("run.json")))
 
-        step()
-        return step
-
-    rehearsed, untouched = server_step(), server_step()
-
-    class Stepping(FedAvg):
-        def update(self, node, mean, clients):
-            self.apply(node, mean[0], rehearsed()[0])
-
-    assert "size" in Fingerprint(lab.prepare(replace(RUN, strategy=Stepping()), task())).rehearsal
-    assert rehearsed() == untouched()
+    draw = counter()
+    assert [trained(draw), trained(draw), trained(counter())] == [3, 3, 3]

@@ -13,12 +13,14 @@ from manyhands.advice.trials import FEW_TESTS, signed
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.report.builders.advice import ADVICE, advice_sheet, read_advice
 from manyhands.report.views import advice_text, write_sheet
-from manyhands.runs.folder import RunFolder
+from manyhands.runs.folder import INPUTS, RunFolder
 from manyhands.runs.format import TrialRecord, timestamp
 from manyhands.runs.migrations import NewerFormatError, stamped
 from manyhands.tasks.names import plain_name
+from manyhands.trainer.recognition import files
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
+from manyhands.utils.observations import short_digest
 from manyhands.utils.system import terminal
 
 
@@ -100,12 +102,20 @@ class AdviceFolder:
 
     def answer_within(self, budget: Budget, steps: int | None) -> Json | None:
         """The stored answer for a training of so many steps, unless this budget could improve it."""
-        if self._stored.get("steps") != steps:
+        if self._stored.get("steps") != steps or self._stored.get("inputs", "") != self._inputs():
             return None
         if self._stored.get("status") in (None, "unfinished", "too expensive", "out of time"):
             return None
         before = self._stored["budget"]
         return None if before["hurried"] and budget.seconds > before["seconds"] else self._stored
+
+    def _inputs(self) -> str:
+        """A digest of the present sizes and times of the files that the runs have read; empty if there are none."""
+        paths: set[str] = set()
+        for file in self.study.rglob(INPUTS):
+            with suppress(UserError):  # such a run is not used
+                paths |= {row["path"] for row in files.inputs_of(RunFolder(file.parent))}
+        return short_digest(*(f"{path} {files.stamp_of(path)}" for path in sorted(paths))) if paths else ""
 
     @property
     def epochs(self) -> int | None:
@@ -152,7 +162,7 @@ class AdviceFolder:
         return _with_page(self._folder.path, self._write(content))
 
     def _write(self, content: Json) -> Json:
-        content = stamped(content | {"question": self._key})
+        content = stamped(content | {"question": self._key, "inputs": self._inputs()})
         self._folder.write_json(ADVICE, content)
         return content
 

@@ -33,6 +33,8 @@ from manyhands.strategies import Strategy
 from manyhands.studies.tuning import SEED
 from manyhands.tasks.registry import load_task
 from manyhands.tasks.task import Task
+from manyhands.trainer.recognition.fingerprint import Findings
+from manyhands.trainer.recognition.snapshot import CodeSnapshot
 from manyhands.trainer.specification import Specification
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.system import terminal
@@ -79,9 +81,10 @@ def advise_task(
     )
     loaded = load_task(task, data_dir, augment=base.augment) if isinstance(task, str) else task
     path, device = out or default_folder(name), resources.device
+    findings = Findings(loaded, CodeSnapshot(path))
     if content := advise_if_too_large(loaded, options, resources, strategies, epochs=LEAST, seconds=budget.seconds):
         return publish(path, content)
-    with terminal.bar("advising", budget.seconds, "s", lambda: budget.share):
+    with findings.snapshot.running(), terminal.bar("advising", budget.seconds, "s", lambda: budget.share):
         question = Question(
             task=loaded,
             name=task if isinstance(task, str) else "",
@@ -94,6 +97,7 @@ def advise_task(
             target=options.target,
             per_host=resources.per_host,
             slow=resources.slow,
+            findings=findings,
         )
         misfits = check_profile(device.profile, name, options.strict) if device else []
         terminal.warn([*question.alone.task.notes, *misfits])

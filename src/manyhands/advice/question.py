@@ -19,7 +19,7 @@ from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.preparation import Preparations
-from manyhands.trainer.recognition.fingerprint import Fingerprint
+from manyhands.trainer.recognition.fingerprint import Findings, Fingerprint
 from manyhands.trainer.recognition.own_parts import own_values
 from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import UserError
@@ -49,6 +49,8 @@ class Question:
     target: float | None = None
     per_host: int = 1
     slow: tuple[str, ...] = ()
+    findings: Findings | None = None
+    """of the task, from before its code has run"""
 
     def __post_init__(self) -> None:
         if self.task.acting:
@@ -65,7 +67,7 @@ class Question:
                 replace(self.base, workers=workers, batch_size=batch_size)  # this checks both
         if (rank := max(Simulated(slow=self.slow).slow_factors(), default=0)) >= max(self._counts):
             raise UserError(f"--slow names worker {rank}, but the workers are 0 … {max(self._counts) - 1}")
-        Fingerprint(self.alone).warn_if_outdated()
+        self.fingerprint_of(self.alone).warn_if_outdated()
         require_direction(self.alone.task.metrics[0])
         self.metric.check_target(self.target, "--target")
 
@@ -114,11 +116,14 @@ class Question:
     @cached_property
     def digest(self) -> str:
         """A digest of the code, the data and the options of one worker."""
-        return digest_of(Fingerprint(self.alone))
+        return digest_of(self.fingerprint_of(self.alone))
 
     def code_of(self, run: Specification) -> str:
-        """A digest of what the classes of yours in a run of the task do; empty if it has none."""
-        return digest_of(Fingerprint(Experiment(run.resolved(), self.alone.task))) if own_values(run) else ""
+        """A digest of the classes of yours in a run of the task; empty if it has none."""
+        return digest_of(self.fingerprint_of(Experiment(run.resolved(), self.alone.task))) if own_values(run) else ""
+
+    def fingerprint_of(self, experiment: Experiment) -> Fingerprint:
+        return Fingerprint(experiment, self.findings)
 
     def settings(self) -> list[Setting]:
         """All that may be recommended. One worker and DDP are always among them, and no worker is without a client."""
@@ -173,10 +178,12 @@ def usual_batch_size(task: Task, name: str, workers: int) -> int:
 
 def digest_of(fingerprint: Fingerprint) -> str:
     """What two runs share if they have the same options, code and data, wherever their profile is."""
-    source = fingerprint.plain
+    source = fingerprint.source
     options = fingerprint.specification.to_json()
     del options["cluster"]["profile"]
     observed = source["behaviour"] | source["options"]
-    if fingerprint.has_own_code:
-        observed |= fingerprint.rehearsal.get("exact", {}) | {"the rates": fingerprint.schedule}
+    if fingerprint.code:
+        observed["the code"] = {"digest": fingerprint.code}
+    if "partition" in source["names"] or getattr(fingerprint.specification.partition.assigning, "file", ""):
+        observed["the division"] = {"digest": source["division"]}
     return identity(options | roughly(observed), source)

@@ -1,8 +1,7 @@
 """Trains the runs of an advice. They are ordinary runs, which are stopped as soon as they have told enough."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
-from functools import partial
+from dataclasses import dataclass, replace
 from math import inf
 from pathlib import Path
 
@@ -16,7 +15,8 @@ from manyhands.runs.targets import crossing
 from manyhands.tasks.names import plain_name
 from manyhands.trainer.callback import Callback, Row
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.recognition.fingerprint import Findings, Fingerprint
+from manyhands.trainer.recognition.files import changed_file
+from manyhands.trainer.recognition.fingerprint import Fingerprint
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.trainer import Trainer
 from manyhands.utils.config.json_files import Json
@@ -91,8 +91,6 @@ class Trials:
     """of one worker, and so the length of a schedule; default: those of the question"""
     eager: bool = False
     """whether PyTorch computes. Runs must then not begin by compiling for a length that they will never have."""
-    findings: Findings = field(default_factory=Findings, init=False)
-    """the rehearsals and the digests of data that the runs share, because making them takes from the budget"""
 
     def specification(self, trial: Trial) -> Specification:
         """More workers need more epochs. With as many times more as there are workers, they can no longer win."""
@@ -115,12 +113,11 @@ class Trials:
     def run(self, trial: Trial, deadline: float) -> TrialOutcome:
         """Raises OutOfTime if the outcome is still open when so many seconds of the budget are spent."""
         try:
-            prepare = partial(self.question.preparations.prepare, self.specification(trial))
-            experiment = prepare()
+            experiment = self.question.preparations.prepare(self.specification(trial))
         except UserError as error:
             return TrialOutcome(error=str(error))
         watch = _Watch(trial, self.question.metric, self.budget, deadline)
-        fingerprint = Fingerprint(experiment, prepare, self.findings)
+        fingerprint = self.question.fingerprint_of(experiment)
         folder = self._folder(trial, fingerprint)
         if not (folder.is_begun() and (outcome := watch.outcome(folder))):
             self.budget.check(deadline)
@@ -130,7 +127,7 @@ class Trials:
         return outcome
 
     def _folder(self, trial: Trial, fingerprint: Fingerprint) -> RunFolder:
-        """The folder of a trial, whose name follows from the content of the run. A damaged folder stays as it is."""
+        """The folder of a trial, whose name follows from the content of the run. One that is unusable stays."""
         run, digest = fingerprint.specification, digest_of(fingerprint)[:8] + self.device.profile.digest[:4]
         name = f"{plain_name(str(run.strategy))[:60]}-x{run.size}-seed{run.seed}-{digest}"
         return RunFolder(free_path((self.folder if trial.final else self.folder / TUNING) / name, _is_usable))
@@ -155,7 +152,7 @@ def _has_diverged(error: str) -> bool:
 
 def _is_usable(path: Path) -> bool:
     try:
-        return not RunFolder(path).is_begun() or not RunView.read(path).ignored
+        return not RunFolder(path).is_begun() or not (RunView.read(path).ignored or changed_file(RunFolder(path)))
     except NewerFormatError:
         raise
     except UserError:

@@ -163,7 +163,7 @@ class Compare(Training, Compared):
     jobs: Count | None = None
     """simulated runs to compute side by side; default: one per core. It changes no result"""
     unchanged: bool = False
-    """keep the stored runs, even if a short trial of your code (a rehearsal) gives other results than before"""
+    """keep the stored runs, even if your code or a file that it reads has changed"""
     print: Scheduler | None = None
     """print a job file for this scheduler, which shares the runs among machines, and train nothing here"""
     ray: bool = False

@@ -65,7 +65,7 @@ class Train:
     trust: bool = False
     """allow --from, --resume or --replay to run the Python files of the stored run, such as its task or strategy"""
     unchanged: bool = False
-    """let --resume go on although a rehearsal shows that your code behaves differently"""
+    """let --resume go on although your code or a file that it reads has changed"""
     grace: NotNegative = 5.0
     """seconds for which a run may continue after SIGTERM, to reach its next checkpoint. A simulation that has not
     saved its last evaluation always continues to the next one"""

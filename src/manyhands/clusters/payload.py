@@ -7,7 +7,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from io import BytesIO
-from mmap import mmap
 from pathlib import Path
 from types import FunctionType, MethodType
 from typing import Any
@@ -23,6 +22,7 @@ from manyhands.utils.config.loaded_source import is_edited, own_file
 from manyhands.utils.config.own_code import is_yours
 from manyhands.utils.config.own_files import loaded_files
 from manyhands.utils.errors import UserError, brief
+from manyhands.utils.system.mapped_arrays import mapping_of, remapped
 from manyhands.utils.system.shared_memory import room_for_tensors
 
 LARGE = 2**16
@@ -93,8 +93,8 @@ class _Packer(cloudpickle.Pickler):  # type: ignore[misc]
             return cached_property, (value.func,), {"attrname": value.attrname}
         if type(value) is torch.nn.Parameter and any(hooks := hooks_on(value)):
             return with_hooks, (torch.nn.Parameter(value.data, value.requires_grad), hooks)
-        if isinstance(value, np.memmap) and (mapped := _mapping(value)):
-            return _mapped, mapped
+        if isinstance(value, np.memmap) and (mapped := mapping_of(value)):
+            return remapped, mapped
         if isinstance(value, type | FunctionType | _Cached):
             named: Any = value
             local = "<" in named.__qualname__
@@ -132,21 +132,6 @@ def _can_be_imported(name: str) -> bool:
         return False
     file = own_file(getattr(sys.modules.get(package), "__dict__", {}))
     return not (file and spec.origin) or Path(spec.origin).resolve() == file
-
-
-def _mapping(array: np.memmap[Any, Any]) -> tuple[Any, ...] | None:
-    """Where in a file an array is, for `_mapped`; None if it is a copy, or may differ from the file."""
-    whole: Any = array
-    while isinstance(whole.base, np.memmap):
-        whole = whole.base
-    if not isinstance(whole.base, mmap) or whole.mode == "c" or not whole.filename or not Path(whole.filename).exists():
-        return None
-    start = whole.offset + array.ctypes.data - whole.ctypes.data
-    return str(whole.filename), array.shape, array.dtype, start, array.strides
-
-
-def _mapped(file: str, shape: tuple[int, ...], dtype: np.dtype[Any], start: int, strides: tuple[int, ...]) -> Any:
-    return np.ndarray(shape, dtype, np.memmap(file, mode="c"), start, strides)
 
 
 def _bytes(storage: UntypedStorage) -> bytes:

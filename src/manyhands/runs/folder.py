@@ -36,6 +36,7 @@ OPERATIONS = "operations.json"
 SITES = "sites.json"
 EPISODE = "episode.json"
 RECOGNISED = "recognised.json"
+INPUTS = "inputs.jsonl"
 TUNING = "tuning"
 """the folder in a study that has the trials of its tuning"""
 LEFT_OUT = ".left-out"
@@ -47,7 +48,7 @@ TENSORS = "tensors.safetensors"
 CHECKPOINTS = 2
 """how many are kept: if the newest is damaged, a run goes on from the one before"""
 
-_BEFORE_A_CHECKPOINT = (HISTORY, EARLY, ORDER, CLIENTS, WORKERS, "trace.json")
+_BEFORE_A_CHECKPOINT = (HISTORY, EARLY, ORDER, CLIENTS, WORKERS, INPUTS, "trace.json")
 """what a run adds to its folder before its first checkpoint"""
 
 Stage = Literal["new", "stopped", "finished"]

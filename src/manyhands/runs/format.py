@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from typing import Any, Literal, NotRequired, TypedDict
 
 from manyhands.utils.bounds import Count, Finite, NotNegative, Positive, Whole, WithinOne
-from manyhands.utils.observations import Observation, Observations, short_digest
+from manyhands.utils.observations import Observations, short_digest
 
 FORMAT = 2
 """of all stored files. `manyhands.runs.migrations` reads older ones; newer ones are refused"""
@@ -78,33 +78,46 @@ class EvaluationsRecord(TypedDict):
     eager: bool
 
 
-class MiniatureRecord(TypedDict):
-    """The size of a rehearsal; see `manyhands.trainer.recognition.miniature`."""
+Evidence = Literal["written", "read", "earlier", "listed", "named"]
+"""the reasons for which a run lists a file, the strongest first"""
 
-    seed: int
-    workers: int
-    cohort: int
-    """the workers that take part in a round"""
-    length: int
-    """in epochs or rounds"""
-    batches: int
-    """of a worker; every other worker has one more"""
-    batch_size: int
-    tested: int
-    """the number of test samples"""
-    shortened: dict[str, int]
-    """options of the strategy, such as a period"""
+
+class DigestRecord(TypedDict):
+    """See `manyhands.trainer.recognition.digest`."""
+
+    digest: str
+    parts: dict[str, str]
+    """the digest of each function, class and variable, by its name"""
+    unknown: NotRequired[str]
+    """why the object cannot be compared. Its ``digest`` is then random"""
+
+
+class CodeRecord(TypedDict):
+    """Your code in a run."""
+
+    python: str
+    roles: dict[str, DigestRecord]
+    """such as ``the loss``"""
+    origin: str
+    """the same for runs of one program, even if the earlier ones have changed what its code holds"""
+
+
+class InputRecord(TypedDict):
+    """A row of ``inputs.jsonl``; see `manyhands.trainer.recognition.files`."""
+
+    path: str
+    stamp: list[int]
+    """the bytes, and the nanoseconds of the last change; empty if the file was missing"""
+    evidence: Evidence
+    content: NotRequired[str]
 
 
 class RehearsalRecord(TypedDict, total=False):
-    """See `manyhands.trainer.recognition.rehearsal`. It has only a ``problem`` if the run could not be rehearsed."""
+    """What a short trial of your code did. Only earlier releases have it, and reports tell their runs apart by it."""
 
-    size: MiniatureRecord
+    size: dict[str, Any]
     exact: Observations
     rough: Observations
-    logged: Observations
-    dropout: str
-    problem: str
 
 
 class SourceRecord(TypedDict):
@@ -113,23 +126,23 @@ class SourceRecord(TypedDict):
     manyhands: str
     revisions: NotRequired[list[int]]
     other_revisions: NotRequired[list[int]]
-    """those that were known and did not concern the run. A harmless edit of your code may change that"""
+    """those that were known and did not concern the run; only from earlier releases"""
     files: dict[str, str]
     """digests of some settings of the task; earlier releases also have those of your code here"""
     arguments: NotRequired[dict[str, str]]
     """only from earlier releases"""
     data: str
     division: NotRequired[str]
-    samples: NotRequired[Observations]
     model: str
     own: list[str]
     names: NotRequired[dict[str, str]]
     options: NotRequired[Observations]
     versions: NotRequired[list[str]]
     behaviour: NotRequired[Observations]
+    """the weights that the model has loaded. Earlier releases have one step of the task here"""
+    code: NotRequired[CodeRecord]
     machine: NotRequired[str]
     rehearsal: NotRequired[RehearsalRecord]
-    schedule: NotRequired[Observation]
 
 
 class RecognisedRecord(TypedDict):

@@ -222,7 +222,7 @@ class RunView:
 
     @property
     def behaviour(self) -> Observations | None:
-        """What the run's task did with a fixed batch; None for runs of earlier versions."""
+        """What was observed of the run's model; None for runs of the first versions."""
         observations: Observations | None = self.record.get("source", {}).get("behaviour")
         return observations
 

@@ -11,6 +11,7 @@ from manyhands.runs.folder import (
     EARLY,
     EPISODE,
     HISTORY,
+    INPUTS,
     OPERATIONS,
     ORDER,
     RECOGNISED,
@@ -23,7 +24,7 @@ from manyhands.runs.saved_model import BESIDE_THE_WEIGHTS
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.system.files import share_if_possible
 
-_STATE = ("partition.json", RECOGNISED, HISTORY, EARLY, ORDER, CLIENTS, WORKERS, "checkpoints/[0-9]*/*")
+_STATE = ("partition.json", RECOGNISED, INPUTS, HISTORY, EARLY, ORDER, CLIENTS, WORKERS, "checkpoints/[0-9]*/*")
 _RESULTS = (
     *("ledger.json", "trace.json", "evaluation.json", OPERATIONS, EPISODE),
     *("model.safetensors", "model.pth", f"{CLIENT_MODELS}/*", *BESIDE_THE_WEIGHTS),

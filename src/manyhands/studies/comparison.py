@@ -186,8 +186,8 @@ def compare(
     """Train all runs, and write a report about them. If you give ``seeds``, each run trains once with each seed.
 
     The folder ``out`` keeps the runs, and a repeated call trains only those that are missing. So you can continue after
-    an interruption, or add runs. A run is trained again if you change its data, or if a short rehearsal shows that
-    your code behaves differently. With ``unchanged``, such runs are kept, and stand for the new code from now on.
+    an interruption, or add runs. A run is trained again if you change its data, your code, or a file that your code
+    reads. With ``unchanged``, the runs of earlier code are kept, and stand for the new code from now on.
 
     If the runs include ``single``, a run that differs from it in its kernels, precision or threads gets a baseline of
     its own. So does a pipeline or a split layer, unless a ``single`` has the batch of all its workers together.
@@ -253,11 +253,13 @@ def run_and_report(
     from manyhands.studies.retime import add_networks, retime_for
     from manyhands.studies.study import StudyTasks, run_study
     from manyhands.studies.tuning import tune
+    from manyhands.trainer.recognition.snapshot import CodeSnapshot
 
     networks = [parse_network(one) for one in study.networks]
     summary = RunSummary(workers=False, rates=_shares_rate(study))
     targets = (study.target, *(one.until for one in study.specifications))
-    tasks = StudyTasks(task, data_dir, next((target for target in targets if target is not None), None))
+    snapshot = CodeSnapshot(out)
+    tasks = StudyTasks(task, data_dir, next((target for target in targets if target is not None), None), snapshot)
 
     def run(plan: StudyPlan, folder: Path) -> None:
         shown = partial(watching, scored_on=plan.scored_on, summary=summary)
@@ -275,15 +277,16 @@ def run_and_report(
         )
 
     prepare = partial(tasks.prepare, out=out)
-    study = replace(study, specifications=with_pooled_length(study.specifications, prepare))
-    if study.tuning:
-        study = tune(study, out, run, terminal.tell, prepare)
-        runs = with_baselines(study.specifications, keeps_unused=True)  # each method may have chosen another batch
-        study = replace(study, specifications=tuple(runs))
-    run(study, out)
-    if networks:
-        with terminal.bar("computing the times on other networks", None, ""):
-            add_networks(reading.find_runs(out), networks, task=task, data_dir=data_dir)
+    with snapshot.running(*study.specifications):
+        study = replace(study, specifications=with_pooled_length(study.specifications, prepare))
+        if study.tuning:
+            study = tune(study, out, run, terminal.tell, prepare)
+            runs = with_baselines(study.specifications, keeps_unused=True)  # each method may have chosen another batch
+            study = replace(study, specifications=tuple(runs))
+        run(study, out)
+        if networks:
+            with terminal.bar("computing the times on other networks", None, ""):
+                add_networks(reading.find_runs(out), networks, task=task, data_dir=data_dir)
     with terminal.bar("making the report", None, ""):
         contents = Contents.read([out])
         report = write_page(contents, out / "report.html")

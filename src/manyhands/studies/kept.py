@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,7 +11,8 @@ from manyhands.runs.reading import StudyView
 from manyhands.studies.planned import PlannedRun
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.growth import with_stored_length
-from manyhands.trainer.recognition.verdict import RunVerdict, StoredRun
+from manyhands.trainer.recognition.stored import StoredRun
+from manyhands.trainer.recognition.verdict import RunVerdict, verdict_on
 from manyhands.trainer.specification import with_defaults
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
@@ -22,14 +22,15 @@ class Match(NamedTuple):
     """A stored run that a planned one keeps."""
 
     run: StoredRun
-    verdict: RunVerdict
+    overruled: str = ""
+    """the change of its code that you have declared to be none"""
 
 
 class KeptRuns:
     """The runs in the folder ``out`` of a study. Each stands for at most one of the ``planned`` runs.
 
-    With ``unchanged``, differences in the rehearsals do not count. In a folder of ``trials``, a run that has diverged
-    needs no checkpoint, because that is its result. Raises UserError if a run has a newer format.
+    With ``unchanged``, differences in your code and its files do not count. In a folder of ``trials``, a run that has
+    diverged needs no checkpoint, because that is its result. Raises UserError if a run has a newer format.
     """
 
     def __init__(
@@ -41,10 +42,10 @@ class KeptRuns:
         self.stored = self._read()
         """first those that the study has shown last, and otherwise the newest first"""
         self.matches: dict[PlannedRun, Match] = {}
-        self._changes: dict[PlannedRun, str] = {}
+        self.changes: dict[PlannedRun, RunVerdict] = {}
         """why a run with the same options is not kept"""
         self._taken: set[Path] = set()
-        self._names = {name for run in planned for name in run.fingerprint.plain["names"].values()}
+        self._names = {name for run in planned for name in run.fingerprint.source["names"].values()}
 
         for run in planned:  # a run with just the same options comes before one that had another name, for example
             self._claim(run, filter(run.has_options_of, self._free(run)))
@@ -94,22 +95,24 @@ class KeptRuns:
             self._taken.add(match.run.folder.path)
 
     def _choose(self, planned: PlannedRun, candidates: Iterable[StoredRun], *, is_same_length: bool) -> Match | None:
-        """Return the first run that is proven to be the planned one, or else the very first if nothing disproves it.
+        """Return the first run that is the planned one. With ``unchanged``, the first with other code may stand in.
 
-        A later one would be of code that you have replaced since.
+        It also comes before an unfinished run, which you have stopped in order to keep the earlier one.
         """
-        unproven, may_doubt = None, planned not in self._changes
+        same, declared = None, None
         for run in candidates:
-            verdict = run.verdict(planned.fingerprint, unchanged=self._unchanged)
-            verdict = replace(verdict, change=verdict.change or run.correction(planned.fingerprint))
-            if not (verdict.change or verdict.doubt or verdict.overruled):
-                return Match(run, verdict)
-            if verdict.change and is_same_length and not run.old_names(planned.fingerprint):
-                self._changes.setdefault(planned, verdict.change)
-            if may_doubt and not verdict.change:
-                unproven = unproven or Match(run, verdict)
-            may_doubt = may_doubt and verdict.part != "code"  # with other data or options, it may be the same code
-        return unproven
+            verdict = verdict_on(run, planned.fingerprint)
+            if verdict.part == "code" and (correction := run.correction(planned.fingerprint)):
+                verdict = RunVerdict(correction, "options")
+            if not verdict.change:
+                same = same or Match(run)
+                if not self._unchanged or self.has_ended(run.folder):
+                    return Match(run)
+            elif self._unchanged and verdict.part == "code":
+                declared = declared or Match(run, verdict.change)
+            elif is_same_length and not run.old_names(planned.fingerprint):
+                self.changes.setdefault(planned, verdict)
+        return declared if declared and (not same or self.has_ended(declared.run.folder)) else same
 
     def folder_for(self, planned: PlannedRun) -> RunFolder:
         """Return the folder of a run, or a new one. All commands that share the study choose the same."""
@@ -150,7 +153,7 @@ class KeptRuns:
                 progress[run] = history[-1]["completed"]
         furthest_first = sorted(progress, key=lambda run: -progress[run])
         match = self._choose(planned, furthest_first, is_same_length=False)
-        if match and (match.verdict.doubt or match.verdict.overruled):  # the furthest may be of earlier code
+        if match and match.overruled:  # the furthest may be of earlier code
             return self._choose(planned, progress, is_same_length=False)
         return match
 
@@ -158,4 +161,4 @@ class KeptRuns:
         """Return why a run is repeated that the folder has already; nothing if it is new, or continues."""
         if match := self.matches.get(planned):
             return "it failed" if match.run.record.get("status") == "failed" else ""
-        return self._changes.get(planned, "")
+        return self.changes.get(planned, RunVerdict()).change

@@ -13,17 +13,19 @@ from manyhands.tasks.names import plain_name
 from manyhands.tasks.task import Task
 from manyhands.trainer.preparation import Preparations, prepare
 from manyhands.trainer.recognition.fingerprint import Findings, Fingerprint
-from manyhands.trainer.recognition.verdict import StoredRun
+from manyhands.trainer.recognition.snapshot import CodeSnapshot
+from manyhands.trainer.recognition.stored import StoredRun
+from manyhands.trainer.recognition.verdict import verdict_on
 from manyhands.trainer.specification import Specification, with_defaults
 from manyhands.utils.config.json_files import Json
 
 
 class TaskOfRuns(Preparations):
-    """A task of a study. Its runs share its profile, the digests of its data, and their rehearsals."""
+    """A task of a study. Its runs share its profile, and the digests of its data and its code."""
 
-    def __init__(self, task: Task) -> None:
+    def __init__(self, task: Task, snapshot: CodeSnapshot) -> None:
         super().__init__(task, keeps_loaded=False)
-        self.findings = Findings()
+        self.findings = Findings(task, snapshot)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -44,7 +46,7 @@ class PlannedRun:
                 specification = with_clipping(specification)
             specification = specification.resolved()  # the other defaults for a table would favour some strategies
         again = partial(prepare, specification, task)
-        fingerprint = Fingerprint(preparations.prepare(specification), again, preparations.findings)
+        fingerprint = Fingerprint(preparations.prepare(specification), preparations.findings, again)
         return cls(specification=specification, fingerprint=fingerprint, preparations=preparations)
 
     @property
@@ -61,7 +63,7 @@ class PlannedRun:
     def series(self) -> Hashable:
         """What this run shares with those that differ from it only in their seed."""
         options = json.dumps(without_memory(self.content) | {"seed": 0}, sort_keys=True)
-        return options, self.fingerprint.series
+        return options, self.fingerprint.code
 
     @property
     def with_true_workers(self) -> Specification:
@@ -73,7 +75,7 @@ class PlannedRun:
         """The name of a new folder, the same on all machines: ``gossip-topology=complete-x8-seed0-3f2a9c``."""
         run = self.with_true_workers
         real = "-real" if run.cluster.clock == "real" else ""
-        digest = identity(without_memory(with_defaults(self.content)), self.fingerprint.plain)
+        digest = identity(without_memory(with_defaults(self.content)), self.fingerprint.source)
         return f"{plain_name(str(run.strategy))[:60]}{real}-x{run.size}-seed{run.seed}-{digest[:6]}"
 
     def has_options_of(self, stored: StoredRun) -> bool:
@@ -82,4 +84,4 @@ class PlannedRun:
 
     def why_not(self, stored: StoredRun) -> str:
         """Why a stored run with the same options is not this one: ``the data changed``; empty if it is."""
-        return stored.verdict(self.fingerprint).change or stored.correction(self.fingerprint)
+        return verdict_on(stored, self.fingerprint).change or stored.correction(self.fingerprint)

@@ -23,7 +23,6 @@ from manyhands.studies.jobs import count_jobs, side_by_side
 from manyhands.studies.kept import KeptRuns, Match
 from manyhands.studies.left_out import mark_left_out, other_options
 from manyhands.studies.planned import PlannedRun, TaskOfRuns
-from manyhands.tasks.labels import LabelScore
 from manyhands.tasks.names import is_fine_tuning
 from manyhands.tasks.partition import Iid, Partition
 from manyhands.tasks.registry import load_task, outline_task, recorded_task
@@ -34,22 +33,18 @@ from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.growth import Growth
 from manyhands.trainer.recognition.data import forget_readings
-from manyhands.trainer.recognition.verdict import StoredRun, warning_of
+from manyhands.trainer.recognition.snapshot import CodeSnapshot
+from manyhands.trainer.recognition.stored import StoredRun
 from manyhands.trainer.run_record import describe_copy, with_earlier_choice
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.trainer import Trainer, describe_failure
 from manyhands.utils.errors import BusyError, RunError, UserError
 from manyhands.utils.grouping import group_by
-from manyhands.utils.measures import ACCURACY
 from manyhands.utils.system import terminal
 from manyhands.utils.system.capacity import most_processes
 
 Retime = Callable[[RunFolder, Simulated, Task, Path], None]
 """writes a finished run, with its times on the network of a cluster, into a new folder; may raise UserError"""
-
-
-_OF_SCORES_AND_WRAPPERS = {"labels", "pairs", "wrappers"}
-"""the entries of `Task.corrected` that a stored study may lack"""
 
 
 class Display(Protocol):
@@ -62,7 +57,14 @@ class Display(Protocol):
 class StudyTasks:
     """The tasks of a study and its trials. Each is loaded and examined once; a given ``task`` replaces all others."""
 
-    def __init__(self, task: Task | None = None, data_dir: Path | None = None, target: float | None = None) -> None:
+    def __init__(
+        self,
+        task: Task | None = None,
+        data_dir: Path | None = None,
+        target: float | None = None,
+        snapshot: CodeSnapshot | None = None,
+    ) -> None:
+        self._snapshot = snapshot or CodeSnapshot()
         self._task, self._data_dir, self._target = task, data_dir, target
         self._known: dict[tuple[object, ...], TaskOfRuns] = {}
         self.warned: set[str] = set()
@@ -76,7 +78,7 @@ class StudyTasks:
             if self._target is not None:
                 task = replace(task, study_target=self._target)
             forget_readings(task)
-            self._known[key] = TaskOfRuns(task)
+            self._known[key] = TaskOfRuns(task, self._snapshot)
         return self._known[key]
 
     def prepare(self, run: Specification, out: Path) -> Experiment:
@@ -102,12 +104,12 @@ def run_study(
     Several commands can do this at the same time, also on several machines that share the folder. Each computes runs on
     which no other command is working. If one is killed, the others take over its runs.
 
-    A run is known by its content: its options, its data and a rehearsal (`manyhands.trainer.recognition`). Finished
+    A run is known by its content: its options, its data and your code (`manyhands.trainer.recognition`). Finished
     runs in the folder stay as they are, and an interrupted one continues from its last checkpoint. A run is trained
     again if a fix of manyhands concerns it (`manyhands._compat.revisions`). Runs that no longer belong to the study
     stay in the folder, but reports leave them out. So do damaged runs, which are trained again in a new folder.
 
-    With ``unchanged``, runs are also kept if a rehearsal shows that their code behaves differently.
+    With ``unchanged``, runs are also kept if your code or a file that it reads has changed.
 
     ``jobs``: simulated runs to compute side by side; None chooses. Runs on real processes come last, one after another,
     because their times are measured. ``when_idle`` is called if the last runs side by side leave a core free.
@@ -144,8 +146,6 @@ def run_study(
     def train(runs: list[_Run], kept: KeptRuns) -> None:
         _accept_kept(runs, tasks.warned)
         for run in runs:
-            if not run.folder.is_begun():
-                run.planned.fingerprint.to_json()  # rehearses each series here, and not in each process of a seed
             run.planned.preparations.findings.loaded.clear()
         while left := [run for run in runs if run.is_free() and not kept.has_ended(run.folder)]:
             with watching(len(left)) as display:
@@ -182,13 +182,7 @@ def _plan(study: StudyPlan, tasks: StudyTasks, out: Path) -> list[PlannedRun]:
     """The distinct runs of a study; raises UserError if one is impossible."""
     forget_readings(None, *study.specifications)
     records = KeptRuns(out).stored
-    try:
-        planned = [PlannedRun.of(one, tasks.of(one, out)) for one in study.specifications]
-        wanted = _as_stored(planned, study.target, records)
-    except UserError:
-        if not (wanted := _with_stored_classes(study, tasks, out)):
-            raise
-    wanted = [_with_stored_choice(one, records) for one in wanted]
+    wanted = [_with_stored_choice(PlannedRun.of(one, tasks.of(one, out)), records) for one in study.specifications]
     check_compared([(one.specification, one.task) for one in wanted])
     for one in wanted:
         one.fingerprint.warn_if_outdated()
@@ -233,52 +227,6 @@ def _reuse(runs: "Sequence[_Run]", kept: KeptRuns, retime: Retime | None) -> Non
             run.grow_from(shorter)
 
 
-def _as_stored(planned: list[PlannedRun], target: float | None, records: Sequence[StoredRun]) -> list[PlannedRun]:
-    """Plan the runs with the scores and the wrappers that they have in the folder, so that none is trained again.
-
-    Stored runs without an accuracy are trained again if the study asks for one, or if a new run needs the classes.
-    """
-    stored = [
-        (one, record)
-        for one in planned
-        for record in records
-        if _OF_SCORES_AND_WRAPPERS & {*one.task.corrected} or record.legacy.has_labels_or_wrappers
-        if one.has_options_of(record) and not _is_among(one, records)
-    ]
-    if not stored:
-        return planned
-    newest = {
-        one.preparations: record for one, record in sorted(stored, key=lambda pair: pair[1].record.get("created", ""))
-    }
-    earlier = {
-        today: TaskOfRuns(record.legacy.restore_scores_and_wrappers(today.task)) for today, record in newest.items()
-    }
-    with suppress(UserError):
-        again = [PlannedRun.of(one.specification, earlier.get(one.preparations, one.preparations)) for one in planned]
-        pairs = [(old.task, new.task) for old, new in zip(again, planned, strict=True)]
-        if target is not None and any(_is_scored(new) and not _is_scored(old) for old, new in pairs):
-            return planned
-        if sum(_is_among(one, records) for one in again) > sum(_is_among(one, records) for one in planned):
-            warnings = dict.fromkeys(line for old, new in pairs for line in _about_stored_form(old, new))
-            terminal.warn(list(warnings), always=True)
-            return again
-    return planned
-
-
-def _with_stored_classes(study: StudyPlan, tasks: StudyTasks, out: Path) -> list[PlannedRun]:
-    """Plan the runs with classes that only their stored form has, which a partition may need; empty if that fails."""
-    records = [record for record in KeptRuns(out).stored if record.legacy.has_labels_or_wrappers]
-    if not records:
-        return []
-    with suppress(UserError):
-        today = [tasks.of(one, out) for one in study.specifications]
-        earlier = {own: TaskOfRuns(records[0].legacy.restore_scores_and_wrappers(own.task)) for own in {*today}}
-        planned = [PlannedRun.of(one, earlier[own]) for one, own in zip(study.specifications, today, strict=True)]
-        if any(_is_among(one, records) for one in planned):
-            return planned
-    return []
-
-
 def _with_stored_choice(run: PlannedRun, records: Sequence[StoredRun]) -> PlannedRun:
     """Plan a run of auto with the strategy that it has in the folder, even if the rule would now choose another."""
     if run.specification.strategy.name != "auto" or _is_among(run, records):
@@ -293,24 +241,7 @@ def _with_stored_choice(run: PlannedRun, records: Sequence[StoredRun]) -> Planne
 
 
 def _is_among(run: PlannedRun, records: Sequence[StoredRun]) -> bool:
-    """Whether one of these records is that of the run, and is scored in the same way."""
-    alike = (record for record in records if not (run.task.scores_pairs and record.legacy.has_guessed_classes))
-    return any(run.has_options_of(record) and not run.why_not(record) for record in alike)
-
-
-def _is_scored(task: Task) -> bool:
-    """Whether the first metric of a task needs its classes or labels."""
-    metric = task.metrics[0]
-    return metric == ACCURACY or isinstance(getattr(metric, "of", None), LabelScore)
-
-
-def _about_stored_form(stored: Task, today: Task) -> Iterator[str]:
-    """Yield a warning for each way in which the runs of a study keep what may be wrong."""
-    advice = "All its runs stay that way; to change it, choose another folder"
-    if _is_scored(stored) and ("pairs" in today.corrected or not _is_scored(today)):
-        yield f"this study scores the labels in the data, and not the hard labels that torch's loss gets. {advice}"
-    if "kept wrappers" in today.corrected and stored.unwraps and not stored.shows_wrappers:
-        yield f"in this study, your code gets the model without its wrapper, and names without its prefix. {advice}"
+    return any(run.has_options_of(record) and not run.why_not(record) for record in records)
 
 
 def _load(name: str, augment: bool, data_dir: Path | None, out: Path) -> Task:
@@ -422,14 +353,17 @@ def _keep_if_damaged(folder: RunFolder, tell: Callable[[str], None]) -> None:
 
 
 def _accept_kept(runs: "Sequence[_Run]", warned: set[str]) -> None:
-    """Let the runs that are kept be known by today's fingerprints too, and say what is not certain about them."""
+    """Let the runs that are kept be known by today's fingerprints too, and say which change you have overruled."""
     names: defaultdict[str, list[str]] = defaultdict(list)
     for run in runs:
         if run.match and run.folder.is_begun():
-            StoredRun(run.folder).accept(run.planned.fingerprint, run.match.verdict)
-            if warning := warning_of(run.match.verdict):
-                names[warning].append(run.planned.specification.strategy.name)
-    lines = [f"the runs of {', '.join(dict.fromkeys(methods))} are {warning}" for warning, methods in names.items()]
+            StoredRun(run.folder).accept(run.planned.fingerprint, is_declared=bool(run.match.overruled))
+            if run.match.overruled:
+                names[run.match.overruled].append(run.planned.specification.strategy.name)
+    lines = [
+        f"the runs of {', '.join(dict.fromkeys(methods))} are kept as unchanged, although {change}"
+        for change, methods in names.items()
+    ]
     terminal.warn([line for line in lines if line not in warned], always=True)
     warned.update(lines)
 
@@ -447,6 +381,8 @@ def _news(kept: KeptRuns, runs: "Sequence[_Run]") -> Iterator[str]:
             yield f"{run.label}: from the start; {run.why_not_grown}"
         elif not run.has_grown and (reason := kept.why_again(run.planned)):
             yield f"{run.label}: again, because {reason}"
+    if any(verdict.part == "code" for run in missing if not run.match and (verdict := kept.changes.get(run.planned))):
+        yield "the earlier runs stay; if they are still right, stop, and keep them with unchanged=True or --unchanged"
     known = {run.folder.path for run in runs}
     if others := [stored.record["specification"] for stored in kept.stored if stored.folder.path not in known]:
         some = "1 other run" if len(others) == 1 else f"{len(others)} other runs"
@@ -475,16 +411,14 @@ class _Run:
 
     def train(self, observer: Observer | None) -> None:
         """Train, or continue from the last checkpoint. A run that fails says so in its folder."""
-        trainer = Trainer(self.folder.path, observer=observer, quiet=True, fingerprint=self.planned.fingerprint)
-        shared = self.planned.preparations
+        shared, today = self.planned.preparations, self.planned.fingerprint
+        is_declared = bool(self.match and self.match.overruled)
+        trainer = Trainer(self.folder.path, observer=observer, quiet=True, unchanged=is_declared, fingerprint=today)
         try:
             trainer.run(trainer.prepare(self.planned.specification, shared.task, shared=shared), twins=self.twins)
-        except RunError:
-            if not (self.folder.path / "run.json").exists():
-                raise
         except Exception as error:
             if not (self.folder.is_begun() and self.folder.read_run().get("error") == describe_failure(error)):
-                raise  # it has not come from the training
+                raise  # it has not come from the training, or the disk is too full to record it
 
     def check_if_of_others(self) -> None:
         """Raise UserError if another command has begun this run meanwhile, with a task that behaves differently."""
@@ -504,7 +438,7 @@ class _Run:
     def grow_from(self, match: Match) -> None:
         """Make this run a stopped one, from a copy of a shorter run. If that is impossible, note why."""
         path, shared, today = self.folder.path, self.planned.preparations, self.planned.fingerprint
-        shorter, is_declared = match.run.folder, bool(match.verdict.overruled)
+        shorter, is_declared = match.run.folder, bool(match.overruled)
         try:
             trainer = Trainer(shorter.path, unchanged=is_declared, fingerprint=today)
             prepared = trainer.prepare(self.planned.specification, shared.task, shared=shared)

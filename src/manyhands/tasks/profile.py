@@ -250,5 +250,5 @@ class Profile:
     traits: Traits
     passes: ForwardPasses
     """in float32"""
-    behaviour: Observations = field(default_factory=dict)
-    """what it does with a fixed batch; empty if it is built in, or is only predicted"""
+    loaded_weights: Observations = field(default_factory=dict)
+    """a sketch of the initial weights if the model loads them, because libraries read their files unseen"""

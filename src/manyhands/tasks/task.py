@@ -142,8 +142,8 @@ class Task:
     """whether the data need no protection. Differential privacy then draws its noise from the seed, so that a
     simulation can be repeated. The built-in datasets are public"""
     version: int | str = ""
-    """change this to train stored runs again after an edit that a rehearsal cannot see, such as one that acts only in
-    round 100. A strategy of your own can have a ``version`` too"""
+    """change this to train stored runs again after a change outside your code and its files, such as one in a
+    database. A strategy of your own can have a ``version`` too"""
 
     # The task and the preparation of a run fill these in.
     clients: tuple[str, ...] = field(default=(), repr=False)

@@ -1,10 +1,9 @@
 """`Trainer`: the life of a run, on any cluster."""
 
 import socket
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from manyhands._compat.legacy import Legacy
@@ -12,6 +11,7 @@ from manyhands.runs.folder import SHORTER, RunFolder, Stage, first_weights, new_
 from manyhands.runs.reading import RunPath
 from manyhands.runs.run_summary import RunSummary
 from manyhands.runs.shorter import forget_shorter_checkpoints, keep_shorter
+from manyhands.tasks.registry import load_task
 from manyhands.tasks.task import Task
 from manyhands.trainer import checks
 from manyhands.trainer.backend import Backend, backend_of
@@ -24,10 +24,13 @@ from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.growth import Growth, complete_growth, length_in_words, refusal, with_stored_length
 from manyhands.trainer.own_strategy import privacy_warnings
 from manyhands.trainer.preparation import Preparations, prepare
+from manyhands.trainer.recognition import files
 from manyhands.trainer.recognition.data import forget_readings
-from manyhands.trainer.recognition.fingerprint import Fingerprint
+from manyhands.trainer.recognition.fingerprint import Findings, Fingerprint
 from manyhands.trainer.recognition.going_on import check_same_run, note_going_on
-from manyhands.trainer.recognition.verdict import RunVerdict, StoredRun
+from manyhands.trainer.recognition.snapshot import CodeSnapshot
+from manyhands.trainer.recognition.stored import StoredRun
+from manyhands.trainer.recognition.verdict import RunVerdict
 from manyhands.trainer.run_record import (
     changed_options,
     describe_copy,
@@ -41,7 +44,7 @@ from manyhands.trainer.specification import Specification
 from manyhands.trainer.understood import understood
 from manyhands.trainer.writer import Run
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.config.own_code import in_one_line
+from manyhands.utils.config.own_code import file_of, in_one_line
 from manyhands.utils.errors import LateChange, RunError, UserError
 from manyhands.utils.system import jupyter, launcher, terminal
 from manyhands.utils.system.defaults import plain_modes
@@ -61,7 +64,7 @@ class Trainer:
 
     ``out`` is the folder of the run; the default is a new one in ``runs/``. A ``backend`` trains in place of
     the usual one of the cluster, which still checks the run. Without an ``observer``, the run shows its summary and
-    progress, unless it is ``quiet``. With ``unchanged``, a stored run goes on even if its code behaves differently.
+    progress, unless it is ``quiet``. With ``unchanged``, a stored run goes on even if its code has changed.
     A study gives the ``fingerprint`` by which it has chosen the folder.
     """
 
@@ -82,6 +85,8 @@ class Trainer:
         self._quiet = quiet
         self._unchanged = unchanged
         self._given_fingerprint = fingerprint
+        self._snapshot = CodeSnapshot(self._out)
+        self._findings: Findings | None = None
         self._fingerprints: dict[Experiment, Fingerprint] = {}
         self._verdict: tuple[Fingerprint, RunVerdict] | None = None
         """on the run that `prepare` has found in the folder"""
@@ -109,6 +114,11 @@ class Trainer:
         folder = RunFolder(self._out) if self._out else None
         if not shared:
             forget_readings(task, specification)
+        if not self._given_fingerprint:  # before any code of yours runs
+            self._snapshot.of_methods(specification)
+            if task is None and file_of(specification.task):
+                task = load_task(specification.task, data_dir, augment=specification.augment)
+            self._findings = task and Findings(task, self._snapshot)
         if folder and folder.is_begun():  # first, because it refuses a folder with other files
             legacy = Legacy(folder.read_run())
             specification = legacy.restore_defaults(specification)
@@ -123,7 +133,7 @@ class Trainer:
             stored = StoredRun(folder)  # another command may have begun the run meanwhile
             require_task(stored.record, folder.path)
             as_stored = backend_of(specification.cluster).as_stored(experiment, folder)
-            today = self._fingerprint_of(as_stored, partial(prepare, specification, task, data_dir))
+            today = self._fingerprint_of(as_stored)
             if not is_stored:
                 options = stored.options_for(today)
                 if as_begun := with_earlier_choice(experiment, options, stored.record):
@@ -132,9 +142,12 @@ class Trainer:
             self._verdict = today, check_same_run(stored, today, unchanged=self._unchanged)
         return experiment
 
-    def _fingerprint_of(self, experiment: Experiment, again: Callable[[], Experiment] | None = None) -> Fingerprint:
+    def _fingerprint_of(self, experiment: Experiment) -> Fingerprint:
+        if self._given_fingerprint:
+            return self._given_fingerprint
         if experiment not in self._fingerprints:
-            self._fingerprints[experiment] = self._given_fingerprint or Fingerprint(experiment, again)
+            self._findings = self._findings or Findings(experiment.task, self._snapshot)
+            self._fingerprints[experiment] = Fingerprint(experiment, self._findings)
             self._fingerprints[experiment].warn_if_outdated()
         return self._fingerprints[experiment]
 
@@ -151,6 +164,7 @@ class Trainer:
 
         folder = RunFolder(self._out or new_run_path(Path("runs"), experiment.specification.strategy.name))
         with (
+            self._snapshot.running(),
             self._displayed(experiment, can_resume=repeated is None) as observer,
             folder.locked(),
             backend.opened(experiment, folder) as prepared,
@@ -181,11 +195,11 @@ class Trainer:
             return "new", prepared
 
         if self._verdict and not self._given_fingerprint:
-            note_going_on(StoredRun(folder), *self._verdict)
+            note_going_on(StoredRun(folder), *self._verdict, unchanged=self._unchanged)
         legacy = Legacy(folder.read_run())
         experiment = legacy.restore(prepared)
         stage = "finished" if folder.is_finished() else _stage_at_checkpoint(folder, experiment)
-        if correction := legacy.correction(self._fingerprint_of(prepared).plain, folder):
+        if correction := legacy.correction(self._fingerprint_of(prepared).source, folder):
             _warn_of_correction(folder, stage, correction)
         return stage, experiment
 
@@ -221,7 +235,12 @@ class Trainer:
                 runtime = self._start(backend, run, experiment, prepared)
                 if warns:
                     terminal.warn(pretrained_warnings(experiment, run.folder.read_run()))
-                with self._finishing(run.folder, keeps_folder=was_begun), runtime.hardware.in_use():
+                today = self._fingerprint_of(prepared)
+                with (
+                    self._finishing(run.folder, keeps_folder=was_begun),
+                    files.listing(run.folder, today.expected_files()) if today.may_read_files else nullcontext(),
+                    runtime.hardware.in_use(),
+                ):
                     run.callback.on_start(run.folder.read_run(), resumed=run.resume)
                     backend.run(runtime, run)
                 return
@@ -246,7 +265,7 @@ class Trainer:
         if run.resume:
             folder.update_run(status="running", error=None, resumed=True, host=socket.gethostname())
         else:
-            record = describe_run(runtime, self._fingerprint_of(prepared).to_json(), backend_entries, folder.path)
+            record = describe_run(runtime, self._fingerprint_of(prepared).source, backend_entries, folder.path)
             folder.fill({"run.json": record, "partition.json": backend.describe_data(experiment)})
         return runtime
 

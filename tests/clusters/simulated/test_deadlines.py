@@ -182,7 +182,6 @@ def cohorts(monkeypatch: pytest.MonkeyPatch) -> list[list[int]]:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("no_rehearsal")
 def test_only_those_who_are_available_are_chosen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A round with one client takes 8 ms: client 0 for the first two of them, both for the third, then client 1.
 
@@ -234,7 +233,6 @@ def test_a_trace_that_ends_before_the_training_stops_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("no_rehearsal")
 def test_of_fewer_than_a_round_wants_all_are_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = write(tmp_path / "trace.json", {"0": [[0, 1]], "1": [[0.008, 1]]})
     seen = cohorts(monkeypatch)

@@ -133,7 +133,6 @@ def test_any_number_of_threads_or_processes_gives_the_same_bits(options: dict[st
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("no_rehearsal")
 def test_one_thread_computes_all_models_that_share_a_random_generator(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -168,7 +167,6 @@ def test_a_resumed_run_is_an_uninterrupted_one(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("kernels", "parts"), [("native", 1), ("torch", 8)])
-@pytest.mark.usefixtures("no_rehearsal")
 def test_clients_with_little_work_are_computed_one_after_another(
     kernels: str, parts: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -83,7 +83,6 @@ def test_a_budget_beyond_the_machine_is_not_believed(tmp_path: Path, monkeypatch
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", [AllReduce(), Gossip()], ids=str)
-@pytest.mark.usefixtures("no_rehearsal")
 def test_the_gradients_of_a_small_model_do_not_pile_up_if_memory_is_short(
     strategy: Strategy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

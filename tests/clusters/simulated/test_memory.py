@@ -101,7 +101,7 @@ def test_weights_are_as_many_as_clients_at_work(model: Callable[[], nn.Module], 
     assert max(many[0][COHORT:]) <= max(many[0][-2 * COHORT :]) + 1, "none is left behind from round to round"
 
 
-@pytest.mark.usefixtures("nothing_before", "no_rehearsal")
+@pytest.mark.usefixtures("nothing_before")
 def test_all_reduce_of_a_large_model_needs_no_more_vectors_for_more_workers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

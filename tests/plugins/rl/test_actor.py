@@ -163,7 +163,6 @@ def test_an_epoch_has_the_steps_of_the_task(algorithm: Algorithm, tmp_path: Path
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("no_rehearsal")
 def test_clients_that_were_stopped_take_whole_batches_in_the_next_round(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

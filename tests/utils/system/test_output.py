@@ -3,26 +3,22 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-import pytest
-
 from manyhands.clusters.processes.notices import notify
-from manyhands.trainer.recognition.rehearsal import unnoticed
 from manyhands.utils.system.output import quietly
 
 
-@pytest.mark.parametrize(("first", "second"), [(quietly, quietly), (quietly, unnoticed), (unnoticed, quietly)])
-def test_warnings_return_after_two_threads_have_hidden_them_in_turn(first, second, capsys):
+def test_warnings_return_after_two_threads_have_hidden_them_in_turn(capsys):
     """The thread that begins first also ends first, so the other one finds the output hidden already."""
     has_begun, may_end = threading.Event(), threading.Event()
 
     def hide():
-        with second():
+        with quietly():
             has_begun.set()
             may_end.wait()
             notify("hidden")
 
     with ThreadPoolExecutor() as threads:
-        with first():
+        with quietly():
             other = threads.submit(hide)
             has_begun.wait()
         may_end.set()
@@ -45,8 +41,6 @@ def test_logs_that_the_program_has_switched_off_stay_off():
 
 def test_errors_reach_the_log_of_the_program_while_a_model_loads(caplog):
     with quietly():
-        with unnoticed():
-            logging.getLogger("mine").error("of a rehearsal")
         logging.getLogger("mine").warning("of the library")
         logging.getLogger("mine").error("the disk is full")
     assert caplog.messages == ["the disk is full"]

@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from types import FrameType
 
-from manyhands.utils.system import terminal
-
 _BETWEEN = ("manyhands", "importlib", "_frozen_importlib", "_frozen_importlib_external", "dataclasses", "abc")
 """packages whose frames can lie between the user's line and the warning"""
 
@@ -59,6 +57,6 @@ def _is_between(frame: FrameType) -> bool:
 
 
 def _print(line: str) -> None:
-    if _printed and line not in _printed[-1] and not terminal.is_muted():
+    if _printed and line not in _printed[-1]:
         _printed[-1].add(line)
         print(f"manyhands: warning: {line}", file=sys.stderr)

@@ -31,6 +31,7 @@ from manyhands.trainer.cluster import Processes
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.hardware import Hardware, choose_hardware, step_seconds
 from manyhands.trainer.kernel_choice import kernels_for
+from manyhands.trainer.recognition import files
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.writer import Run
@@ -223,7 +224,7 @@ def train(
     """
     forget_peaks()  # of the earlier runs of a pool
     lead = place.rank == experiment.coordinators[0]
-    with ProgressWriter(store) if lead and watched else nullcontext() as observer:
+    with ProgressWriter(store) if lead and watched else nullcontext() as observer, files.watching(folder):
         run = Run(folder, observer, resume) if lead else None
         return run_node(experiment, place, store, run, resume=resume)
 

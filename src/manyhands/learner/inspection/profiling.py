@@ -17,7 +17,6 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from manyhands.learner.inspection import models
-from manyhands.learner.inspection.behaviour import BehaviourProbe, observe_items
 from manyhands.learner.inspection.measurement import measure_passes
 from manyhands.learner.inspection.model_factory import WAS_EVALUATING, ModelFactory, build, model_factory_of
 from manyhands.learner.inspection.outputs import check_numbers, check_outputs
@@ -25,13 +24,13 @@ from manyhands.learner.inspection.probe import ModelProbe
 from manyhands.learner.inspection.reused_layers import ReusedLayers
 from manyhands.learner.inspection.saving import SavingCheck
 from manyhands.learner.inspection.scaling import with_scaling
+from manyhands.learner.inspection.sketches import ROUNDING, Sketch
 from manyhands.learner.loss import loss_of
 from manyhands.learner.optimizer_state import groups_of
 from manyhands.learner.precision import FP32, Precision
 from manyhands.learner.state import device_of, mark
 from manyhands.learner.step import TaskStep
 from manyhands.learner.torch_optimizer import FlatOptimizer, base_lr, optimizer_for, optimizers_for
-from manyhands.tasks.own_parts import is_all_built_in
 from manyhands.tasks.profile import FEW, Feature, ForwardPasses, Profile
 from manyhands.tasks.shapes import without_weights
 from manyhands.tasks.sources import Items
@@ -82,8 +81,9 @@ def _observe(
     saving, probe = SavingCheck(task, model), ModelProbe(model)
     reused = ReusedLayers(factory, model)
     has_room = is_kept or (has_weights and not is_paging())
-    is_observed = not predicts and (factory.loads or not is_all_built_in(task))  # a built-in task has its name
-    behaviour_probe = BehaviourProbe(task, model) if is_observed and has_room else None
+    loaded = {}
+    if factory.loads and has_room and not predicts:
+        loaded["the initial weights"] = Sketch.of(model.parameters()).observation(least=ROUNDING)
 
     with seeds.seeded(0):
         task = check_outputs(with_scaling(task, model), model, FEW)
@@ -91,9 +91,6 @@ def _observe(
             raise UserError(f"the model of {task.name} has no parameter that requires a gradient")
         if has_weights:
             check_numbers(task, model)
-    behaviour = observe_items(task) if is_observed else {}
-    if behaviour_probe:
-        behaviour |= behaviour_probe.observe(task)
     lr = base_lr(optimizer_for(task, model)) if callable(task.optimizer) else None
     passes = measure_passes(task, model)
     try:
@@ -110,7 +107,6 @@ def _observe(
         traits = replace(traits, draws=True, draws_in_evaluation=True)
 
     notes, used = [*task.notes, *reused.notes()], [model]
-    notes += behaviour_probe.notes if behaviour_probe else []
     if isinstance(task.train, Items) and not task.train.repeats:
         notes.append("the Dataset has a random generator of its own, so the same seed does not give the same run")
     if task.update and Feature.REMEMBERS in traits.features:
@@ -125,7 +121,7 @@ def _observe(
         notes += saving.finish(TaskStep(replace(task, traits=traits), loss_of(task)), second)
         if _trained(second) == _trained(model):  # it has no adapters that the second one lacks
             used.append(marked(second))
-    profile = Profile(state=state, traits=traits, passes=passes, behaviour=behaviour)
+    profile = Profile(state=state, traits=traits, passes=passes, loaded_weights=loaded)
     task = replace(task, profile=profile, notes=tuple(notes))
     return models.keeping(task.with_model(marked), [_reset(one, initial) for one in used if is_kept])
 

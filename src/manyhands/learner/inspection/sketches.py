@@ -13,6 +13,8 @@ from manyhands.utils import seeds
 from manyhands.utils.observations import Observation
 
 PROJECTIONS = 4
+ROUNDING = 2e-5
+"""the least relative tolerance of anything that a model computes"""
 MARGIN = 8
 """how many times larger than an observed disturbance a difference must be, to count as a change"""
 _WIDTH = 1021

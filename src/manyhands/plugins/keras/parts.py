@@ -238,6 +238,20 @@ def settings_of(model: Any) -> list[Any]:
     return settings
 
 
+def content_of(part: Any) -> list[Any]:
+    """What identifies a model or another object of Keras in a digest of your code."""
+    if isinstance(part, keras.Variable):
+        return [part.value, part.trainable, part.regularizer, part.constraint]
+    content = [_public_attributes(part), getattr(part, "_fn", None), getattr(part, "_fn_kwargs", None)]
+    if isinstance(part, keras.Layer):
+        content += [layers_of(part)[1:], own_weights(part), part.trainable, part.dtype_policy.name, *_connections(part)]
+    if isinstance(part, keras.Model) and part.compiled:
+        content += [part._compile_config.config, undecayed(part)]
+    if isinstance(part, keras.Optimizer):
+        content.append(part._learning_rate)
+    return content
+
+
 def _connections(layer: Any) -> Iterator[list[Any]]:
     """For each operation in a functional model: its kind, and its constant arguments or the numbers of its inputs."""
     nodes = [node for level in getattr(layer, "_nodes_by_depth", {}).values() for node in level]

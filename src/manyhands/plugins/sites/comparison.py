@@ -1,8 +1,8 @@
 """Whether the task of a site is that of the server, apart from its data. The site compares, so nothing of it leaves.
 
 It refuses another model, because the server would save weights that mean something else. Other differences may be
-wanted, such as a loss with the site's own class weights, so both sides only name them. No code is compared, but what it
-does with made-up samples (`manyhands.trainer.recognition.made_up`).
+wanted, such as a loss with the site's own class weights, so both sides only name them. A task's code is compared by
+what it does with `made_up` samples, and that of a strategy by its digest.
 """
 
 from collections.abc import Iterator
@@ -17,14 +17,16 @@ from manyhands.learner.torch_optimizer import optimizers_for
 from manyhands.optim.optimizers import FromTask
 from manyhands.plugins.sites.checks import SAME_CLASSES
 from manyhands.plugins.sites.experiments import without_data
-from manyhands.runs.format import RehearsalRecord, TaskPart
+from manyhands.plugins.sites.made_up import with_made_up_samples
+from manyhands.plugins.sites.probe import observe_step
+from manyhands.runs.format import TaskPart
 from manyhands.tasks.classes import are_names
+from manyhands.tasks.own_parts import is_all_built_in
 from manyhands.tasks.sources import digest_of
 from manyhands.tasks.task import Guess, Task
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.recognition.fingerprint import Fingerprint
-from manyhands.trainer.recognition.made_up import with_made_up_samples
-from manyhands.trainer.recognition.own_parts import has_own_code, own_methods
+from manyhands.trainer.recognition.fingerprint import PYTHON
+from manyhands.trainer.recognition.snapshot import CodeSnapshot
 from manyhands.utils import observations
 from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.config.reachable import class_or_function_of
@@ -37,14 +39,6 @@ TOLERANCE = 1e-4
 OUTPUTS = "the outputs in evaluation mode"
 _SETTINGS = ("lr", "momentum", "dampening", "nesterov", "betas", "alpha", "eps", "weight_decay", "amsgrad")
 """those of an optimizer that all versions of torch have"""
-
-
-class Rehearsed(TypedDict):
-    """What a task and a strategy do with made-up samples."""
-
-    step: Observations
-    rehearsal: RehearsalRecord
-    machine: str
 
 
 class TaskDescription(TypedDict):
@@ -62,8 +56,8 @@ class TaskDescription(TypedDict):
     """empty unless they have names"""
     digests: dict[str, str]
     """of the settings of some `TaskPart`, and of which parts are your own code"""
-    rehearsed: NotRequired["Rehearsed"]
-    """missing if all code is built in, or if it takes no made-up samples"""
+    step: NotRequired[Observations]
+    """what the task does with made-up samples; missing if its code is built in, or if it takes none"""
 
 
 def describe(experiment: Experiment, module: nn.Module) -> TaskDescription:
@@ -78,13 +72,8 @@ def describe(experiment: Experiment, module: nn.Module) -> TaskDescription:
         "classes": list(task.classes) if are_names(task.classes) else [],
         "digests": {name: short_digest(*texts) if texts else "" for name, texts in _texts(experiment, module).items()},
     }
-    is_own = has_own_code(Experiment(experiment.specification, without_data(task)))
-    if is_own and (made_up := with_made_up_samples(experiment)):
-        fingerprint = Fingerprint(made_up)
-        step = fingerprint.plain["behaviour"] | {"the rates": fingerprint.schedule}
-        description["rehearsed"] = Rehearsed(
-            step=step, rehearsal=fingerprint.rehearsal, machine=fingerprint.plain["machine"]
-        )
+    if not is_all_built_in(without_data(task)) and (made_up := with_made_up_samples(experiment)):
+        description["step"] = observe_step(made_up.task)
     return description
 
 
@@ -118,20 +107,18 @@ def differences(own: TaskDescription, theirs: TaskDescription, module: nn.Module
         differs.discard("normalisation")
     if "layers" in differs or _other_constants(own, theirs, module):
         differs.add("model")
-    if "rehearsed" not in own or "rehearsed" not in theirs:
+    if "python" in differs:  # each version has other instructions
+        differs.discard("strategy")
+    if "step" not in own or "step" not in theirs:
         differs |= {name.removeprefix("own ") for name in differs}
     elif "model" not in differs:
-        differs |= _other_steps(own["rehearsed"]["step"], theirs["rehearsed"]["step"])
-        if differs.isdisjoint({"model", "loss", "optimizer"}) and _train_differently(
-            own["rehearsed"], theirs["rehearsed"]
-        ):
-            differs.add("strategy" if here["own strategy"] or there["own strategy"] else "loss")
+        differs |= _other_steps(own["step"], theirs["step"])
     return [part for part in get_args(TaskPart) if part in differs]
 
 
 def is_uncompared(own: TaskDescription) -> bool:
     """Whether a task has code of yours that could not be tried."""
-    return "rehearsed" not in own and any(digest for name, digest in own["digests"].items() if name.startswith("own "))
+    return "step" not in own and any(digest for name, digest in own["digests"].items() if name.startswith("own "))
 
 
 def in_words(parts: list[TaskPart]) -> str:
@@ -185,20 +172,12 @@ def _other_steps(here: Observations, there: Observations) -> set[str]:
     return named | {"model"} if has_other_backward else named
 
 
-def _train_differently(here: Rehearsed, there: Rehearsed) -> bool:
-    """Between two kinds of machines, only the rehearsal at a tiny learning rate tells, and only of a large change."""
-    first, second = here["rehearsal"], there["rehearsal"]
-    if "size" not in first or "size" not in second or first["dropout"] != second["dropout"]:
-        return False
-    if here["machine"] == there["machine"]:
-        return bool(observations.differences(first["rough"], second["rough"]))
-    return any("tiny" in name for name in observations.differences(first["rough"], second["rough"], leniency=4))
-
-
 def _texts(experiment: Experiment, module: nn.Module) -> dict[str, list[str]]:
     task, specification = experiment.task, experiment.specification
     metrics = () if isinstance(task.metrics, Guess) else task.metrics
     steps_itself = isinstance(specification.chosen_optimizer, FromTask) and callable(task.optimizer)
+
+    methods = CodeSnapshot().of_methods(specification).values()
 
     def own(*parts: object) -> list[str]:
         return ["own" for part in parts if part is not None and not is_of_package(class_or_function_of(part))]
@@ -210,7 +189,8 @@ def _texts(experiment: Experiment, module: nn.Module) -> dict[str, list[str]]:
         "normalisation": [f"{number:.4g}" for number in (*(task.mean or ()), *(task.std or ()))],
         "own model": own(task.given_model or task.original_model),
         "own loss": own(task.loss, task.step, task.update, task.test_step),
-        "own strategy": own(*own_methods(specification)),
+        "strategy": [part.record["digest"] for part in methods if "unknown" not in part.record],
+        "python": [PYTHON],
     }
 
 

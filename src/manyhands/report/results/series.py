@@ -245,9 +245,11 @@ def _grouped(runs: Sequence[RunView]) -> list[list[RunView]]:
 
 
 def _by_behaviour(runs: Sequence[RunView]) -> list[list[RunView]]:
-    """Split runs whose tasks behave differently. A task's numbers may depend on the seed, unlike its structure."""
+    """Split runs whose code differs. Earlier releases have stored what it does; its numbers may depend on the seed."""
 
     def differ(run: RunView, other: RunView) -> bool:
+        if len({one.record.get("source", {}).get("code", {}).get("origin") for one in (run, other)}) > 1:
+            return True
         seen = run.behaviour or {}
         if run.seed != other.seed:
             seen = {name: one for name, one in seen.items() if "digest" in one and not name.startswith(VALUE_OF)}
@@ -529,7 +531,7 @@ def _measured(planned: tuple[RunView, ...]) -> tuple[RunView, ...]:
 def _is_plain(record: Json) -> bool:
     """Whether a ``run.json`` names no code or data of yours, and no fix of manyhands that concerns the run."""
     source, is_custom = record.get("source", {}), record["specification"]["task"].startswith("custom/")
-    has_own_code = is_custom or source.get("files") or "rehearsal" in source
+    has_own_code = is_custom or source.get("files") or "rehearsal" in source or "code" in source
     return not (has_own_code or source.get("revisions") or record.get("corrections"))
 
 

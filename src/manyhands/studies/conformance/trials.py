@@ -15,7 +15,6 @@ from manyhands.tasks.task import Task
 from manyhands.trainer.backend import Backend
 from manyhands.trainer.callback import Callback, Row
 from manyhands.trainer.cluster import Processes
-from manyhands.trainer.recognition.fingerprint import Fingerprint
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.trainer import Trainer
 
@@ -84,9 +83,8 @@ class Trials:
 
     def _train(self, specification: Specification, folder: Path, observer: Callback) -> Run:
         backend = self._backend if specification.strategy is self.specification.strategy else None
-        experiment = Trainer(folder).prepare(specification, self.task, None)
-        fingerprint = Fingerprint(experiment, rehearsed=False)  # no backend would watch a rehearsal's endless loop
-        return Run(Trainer(folder, backend=backend, observer=observer, fingerprint=fingerprint).run(experiment))
+        trainer = Trainer(folder, backend=backend, observer=observer, unchanged=True)  # its runs change what it holds
+        return Run(trainer.run(trainer.prepare(specification, self.task, None)))
 
 
 def _copy(strategy: Strategy) -> Strategy:

@@ -1,11 +1,12 @@
 """Recognises a stored run: is it the one that today's options, data and code would give?
 
-No code is read. Three things identify a run:
+Four things identify a run:
 
 1. Its `options`, without those that change no training.
 2. Its `data` and their division among the workers, by content.
-3. Its `rehearsal`: what a `miniature` of it does. Only runs with code of yours need one. For the code of manyhands,
-   the revisions of behaviour say when results have changed (`manyhands._compat.revisions`).
+3. The `digest` of your code, and of all that it holds. A `snapshot` takes it before the code runs. For the code of
+   manyhands, the revisions of behaviour say when results have changed (`manyhands._compat.revisions`).
+4. The `files` that your code and your Datasets read.
 
-`fingerprint` collects these for a run of today, and `verdict` compares them with what a stored run has.
+`fingerprint` collects the first three for a run of today, and `verdict` compares all four with what a stored run has.
 """

@@ -4,18 +4,22 @@ from pathlib import Path
 
 from manyhands.runs.folder import RunFolder, digest_of_weights
 from manyhands.trainer.recognition.fingerprint import Fingerprint
-from manyhands.trainer.recognition.verdict import RunVerdict, StoredRun, warning_of
+from manyhands.trainer.recognition.stored import StoredRun
+from manyhands.trainer.recognition.verdict import NO_DIGEST, RunVerdict, verdict_on
 from manyhands.trainer.specification import own_code
 from manyhands.utils.errors import UserError
 
 
 def check_same_run(stored: StoredRun, today: Fingerprint, *, unchanged: bool) -> RunVerdict:
-    """Raise UserError if a run is proven to have begun with other data or code. You can declare code ``unchanged``."""
-    verdict, path = stored.verdict(today, unchanged=unchanged), stored.folder.path
-    if not verdict.change:
+    """Raise UserError unless a run has begun with today's data and code. You can declare the code ``unchanged``.
+
+    A run that an earlier release has begun goes on without that, because it must open in every later release.
+    """
+    verdict, path = verdict_on(stored, today), stored.folder.path
+    if verdict.change in ("", NO_DIGEST) or (unchanged and verdict.part == "code"):
         return verdict
 
-    has_other_model = stored.record.get("source", {}).get("model") != today.plain["model"]
+    has_other_model = stored.record.get("source", {}).get("model") != today.source["model"]
     if has_other_model and today.specification.pretrained:
         _check_pretrained(stored, Path(today.specification.pretrained))
     trust = " --trust" if own_code(stored.record) else ""
@@ -44,10 +48,12 @@ def _check_pretrained(stored: StoredRun, pretrained: Path) -> None:
     )
 
 
-def note_going_on(stored: StoredRun, today: Fingerprint, verdict: RunVerdict) -> None:
+def note_going_on(stored: StoredRun, today: Fingerprint, verdict: RunVerdict, *, unchanged: bool) -> None:
     """Say what the ``verdict`` leaves open, and keep today's fingerprint. The run's folder must be locked."""
-    if warning := warning_of(verdict):
-        today.findings.warn(f"{stored.folder.path} is {warning}")
-    stored.accept(today, verdict)
-    if verdict.overruled:
-        stored.folder.keep_warning(f"this run was resumed with --unchanged, although {verdict.overruled}")
+    if verdict.change:
+        kept = "kept as unchanged" if unchanged else "kept"
+        today.findings.warn(f"{stored.folder.path} is {kept}, although {verdict.change}")
+    if verdict.change and unchanged:
+        stored.folder.keep_warning(f"this run was resumed with --unchanged, although {verdict.change}")
+    if unchanged or not verdict.change:
+        stored.accept(today, is_declared=bool(verdict.change))

@@ -19,8 +19,6 @@ from manyhands.utils.measures import LOSS
 from manyhands.utils.observations import Observation, Observations, short_digest
 
 TASK_SETTINGS = ("scheduler_interval", "statistics", "reduction", "scale_inputs", "test_batch_size", "the schema")
-_FOR_LOGS = re.compile(r"verbos(e|ity)|debug|quiet|silent|logs?|logging|(log|print)_(every|interval|level)")
-"""names of options that are taken for logging flags, unless a rehearsal shows that they change the training"""
 
 
 def task_settings(task: Task) -> dict[str, str]:
@@ -42,7 +40,7 @@ def own_options(specification: Specification) -> Observations:
         f"the option {option.name} of its {family_of(type(part)).title}": Observation(digest=digest_of(write(value)))
         for part in own_values(specification)
         for option, value in _options_of(part)
-        if not (_is_for_logs(option) or isinstance(value, Value | tuple))
+        if option.compare and not isinstance(value, Value | tuple)
     }
 
 
@@ -59,17 +57,17 @@ def own_names(experiment: Experiment) -> dict[str, str]:
     return names if is_all_built_in(experiment.task) else names | {"task": experiment.task.name}
 
 
-def missing_metric(task: Task, record: Json, *, selects: bool) -> str:
-    """Return the name of a metric that you have asked for, and that a stored run has not measured in the same way.
+def missing_metrics(task: Task, record: Json, *, selects: bool) -> list[str]:
+    """Name the metrics that you have asked for, and that a stored run has not measured in the same way.
 
     If the run ``selects`` its end or its weights by its first metric, that must still be the first.
     """
     if isinstance(task.metrics, Guess) and (isinstance(task.classes, Guess) or not task.classes):
-        return ""
+        return []
     stored = [metric["name"] for metric in record["metrics"]]
     if selects and record["metrics"][0] != task.metrics[0].to_json():
-        return task.metrics[0].name
-    return next((metric.name for metric in task.metrics if metric != LOSS and metric.name not in stored), "")
+        return [f"the metric '{task.metrics[0].name}'"]
+    return [f"the metric '{metric.name}'" for metric in task.metrics if metric != LOSS and metric.name not in stored]
 
 
 def without_idle_options(stored: Json, record: Json, specification: Specification, today: Json) -> Json:
@@ -88,7 +86,7 @@ def without_idle_options(stored: Json, record: Json, specification: Specificatio
         stored["strategy"] = before | {
             option.name: today["strategy"][option.name]
             for option, value in _options_of(strategy)
-            if _is_for_logs(option) or (option.name not in before and value == _default_of(option))
+            if not option.compare or (option.name not in before and value == _default_of(option))
         }
     return stored
 
@@ -107,10 +105,6 @@ def with_new_names(stored: Json, before: dict[str, str], now: dict[str, str], in
 
 def _options_of(part: Value) -> Iterator[tuple[Field[Any], Any]]:
     return ((option, getattr(part, option.name)) for option in fields(part))
-
-
-def _is_for_logs(option: Field[Any]) -> bool:
-    return not option.compare or bool(_FOR_LOGS.fullmatch(option.name))
 
 
 def _default_of(option: Field[Any]) -> Any:

@@ -6,7 +6,7 @@ from functools import reduce
 from types import FunctionType
 from typing import Any
 
-from manyhands.tasks.own_parts import is_all_built_in, parts_with_code
+from manyhands.tasks.own_parts import parts_with_code
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.specification import Specification
 from manyhands.utils.config.loaded_source import is_edited, own_file
@@ -26,11 +26,6 @@ def own_methods(specification: Specification) -> list[Value]:
     aside = {id(part) for part in parts_of([specification.cluster, specification.partition])}
     aside -= {id(skew) for skew in specification.partition.skews}
     return [part for part in own_values(specification) if id(part) not in aside]
-
-
-def has_own_code(experiment: Experiment) -> bool:
-    """Whether the training runs any code that is not built in."""
-    return bool(own_methods(experiment.specification)) or not is_all_built_in(experiment.task)
 
 
 def roots_of(experiment: Experiment) -> list[object]:

@@ -11,7 +11,6 @@ import os
 import re
 import sys
 import textwrap
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -109,22 +108,6 @@ def silenced(silent: bool = True) -> Iterator[None]:
         yield
     finally:
         wishes.remove(silent)
-
-
-@contextmanager
-def muted() -> Iterator[None]:
-    """Like `silenced`, but this thread does not even print the lines that are always shown."""
-    _screen.muted_threads.append(threading.get_ident())
-    try:
-        with silenced():
-            yield
-    finally:
-        _screen.muted_threads.remove(threading.get_ident())
-
-
-def is_muted() -> bool:
-    """Whether this thread is in `muted`, so that nobody would see its lines."""
-    return threading.get_ident() in _screen.muted_threads
 
 
 class Bar:
@@ -249,7 +232,7 @@ def tell(line: str, *, always: bool = False) -> None:
     """Print a line on standard error, above the bars; nothing while `silenced`, unless ``always``."""
     from rich.text import Text
 
-    if (_screen.silent and not always) or is_muted():
+    if _screen.silent and not always:
         return
 
     shown = _screen.console
@@ -269,7 +252,6 @@ class _Screen:
     def __init__(self) -> None:
         self.wishes_for_silence: list[bool] = []
         """one for each open block of `silenced`. Those of several threads can end in any order"""
-        self.muted_threads: list[int] = []
         self.console: Console | None = None
         self._display: ExitStack | None = None
         self._bars: list[Bar] = []

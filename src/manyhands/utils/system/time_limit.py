@@ -22,11 +22,10 @@ class TimeLimitError(BaseException):
 
 
 @contextmanager
-def limited_to(seconds: float | None, error: type[TimeLimitError] = TimeLimitError) -> Iterator[None]:
-    """Raise ``error`` in the block when the process has computed or been idle for this long. None sets no limit.
+def limited_to(seconds: float | None) -> Iterator[None]:
+    """Raise TimeLimitError in the block when the process has computed or been idle for this long. None is no limit.
 
-    While the process computes, only processor time counts, so a busy machine does not cause the error. Within another
-    limit, give a subclass of your own, so that you do not catch the outer one's error.
+    While the process computes, only processor time counts, so a busy machine does not cause the error.
     """
     if seconds is None:
         yield
@@ -40,7 +39,7 @@ def limited_to(seconds: float | None, error: type[TimeLimitError] = TimeLimitErr
                 return
             computed = time.process_time() - before
             left -= computed if computed > _IDLE else _TICK
-        ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(error))
+        ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(TimeLimitError))
         wake()
 
     with _waking(thread) as wake, alongside(partial(watch, seconds, wake)):

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.learner.inspection.model_factory import build
+from manyhands.plugins.sites.probe import copy_of_loss
 from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.partition import Iid
 from manyhands.tasks.sources import NO_DATA, Samples
@@ -18,9 +19,10 @@ from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.preparation import prepare
 from manyhands.trainer.recognition.own_parts import roots_of
-from manyhands.trainer.recognition.rehearsal import unnoticed
 from manyhands.utils import seeds
-from manyhands.utils.config.own_state import keeping_state
+from manyhands.utils.config.reachable import reachable
+from manyhands.utils.system import terminal
+from manyhands.utils.system.output import quietly
 from manyhands.utils.system.tensors import evaluation_mode, trainable
 
 SAMPLES, LENGTH = 16, 8
@@ -40,14 +42,10 @@ def with_made_up_samples(experiment: Experiment) -> Experiment | None:
     run = replace(run, samples=None, test_samples=None, validation=None, augment=False, pretrained="", lora=None)
     run = replace(run, until=None, patience=None, keep="last", precision="fp32", kernels="torch", readers=0)
     unprofiled = dict.fromkeys(("profile", "traits", "loader", "schema", "encoding", *_OF_THE_DATA))
-    with (
-        suppress(Exception),
-        unnoticed(),
-        keeping_state(*roots_of(experiment)) as generators,
-        seeds.borrowed(generators),
-    ):
+    generators = seeds.generators_among(reachable(*roots_of(experiment)))
+    with suppress(Exception), terminal.silenced(), quietly(), seeds.borrowed(generators):
         task = replace(experiment.task, train=NO_DATA, test=NO_DATA, clients=(), classes=Guess(), **unprofiled)  # type: ignore[arg-type]
-        task = replace(task, loader_batch_sizes={}, public=True).with_model(_with_made_up_weights)
+        task = replace(task, loader_batch_sizes={}, loss=copy_of_loss(task.loss)).with_model(_with_made_up_weights)
         for samples in _candidates(task, max(SAMPLES, run.size * SAMPLES // 4)):
             with suppress(Exception):
                 return prepare(run, replace(task, train=samples, test=samples))

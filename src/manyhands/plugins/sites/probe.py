@@ -1,17 +1,17 @@
-"""Observes what a task does with a fixed batch and seed, so that a later command can tell whether it has changed.
+"""Observes what a task does with a fixed batch and seed, so that a site can compare it with that of the server.
 
 The model computes on the processor with plain PyTorch, whatever device and kernels the run has. Other processors and
 threads still round differently. So a second copy takes the same steps with slightly disturbed weights, which shows how
 much rounding matters to this model.
 
-The probe leaves no trace. Its copies of the model and the loss share their weights, in which it flips one bit and then
-restores it. It also puts all random generators and global counters back. What fails here is left out.
+The probe's copies of the model and the loss share their weights, in which it flips one bit and then
+restores it. It also puts all random generators back. What fails here is left out.
 """
 
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from copy import copy, deepcopy
+from copy import copy
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -22,114 +22,46 @@ from torch import Tensor, nn
 from manyhands.learner.counting import uncompiled
 from manyhands.learner.evaluation_step import EvaluationStep
 from manyhands.learner.inspection.model_factory import build
-from manyhands.learner.inspection.sketches import Sketch
+from manyhands.learner.inspection.sketches import ROUNDING, Sketch
 from manyhands.learner.loss import OwnLoss, loss_of
 from manyhands.learner.metric_state import MetricState
-from manyhands.learner.optimizer_state import groups_of
 from manyhands.learner.scheduler import SchedulerValues, rate_of
 from manyhands.learner.step import StepOutput, TaskStep, outputs_of
-from manyhands.learner.torch_optimizer import optimizer_for, optimizers_for
-from manyhands.tasks.augmentation import Augmentation
+from manyhands.learner.torch_optimizer import optimizer_for
 from manyhands.tasks.batches import on_device, tensors_in
 from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.metrics import Metric
-from manyhands.tasks.own_parts import parts_with_code, sources_of
+from manyhands.tasks.own_parts import parts_with_code
 from manyhands.tasks.profile import EXAMPLES
 from manyhands.tasks.shapes import copy_of
-from manyhands.tasks.sources import Items, Source, digest_of, is_read_lazily
+from manyhands.tasks.sources import Source, digest_of
 from manyhands.tasks.task import Task
 from manyhands.utils import seeds
-from manyhands.utils.config.own_code import in_one_line
-from manyhands.utils.config.own_state import keeping_state
 from manyhands.utils.config.reachable import reachable
-from manyhands.utils.observations import VALUE_OF, Observation, Observations
+from manyhands.utils.observations import Observation, Observations
 from manyhands.utils.system.defaults import exact_products
 from manyhands.utils.system.device import CPU
 from manyhands.utils.system.tensors import evaluation_mode, trainable
 
-ROUNDING = 2e-5
-"""the least relative tolerance of anything that a forward pass computes"""
 GRADIENT, GRADIENT_OF_OTHER_BITS = 1e-3, 0.1
 """the same for the gradient. If the forward pass has other bits, a ReLU or a maximum may switch, and then it jumps"""
-READS = {"training": 64, "validation": 16, "test": 16}
-"""of a Dataset's `Items.probed`. Each has its own seed, so that a rare augmentation shows too"""
-MOST_BYTES = 2**25
-"""of a Dataset's tensor that is digested whole"""
-AUGMENTATIONS = 16
-SCHEDULED_STEPS = 100
-_HOW_TO_COMPUTE = ("params", "param_names", "fused", "foreach", "capturable", "differentiable")
-"""entries of a parameter group that are no part of the algorithm, and may depend on the device"""
+SCHEDULED_STEPS = 1000
 _DISTURBED_BIT = {torch.float32: (torch.int32, 32), torch.bfloat16: (torch.int16, 1), torch.float16: (torch.int16, 1)}
 """for each type of weights, an integer type of its size, and a bit that changes a number by more than rounding does"""
 
 
-def observe_items(task: Task) -> Observations:
-    """Return sketches of some items of the task's Datasets, each read with its own seed, and of their tensors."""
+def observe_step(task: Task) -> Observations:
+    """Take one step of a profiled task, and evaluate it."""
+    model = build(task)
+    plain = _Trial(task, _copy_to_probe(task, model), is_disturbed=False)
+    disturbed = _Trial(task, _copy_to_probe(task, model), is_disturbed=True)
     observations: Observations = {}
-    for name, source in sources_of(task).items():
-        if isinstance(source, Items) and is_read_lazily(source):
-            with suppress(Exception):
-                held = digest_of(tensors_held_by(source.dataset))
-                observations[f"the {name} items"] = _of_items(source, READS[name])
-                if held == digest_of(tensors_held_by(source.dataset)):  # otherwise it has a cache
-                    observations[f"{VALUE_OF}a tensor in the {name} data"] = Observation(digest=held)
-    return observations
-
-
-def tensors_held_by(dataset: object) -> list[Any]:
-    """Return the tensors and arrays that a Dataset holds in memory, such as all its labels."""
-    tensors = [value for value in reachable(dataset) if type(value) in (Tensor, np.ndarray)]
-    dense = [tensor for tensor in tensors if getattr(tensor, "layout", torch.strided) == torch.strided]
-    return [tensor for tensor in dense if tensor.nbytes <= MOST_BYTES]
-
-
-def _of_items(source: Items, count: int) -> Observation:
-    places = np.resize(source.probed, count)
-    generators = seeds.generators_among(reachable(source.dataset, source.collate))
-
-    def read() -> Sketch:
-        with seeds.borrowed(generators):
-            batches = (source.read(places[[number]], seed=number) for number in range(len(places)))
-            return Sketch.of(tensor for batch in batches for tensor in tensors_in(batch))
-
-    sketch = read()
-    disturbance = 0.0 if source.repeats else sketch.change_to(read())
-    return sketch.observation(least=ROUNDING, disturbance=disturbance, basis=dropout_mask())
-
-
-class BehaviourProbe:
-    """Observes one step of a task. Make it before the model's first forward pass."""
-
-    def __init__(self, task: Task, model: nn.Module) -> None:
-        self._weights = Sketch.of(model.parameters())
-        self._models = [_copy_to_probe(task, model) for _ in range(2)]
-        self.notes: list[str] = []
-        """for the run's warnings, if the training step could not be observed"""
-
-    def observe(self, task: Task) -> Observations:
-        """Take the steps, once. ``task`` must have its traits and its metrics by now."""
-        observations = {"the initial weights": self._weights.observation(least=ROUNDING)}
-        plain = _Trial(task, self._models.pop(), is_disturbed=False)
-        disturbed = _Trial(task, self._models.pop(), is_disturbed=True)
-        layers = map(type, plain.model.modules())
-        functions = task.loss, task.step, task.test_step, task.update, task.augmentation, task.scheduler
-        with keeping_state(*layers, *functions):
-            return observations | self._observe(task, plain, disturbed)
-
-    def _observe(self, task: Task, plain: "_Trial", disturbed: "_Trial") -> Observations:
-        observations: Observations = {}
-        for observe in (_of_optimizer, _of_schedule):
-            with suppress(Exception), plain.leaving_no_trace():
-                observations |= observe(task, plain.model)
-        for compare in (_of_augmentation, _of_evaluation):
-            with suppress(Exception):
-                observations |= compare(plain, disturbed)
-        try:
-            observations |= _of_training(plain, disturbed)
-        except Exception as error:
-            problem = f"a copy of the model cannot take a step ({in_one_line(error)})"
-            self.notes.append(f"{problem}, so choose a new --out whenever you change its settings")
-        return observations
+    for compare in (_of_evaluation, _of_training):
+        with suppress(Exception):
+            observations |= compare(plain, disturbed)
+    with plain.leaving_no_trace():
+        rates = list(_scheduled_rates(task, plain.model)) if task.scheduler else []
+    return observations | {"the rates": _sketch_of_numbers(rates).observation(least=1e-6)}
 
 
 def _copy_to_probe(task: Task, model: nn.Module) -> nn.Module:
@@ -172,12 +104,6 @@ class _Trial:
         self.task, self.model, self._is_disturbed = task, model, is_disturbed
         self._generators = seeds.generators_among(reachable(model, *parts_with_code(task).values()))
 
-    def augment(self) -> Sketch:
-        with self.leaving_no_trace():
-            batch = _first(self.task.train, EXAMPLES)
-            generators = (torch.Generator().manual_seed(seed) for seed in range(AUGMENTATIONS))
-            return Sketch.of(self.task.unpack(deepcopy(batch), generator)[0] for generator in generators)
-
     def evaluate(self) -> tuple[_Pass, dict[str, Sketch]]:
         """Return the pass, and the value of each metric of yours."""
         task, scores = self.task, {}
@@ -206,7 +132,7 @@ class _Trial:
 
     def _forward(self, kind: type[TaskStep], batch: Any) -> tuple[_Pass, StepOutput]:
         task = self.task
-        step = kind(task, loss_of(task) if task.loss is None else OwnLoss(_copy_of_loss(task.loss)))
+        step = kind(task, loss_of(task) if task.loss is None else OwnLoss(copy_of_loss(task.loss)))
         before = torch.default_generator.get_state()
         with outputs_of(self.model, look=True) as outputs:
             outcome = step(self.model, on_device(task.unpack(batch), CPU))
@@ -241,7 +167,7 @@ def _first(source: Source, samples: int) -> Any:
     return source.read(np.arange(samples) % len(source), 0)
 
 
-def _copy_of_loss(loss: Any) -> Any:
+def copy_of_loss(loss: Any) -> Any:
     """Return a copy if there can be one, because a loss may count its calls."""
     with suppress(Exception):
         return copy_of(loss, _sharing_weights) if isinstance(loss, nn.Module) else copy(loss)
@@ -255,14 +181,6 @@ def dropout_mask() -> str:
 
 
 # ---- the observations
-
-
-def _of_augmentation(plain: _Trial, disturbed: _Trial) -> Observations:
-    if isinstance(plain.task.augmentation, Augmentation | None):  # its options say all
-        return {}
-    inputs = plain.augment()
-    disturbance = inputs.change_to(disturbed.augment())
-    return {"the augmentation": inputs.observation(least=ROUNDING, disturbance=disturbance, basis=dropout_mask())}
 
 
 def _of_evaluation(plain: _Trial, disturbed: _Trial) -> Observations:
@@ -298,43 +216,14 @@ def _of_forward(name: str, plain: _Pass, disturbed: _Pass, numbers: dict[str, tu
     }
 
 
-def _of_optimizer(task: Task, model: nn.Module) -> Observations:
-    """Observe each setting by itself, so that a new one in another version of PyTorch is no change."""
-    if not callable(task.optimizer):
-        return {}
-    optimizers = optimizers_for(task, model)
-    groups, names = groups_of(optimizers), {parameter: name for name, parameter in model.named_parameters()}
-    facts: dict[str, object] = {
-        "the class of the optimizer": [type(optimizer).__name__ for optimizer in optimizers],
-        "the groups of the optimizer": [sorted(names[parameter] for parameter in group["params"]) for group in groups],
-    }
-    for setting in dict.fromkeys(key for group in groups for key in group if key not in _HOW_TO_COMPUTE):
-        facts[f"the optimizer's {setting}"] = [group.get(setting) for group in groups]
-    return _digests(facts)
-
-
-def _of_schedule(task: Task, model: nn.Module) -> Observations:
-    """Observe the rates of a run of a fixed length, in which the validation never improves."""
-    if not task.scheduler:
-        return {}
-    rates = list(scheduled_rates(task, model, SCHEDULED_STEPS))
-    if len(rates) < SCHEDULED_STEPS:
-        return {}
-    return {"the schedule": _sketch_of_numbers(rates).observation(least=ROUNDING)}
-
-
-def scheduled_rates(task: Task, model: nn.Module, steps: int) -> Iterator[float]:
-    """Yield the learning rates of the task's scheduler in a run of so many steps, until the scheduler fails."""
+def _scheduled_rates(task: Task, model: nn.Module) -> Iterator[float]:
+    """Yield the learning rates of a long run in which the validation never improves, until the scheduler fails."""
     with suppress(Exception):
-        schedule = SchedulerValues(task, partial(optimizer_for, task, model), steps, 1)
-        for step in range(steps):
+        schedule = SchedulerValues(task, partial(optimizer_for, task, model), SCHEDULED_STEPS, 1)
+        for step in range(SCHEDULED_STEPS):
             yield rate_of(schedule.at(step))
             schedule.scores.append(1.0)
 
 
 def _sketch_of_numbers(numbers: list[float]) -> Sketch:
     return Sketch.of([torch.tensor(numbers, dtype=torch.float64, device="cpu")])
-
-
-def _digests(facts: dict[str, object]) -> Observations:
-    return {name: Observation(digest=digest_of(fact)) for name, fact in facts.items()}
