@@ -132,7 +132,7 @@ HARMLESS = {
     "unused method": ("    def forward", "    def features(self, tensor):\n        return tensor\n\n    def forward"),
     "unused function": ("\ndef margin(", "\ndef plot(): ...\n\ndef margin("),
     "unused class": ("@dataclass(", "class Idea(FedAvg): ...\n\n@dataclass("),
-    "unused import": ("import numpy as np", "import math\nimport numpy as np"),
+    "unused import": ("import torch\n", "import math, torch\n"),
     "unused variable": ("\nclass Rows", "\nlabels = y.unique()\nclass Rows"),
     "hint of a parameter": ("forward(self, inputs)", "forward(self, inputs: torch.Tensor)"),
     "hint of a result": ("__len__(self)", "__len__(self) -> int"),

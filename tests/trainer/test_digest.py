@@ -145,7 +145,7 @@ def test_a_module_that_a_function_imports_counts_but_is_not_run(statement, is_lo
 
 OBJECTS = {
     "torch": """
-        model = nn.Sequential(nn.Conv2d(1, 2, 3), nn.BatchNorm2d(2), nn.LazyLinear(2), nn.TransformerEncoderLayer(4, 2))
+        model = nn.Sequential(nn.Conv2d(1, 2, 3), nn.BatchNorm2d(2), nn.LSTM(2, 2), nn.TransformerEncoderLayer(4, 2))
         from torch.utils.tensorboard import SummaryWriter
         loader = torch.utils.data.DataLoader(range(9), shuffle=True, generator=torch.Generator().manual_seed(0))
         root = model, torch.compile(model), loader, torch.eye(3).to_sparse(), SummaryWriter(), {"a", "b", VALUE}""",

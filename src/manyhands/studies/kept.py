@@ -12,7 +12,7 @@ from manyhands.studies.planned import PlannedRun
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.growth import with_stored_length
 from manyhands.trainer.recognition.stored import StoredRun
-from manyhands.trainer.recognition.verdict import RunVerdict, verdict_on
+from manyhands.trainer.recognition.verdict import NO_DIGEST, RunVerdict, verdict_on
 from manyhands.trainer.specification import with_defaults
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
@@ -102,7 +102,8 @@ class KeptRuns:
         same, declared = None, None
         for run in candidates:
             verdict = verdict_on(run, planned.fingerprint)
-            if verdict.part == "code" and (correction := run.correction(planned.fingerprint)):
+            may_be_kept = verdict.change in ("", NO_DIGEST) or (self._unchanged and verdict.part == "code")
+            if may_be_kept and (correction := run.correction(planned.fingerprint)):
                 verdict = RunVerdict(correction, "options")
             if not verdict.change:
                 same = same or Match(run)

@@ -240,6 +240,9 @@ def settings_of(model: Any) -> list[Any]:
 
 def content_of(part: Any) -> list[Any]:
     """What identifies a model or another object of Keras in a digest of your code."""
+    for collection in (list, dict, set):  # Keras wraps those that a layer holds
+        if isinstance(part, collection):
+            return [collection(part)]
     if isinstance(part, keras.Variable):
         return [part.value, part.trainable, part.regularizer, part.constraint]
     content = [_public_attributes(part), getattr(part, "_fn", None), getattr(part, "_fn_kwargs", None)]
