@@ -365,7 +365,7 @@ def test_two_ways_to_write_a_run_are_one_run(tmp_path: Path) -> None:
 def test_other_data_or_another_model_repeat_the_runs_and_say_so(tmp_path: Path) -> None:
     out, own = carry_out(PLANNED[:1], tmp_path / "study"), task()
     for changed, why in (
-        (replace(own, model=partial(torch.nn.Linear, 3, 2, bias=False)), "again, because its code changed"),
+        (replace(own, model=partial(torch.nn.Linear, 3, 2, bias=False)), "again, because the model changed"),
         (replace(own, test=own.test.first(30)), "again, because the data changed"),
     ):
         shown = Shown()
@@ -484,9 +484,10 @@ def test_a_moved_folder_and_a_run_of_an_earlier_version(tmp_path: Path, capsys: 
     run.write_json("run.json", record)
     run.path.rename(out / "01-all-reduce")
     moved, shown = out.rename(tmp_path / "moved"), Shown()
-    carry_out(PLANNED[:2], moved, shown)
+    plan = StudyPlan(name="moved", specifications=tuple(PLANNED[:2]))
+    run_study(plan, moved, tasks=StudyTasks(task()), watching=shown.watching, unchanged=True)
     assert shown.labels == []
-    assert "the runs of all-reduce are kept, although an earlier version" in capsys.readouterr().err
+    assert "the runs of all-reduce are kept as unchanged, although an earlier version" in capsys.readouterr().err
 
 
 @pytest.mark.slow

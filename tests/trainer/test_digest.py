@@ -57,7 +57,7 @@ EDITS = {
                 pass
             «pass|g()»
         root = catching""",
-    "the name of a parameter": "def f(«a, b|b, a»): return «a - b|b - a»\ndef root(): return f(a=1, b=2)",
+    "f": "def f(«a, b|b, a»): return «a - b|b - a»\ndef root(): return f(a=1, b=2)",
     "the name of a class or function": "class «Block|Conv»: ...\ndef root(): return 'Conv' in «Block|Conv».__name__",
     "Base.step": "class Base:\n def step(self): return «1|2»\nclass root(Base): ...",
     "Options": "@dataclasses.dataclass\nclass Options:\n lr: float = «1|2»\ndef root(): return Options()",

@@ -184,6 +184,6 @@ def digest_of(fingerprint: Fingerprint) -> str:
     observed = source["behaviour"] | source["options"]
     if fingerprint.code:
         observed["the code"] = {"digest": fingerprint.code}
-    if "partition" in source["names"] or getattr(fingerprint.specification.partition.assigning, "file", ""):
+    if "partition" in source["names"] or hasattr(fingerprint.specification.partition.assigning, "file"):
         observed["the division"] = {"digest": source["division"]}
     return identity(options | roughly(observed), source)

@@ -118,7 +118,7 @@ class Trainer:
             self._snapshot.of_methods(specification)
             if task is None and file_of(specification.task):
                 task = load_task(specification.task, data_dir, augment=specification.augment)
-            self._findings = task and Findings(task, self._snapshot)
+            self._findings = Findings(task, self._snapshot) if task else None
         if folder and folder.is_begun():  # first, because it refuses a folder with other files
             legacy = Legacy(folder.read_run())
             specification = legacy.restore_defaults(specification)

@@ -5,6 +5,7 @@
 
 import json
 import os
+import re
 import shlex
 import sys
 from collections.abc import Iterator
@@ -246,7 +247,7 @@ def test_a_run_does_not_continue_with_other_code(parts: Path, capsys: pytest.Cap
     parts.write_text(PARTS.replace("% self.every == 0", "% self.every == 1"))
     assert command("train", "--resume", "run", "--trust") == 2
     said = capsys.readouterr().err
-    assert "run cannot continue, because its code changed" in said
+    assert re.search(r"run cannot continue, because .+ changed", said)
     assert "start again with --from run" in said
 
 

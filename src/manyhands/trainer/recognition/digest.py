@@ -104,7 +104,7 @@ class _Walk:
                 yield f"the environment variable {variable}", os.environ[variable]
         if self._names & {"__name__", "__qualname__"}:
             yield "the name of a class or function", [getattr(code, "__name__", "") for code in self._own]
-        yield "the name of a parameter", [self._keywords_of(code) for code in self._functions]
+        yield from ((code.co_qualname, self._keywords_of(code)) for code in self._functions)
 
     def _keywords_of(self, code: CodeType) -> list[str]:
         """Return the names of the parameters that a caller may use. A model gets the keys of a batch."""
