@@ -2,7 +2,7 @@
 
 import re
 
-LINE = re.compile(r"^(data|workers|inputs|metric|optimizer|device) {2,}(.*\n(?: {11}.*\n)*)", re.MULTILINE)
+LINE = re.compile(r"^(data|workers|inputs|metric|optimizer|device|transport) {2,}(.*\n(?: {11}.*\n)*)", re.MULTILINE)
 
 
 def summary(text: str) -> list[tuple[str, str]]:

@@ -53,6 +53,8 @@ class Kernel:
 def started(folder: Path) -> Iterator[Kernel]:
     """A kernel of this Python in a folder, whatever kernels and settings the user has."""
     manager = KernelManager(kernel_spec_manager=KernelSpecManager(kernel_dirs=[]))
+    if os.name == "posix":  # another test could take a free port before the kernel does
+        manager.transport = "ipc"
     own = {"PYTHONPATH": str(Path(__file__).parents[1] / "src"), "IPYTHONDIR": str(folder / ".ipython")}
     manager.start_kernel(cwd=str(folder), env=os.environ | own)
     client = manager.blocking_client()
