@@ -4,10 +4,9 @@ import hashlib
 import pickle
 import random
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.random.bit_generator import ISeedSequence
@@ -120,38 +119,3 @@ def global_state() -> bytes:
     import torch
 
     return pickle.dumps((torch.default_generator.get_state().numpy(), np.random.get_state(), random.getstate()))
-
-
-def generators_among(values: Iterable[object]) -> list[Any]:
-    """Return the random generators of torch, NumPy and Python among some values, if they have a state."""
-    import torch
-
-    kinds = torch._C.Generator, np.random.Generator, np.random.RandomState, random.Random
-    return [value for value in values if issubclass(type(value), kinds) and type(value) is not random.SystemRandom]
-
-
-@contextmanager
-def borrowed(generators: Sequence[Any]) -> Iterator[None]:
-    """Give generators of yours the seed 0 inside the ``with`` block. Afterwards, they go on where they were."""
-    with GLOBAL, ExitStack() as restorers:
-        for generator in generators:
-            restorers.callback(_restart(generator))
-        yield
-
-
-def _restart(generator: Any) -> Callable[[], object]:
-    """Seed a generator with 0, and return a function that restores its state."""
-    if isinstance(generator, np.random.Generator):
-        bits = generator.bit_generator
-        restore: Callable[[], object] = partial(setattr, bits, "state", bits.state)
-        bits.state = type(bits)(0).state
-    elif isinstance(generator, np.random.RandomState):
-        restore = partial(generator.set_state, generator.get_state(legacy=False))
-        generator.set_state(np.random.RandomState(type(generator._bit_generator)(0)).get_state(legacy=False))
-    elif isinstance(generator, random.Random):
-        restore = partial(generator.setstate, generator.getstate())
-        generator.seed(0)
-    else:
-        restore = partial(generator.set_state, generator.get_state())
-        generator.manual_seed(0)
-    return restore

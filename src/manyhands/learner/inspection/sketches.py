@@ -45,11 +45,11 @@ class Sketch(NamedTuple):
         """Return the distance to another sketch, relative to the larger norm."""
         return dist(self.values, other.values) / (max(self.norm, other.norm) or 1.0)
 
-    def observation(self, *, least: float, disturbance: float = 0.0, basis: str = "") -> Observation:
+    def observation(self, *, least: float, disturbance: float = 0.0) -> Observation:
         """Return the sketch with its tolerance. ``least`` and the observed ``disturbance`` are relative to its norm."""
         tolerance = self.norm * (least + MARGIN * disturbance)
         values = [float(f"{value:.8g}") for value in self.values]
-        return Observation(values=values, tolerance=float(f"{tolerance:.2g}"), basis=basis)
+        return Observation(values=values, tolerance=float(f"{tolerance:.2g}"))
 
 
 @cache

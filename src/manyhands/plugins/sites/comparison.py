@@ -2,29 +2,29 @@
 
 It refuses another model, because the server would save weights that mean something else. Other differences may be
 wanted, such as a loss with the site's own class weights, so both sides only name them. A task's code is compared by
-what it does with `made_up` samples, and that of a strategy by its digest.
+what it does with `made_up` samples, and that of a strategy or a scheduler by its digest.
 """
 
 from collections.abc import Iterator
 from functools import partial
 from math import isclose
-from typing import NotRequired, TypedDict, get_args
+from typing import TypedDict, get_args
 
 import torch
 from torch import Tensor, nn
 
 from manyhands.learner.torch_optimizer import optimizers_for
 from manyhands.optim.optimizers import FromTask
+from manyhands.plugins.sites import made_up
 from manyhands.plugins.sites.checks import SAME_CLASSES
 from manyhands.plugins.sites.experiments import without_data
-from manyhands.plugins.sites.made_up import with_made_up_samples
-from manyhands.plugins.sites.probe import observe_step
 from manyhands.runs.format import TaskPart
 from manyhands.tasks.classes import are_names
 from manyhands.tasks.own_parts import is_all_built_in
 from manyhands.tasks.sources import digest_of
 from manyhands.tasks.task import Guess, Task
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.recognition.digest import digest_of_code
 from manyhands.trainer.recognition.fingerprint import PYTHON
 from manyhands.trainer.recognition.snapshot import CodeSnapshot
 from manyhands.utils import observations
@@ -36,7 +36,6 @@ from manyhands.utils.system.tensors import statistics_of
 
 TOLERANCE = 1e-4
 """for constant buffers, such as a table of sines, which machines round differently"""
-OUTPUTS = "the outputs in evaluation mode"
 _SETTINGS = ("lr", "momentum", "dampening", "nesterov", "betas", "alpha", "eps", "weight_decay", "amsgrad")
 """those of an optimizer that all versions of torch have"""
 
@@ -56,25 +55,23 @@ class TaskDescription(TypedDict):
     """empty unless they have names"""
     digests: dict[str, str]
     """of the settings of some `TaskPart`, and of which parts are your own code"""
-    step: NotRequired[Observations]
-    """what the task does with made-up samples; missing if its code is built in, or if it takes none"""
+    step: Observations
+    """what the task does with made-up samples; empty if its code is built in, or if it takes none"""
 
 
 def describe(experiment: Experiment, module: nn.Module) -> TaskDescription:
     """``module``: a new model of the task, with the weights of the run's seed."""
     task, parameters = experiment.task, dict(module.named_parameters())
     layers = {name: type(layer) for name, layer in module.named_modules() if not any(layer.children())}
-    description: TaskDescription = {
+    return {
         "parameters": {name: list(one.shape) for name, one in parameters.items() if one.requires_grad},
         "layers": {name: kind.__name__ for name, kind in layers.items() if kind.__module__.startswith("torch.nn.")},
         "frozen": digest_of([one for one in parameters.values() if not one.requires_grad]),
         "constants": {name: _summary(one) for name, one in module.named_buffers() if one.layout == torch.strided},
         "classes": list(task.classes) if are_names(task.classes) else [],
         "digests": {name: short_digest(*texts) if texts else "" for name, texts in _texts(experiment, module).items()},
+        "step": {} if is_all_built_in(without_data(task)) else made_up.observe(task),
     }
-    if not is_all_built_in(without_data(task)) and (made_up := with_made_up_samples(experiment)):
-        description["step"] = observe_step(made_up.task)
-    return description
 
 
 def objection(own: TaskDescription, theirs: TaskDescription, module: nn.Module) -> str:
@@ -92,7 +89,7 @@ def objection(own: TaskDescription, theirs: TaskDescription, module: nn.Module) 
         return "the models differ in their frozen weights, which never travel: load the same on both sides"
     if saved := [name for name in _other_constants(own, theirs, module) if name in module.state_dict()]:
         return f"the models differ in the buffer '{saved[0]:.60}', which never travels: give it the same values"
-    if _has_other_outputs(own, theirs):
+    if made_up.OUTPUTS in _other_results(own, theirs):
         return "the models differ: they compute other outputs from the same weights and inputs, so use the same code"
     if own["classes"] and theirs["classes"] not in ([], own["classes"]):
         return f"its classes differ from those of the server, or have another order: {SAME_CLASSES}"
@@ -108,17 +105,19 @@ def differences(own: TaskDescription, theirs: TaskDescription, module: nn.Module
     if "layers" in differs or _other_constants(own, theirs, module):
         differs.add("model")
     if "python" in differs:  # each version has other instructions
-        differs.discard("strategy")
-    if "step" not in own or "step" not in theirs:
+        differs -= {"strategy", "scheduler"}
+    if "scheduler" in differs:
+        differs.add("optimizer")
+    if not (own["step"] and theirs["step"]):
         differs |= {name.removeprefix("own ") for name in differs}
-    elif "model" not in differs:
-        differs |= _other_steps(own["step"], theirs["step"])
+    elif "model" not in differs and made_up.LOSS in _other_results(own, theirs):
+        differs.add("loss")
     return [part for part in get_args(TaskPart) if part in differs]
 
 
 def is_uncompared(own: TaskDescription) -> bool:
     """Whether a task has code of yours that could not be tried."""
-    return "step" not in own and any(digest for name, digest in own["digests"].items() if name.startswith("own "))
+    return not own["step"] and any(digest for name, digest in own["digests"].items() if name.startswith("own "))
 
 
 def in_words(parts: list[TaskPart]) -> str:
@@ -154,22 +153,8 @@ def _are_close(here: list[float], there: list[float]) -> bool:
 # ---- code and settings
 
 
-def _has_other_outputs(own: TaskDescription, theirs: TaskDescription) -> bool:
-    """Whether the server's model would predict something else with the site's weights. Dropout may differ."""
-    if "rehearsed" not in own or "rehearsed" not in theirs:
-        return False
-    return OUTPUTS in observations.differences(own["rehearsed"]["step"], theirs["rehearsed"]["step"])
-
-
-def _other_steps(here: Observations, there: Observations) -> set[str]:
-    """Return the parts that compute something else in one step. With other outputs, all that follows differs too."""
-    changed = observations.differences(here, there)
-    if any(name.startswith("the outputs") for name in changed):
-        return {"model"}
-    parts = {"the metric": "metrics", "the rates": "optimizer", "the training loss": "loss", "the test loss": "loss"}
-    named = {part for start, part in parts.items() if any(name.startswith(start) for name in changed)}
-    has_other_backward = "loss" not in named and any(name.startswith("the gradient") for name in changed)
-    return named | {"model"} if has_other_backward else named
+def _other_results(own: TaskDescription, theirs: TaskDescription) -> list[str]:
+    return observations.differences(own["step"], theirs["step"])
 
 
 def _texts(experiment: Experiment, module: nn.Module) -> dict[str, list[str]]:
@@ -189,7 +174,8 @@ def _texts(experiment: Experiment, module: nn.Module) -> dict[str, list[str]]:
         "normalisation": [f"{number:.4g}" for number in (*(task.mean or ()), *(task.std or ()))],
         "own model": own(task.given_model or task.original_model),
         "own loss": own(task.loss, task.step, task.update, task.test_step),
-        "strategy": [part.record["digest"] for part in methods if "unknown" not in part.record],
+        "strategy": [code.record["digest"] for code in methods if "unknown" not in code.record],
+        "scheduler": sorted(digest_of_code("", task.scheduler).record["parts"].values()) if task.scheduler else [],
         "python": [PYTHON],
     }
 

@@ -1,55 +1,63 @@
-"""A run on made-up samples, for sites, whose own must not leave them, and for their server, which has none."""
+"""What a task computes with made-up weights and samples, which are the same at all sites and at their server.
+
+The model computes on the processor with plain PyTorch. Other processors still round differently, so it computes a second
+time with slightly disturbed weights, which shows how much rounding matters to this model.
+"""
 
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import replace
-from functools import partial
+from copy import deepcopy
 from math import isqrt
 
 import torch
 from torch import Tensor, nn
 
+from manyhands.learner.counting import uncompiled
 from manyhands.learner.inspection.model_factory import build
-from manyhands.plugins.sites.probe import copy_of_loss
+from manyhands.learner.inspection.sketches import ROUNDING, Sketch
+from manyhands.learner.loss import loss_of
+from manyhands.learner.step import TaskStep
 from manyhands.tasks.batches import tensors_in
-from manyhands.tasks.partition import Iid
-from manyhands.tasks.sources import NO_DATA, Samples
-from manyhands.tasks.task import Guess, Task
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.preparation import prepare
-from manyhands.trainer.recognition.own_parts import roots_of
+from manyhands.tasks.task import Task
 from manyhands.utils import seeds
-from manyhands.utils.config.reachable import reachable
-from manyhands.utils.system import terminal
+from manyhands.utils.observations import Observations
+from manyhands.utils.system.defaults import exact_products
+from manyhands.utils.system.device import CPU
+from manyhands.utils.system.model_context import model_context
 from manyhands.utils.system.output import quietly
-from manyhands.utils.system.tensors import evaluation_mode, trainable
+from manyhands.utils.system.tensors import trainable
 
 SAMPLES, LENGTH = 16, 8
-"""of each part of the data, and of a sequence"""
+"""of the batch, and of a sequence"""
 SIDES = 8, 16, 28, 32, 64, 96, 128, 224
 """of the images that are tried"""
-_OF_THE_DATA = ("validation", "collate", "mean", "std", "augmentation", "groups", "test_groups", "validation_groups")
+DISTURBANCE = 4e-6
+"""a share of each weight, far above the rounding of float32"""
+OUTPUTS, LOSS = "the outputs", "the loss"
 
 
-def with_made_up_samples(experiment: Experiment) -> Experiment | None:
-    """Return the run as a simulation on inputs that suit the model's first layer; None if the task takes none of them.
+@torch.no_grad()
+def observe(task: Task) -> Observations:
+    """Return the `OUTPUTS` in evaluation mode, and the `LOSS`, as far as the task takes made-up samples."""
+    with seeds.seeded(0), quietly(), uncompiled(), exact_products(), model_context(CPU):
+        model = _with_made_up_weights(build(task).eval())
+        for inputs in _inputs_for(model, SAMPLES):
+            with suppress(Exception):  # the model fails in its own way for inputs of another shape
+                plain = _results(task, model, inputs)
+                disturbed = _results(task, _disturbed(model), inputs)
+                change = max(plain[name].change_to(disturbed[name]) for name in plain)
+                return {name: sketch.observation(least=ROUNDING, disturbance=change) for name, sketch in plain.items()}
+    return {}
 
-    It is the same at every site. So it has made-up values for the weights that travel, and nothing that belongs to the
-    data, such as their normalisation.
-    """
-    run = replace(experiment.specification, cluster=Simulated(), partition=Iid(), seed=0, faults=(), device="cpu")
-    run = replace(run, samples=None, test_samples=None, validation=None, augment=False, pretrained="", lora=None)
-    run = replace(run, until=None, patience=None, keep="last", precision="fp32", kernels="torch", readers=0)
-    unprofiled = dict.fromkeys(("profile", "traits", "loader", "schema", "encoding", *_OF_THE_DATA))
-    generators = seeds.generators_among(reachable(*roots_of(experiment)))
-    with suppress(Exception), terminal.silenced(), quietly(), seeds.borrowed(generators):
-        task = replace(experiment.task, train=NO_DATA, test=NO_DATA, clients=(), classes=Guess(), **unprofiled)  # type: ignore[arg-type]
-        task = replace(task, loader_batch_sizes={}, loss=copy_of_loss(task.loss)).with_model(_with_made_up_weights)
-        for samples in _candidates(task, max(SAMPLES, run.size * SAMPLES // 4)):
-            with suppress(Exception):
-                return prepare(run, replace(task, train=samples, test=samples))
-    return None
+
+def _results(task: Task, model: nn.Module, inputs: Tensor) -> dict[str, Sketch]:
+    outputs = list(tensors_in(model(inputs)))
+    results = {OUTPUTS: Sketch.of(outputs)}
+    for targets in _targets_for(outputs[0].shape[1:]):
+        with suppress(Exception):
+            step = TaskStep(task, deepcopy(loss_of(task)))  # a loss may count its calls
+            return results | {LOSS: Sketch.of([step(model, (inputs, targets)).loss])}
+    return results
 
 
 def _with_made_up_weights(model: nn.Module) -> nn.Module:
@@ -62,23 +70,19 @@ def _with_made_up_weights(model: nn.Module) -> nn.Module:
     return model
 
 
-def _candidates(task: Task, count: int) -> Iterator[Samples]:
-    """Yield the first inputs that the model takes, with each usual form of targets."""
-    model = build(task)
-    numbers = partial(_uniform, count)
-    for inputs in _inputs_for(model, count):
-        try:
-            with torch.no_grad(), evaluation_mode(model):
-                outputs = next(iter(tensors_in(model(inputs[:2]))))
-        except Exception:  # the model fails in its own way for inputs of another shape
-            continue
-        shape = outputs.shape[1:]
-        if shape and shape[0] > 1:  # the classes come first, or after the positions of a sequence
-            yield Samples(inputs, (numbers(*shape[1:]) * shape[0]).long())
-            yield Samples(inputs, (numbers(*shape[:-1]) * shape[-1]).long())
-        for targets in (numbers(*shape).round(), numbers().round(), numbers().round().long()):
-            yield Samples(inputs, targets)
-        return
+def _disturbed(model: nn.Module) -> nn.Module:
+    for number, parameter in enumerate(filter(torch.is_floating_point, model.parameters())):
+        share = max(DISTURBANCE, torch.finfo(parameter.dtype).eps)
+        parameter.data = (parameter * (1 + seeds.normal(parameter, "disturbed", number, std=share))).to(parameter.dtype)
+    return model
+
+
+def _targets_for(shape: torch.Size) -> Iterator[Tensor]:
+    """Yield each usual form of targets for the outputs of a sample."""
+    if shape and shape[0] > 1:  # the classes come first, or after the positions of a sequence
+        yield (_uniform(SAMPLES, *shape[1:]) * shape[0]).long()
+        yield (_uniform(SAMPLES, *shape[:-1]) * shape[-1]).long()
+    yield from (_uniform(SAMPLES, *shape).round(), _uniform(SAMPLES).round(), _uniform(SAMPLES).round().long())
 
 
 def _inputs_for(model: nn.Module, count: int) -> Iterator[Tensor]:

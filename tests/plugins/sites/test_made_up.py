@@ -1,4 +1,4 @@
-"""The probe of a task's step ignores rounding, and notices other outputs."""
+"""The comparison on made-up samples ignores rounding, and notices other outputs."""
 
 import json
 import os
@@ -8,13 +8,12 @@ import sys
 import numpy as np
 import pytest
 import torch
-import torch.nn.functional as F
 from torch import nn
 
 import manyhands as mh
 from manyhands import lab
 from manyhands.learner.inspection.sketches import Sketch
-from manyhands.plugins.sites import probe
+from manyhands.plugins.sites import made_up
 from manyhands.utils.observations import differences
 
 pytestmark = pytest.mark.slow
@@ -38,7 +37,7 @@ def task(**parts):
 
 
 def source(task):
-    return json.loads(json.dumps(probe.observe_step(lab.prepare(RUN, task).task)))
+    return json.loads(json.dumps(made_up.observe(lab.prepare(RUN, task).task)))
 
 
 def test_the_distance_of_sketches_estimates_that_of_their_tensors():
@@ -52,14 +51,20 @@ def test_the_distance_of_sketches_estimates_that_of_their_tensors():
     assert 0.2 < min(ratios) < 1 < max(ratios) < 3
 
 
-def test_a_dropout_that_is_switched_on_is_noticed(monkeypatch):
-    class Dropping(Net):
-        def forward(self, inputs):
-            return F.dropout(nn.Linear.forward(self, inputs), SETTINGS["scale"] - 1, self.training)
+def test_other_outputs_and_another_loss_are_noticed(monkeypatch):
+    before = source(task())
+    assert differences(before, source(task(loss=nn.CrossEntropyLoss(label_smoothing=0.01)))) == ["the loss"]
+    monkeypatch.setitem(SETTINGS, "scale", 1.001)
+    assert "the outputs" in differences(before, source(task()))
 
-    before = source(task(model=Dropping))
-    monkeypatch.setitem(SETTINGS, "scale", 1.1)
-    assert "the outputs in training mode" in differences(before, source(task(model=Dropping)))
+
+def test_a_model_with_a_generator_of_its_own_is_no_other_model():
+    class Noisy(Net):
+        def forward(self, inputs):
+            return super().forward(inputs) + torch.from_numpy(noise.normal(size=(len(inputs), 2))).float()
+
+    noise = np.random.default_rng(0)
+    assert not differences(source(task(model=Noisy)), source(task(model=Noisy)))
 
 
 # ---- rounding
@@ -68,7 +73,7 @@ MODELS = """
 import json, sys, torch, manyhands as mh
 from torch import nn
 from manyhands import lab
-from manyhands.plugins.sites.probe import observe_step
+from manyhands.plugins.sites.made_up import observe
 
 torch.set_num_threads(int(sys.argv[1]))
 torch.backends.mkldnn.enabled = sys.argv[1] == "1"
@@ -90,7 +95,7 @@ def halved():
 found = {}
 for model, inputs in ((deep, images), (attention, tokens), (halved, images)):
     task = mh.Task(model=model, train=(inputs, labels), test=(inputs, labels))
-    found[model.__name__] = observe_step(lab.prepare(mh.Specification(strategy="single"), task).task)
+    found[model.__name__] = observe(lab.prepare(mh.Specification(strategy="single"), task).task)
 print(json.dumps(found))
 """
 
@@ -101,22 +106,10 @@ def test_other_threads_and_instructions_change_nothing():
         return json.loads(subprocess.run(command, env=os.environ | variables, stdout=subprocess.PIPE).stdout)
 
     usual, other = sources(1), sources(3, ATEN_CPU_CAPABILITY="default", MKL_CBWR="COMPATIBLE")
-    assert usual["deep"]["the gradient"] != other["deep"]["the gradient"]
+    assert usual["deep"]["the outputs"] != other["deep"]["the outputs"]
     for name, before in usual.items():
-        assert "the gradient" in before
+        assert "the outputs" in before
         assert differences(before, other[name]) == [], name
-
-
-def test_other_masks_of_dropout_leave_the_evaluation_to_decide(monkeypatch):
-    def dropping():
-        return nn.Sequential(nn.Dropout(), Net())
-
-    before = source(task(model=dropping))
-    monkeypatch.setattr(probe, "dropout_mask", lambda: "of another build")
-    monkeypatch.setattr(F, "dropout", lambda inputs, p, training, _: inputs * torch.rand(4) if training else inputs)
-    assert not differences(before, source(task(model=dropping)))
-    monkeypatch.setitem(SETTINGS, "scale", 2)
-    assert "the test loss" in differences(before, source(task(model=dropping)))
 
 
 def test_observations_that_only_one_run_has_are_no_difference():
