@@ -501,14 +501,6 @@ class Task:
         kinds = [kind for kind in (samples.labels(), None if are_clients else groups) if kind is not None]
         return None if look_shuffled(samples, count, clients, kinds) else fixed_draw(count, clients, kinds)
 
-    def with_samples(self, train: Indices, test: Indices, validation: Indices | None) -> "Task":
-        """A copy of the task with the samples at these positions, which may repeat. They belong to no clients."""
-        validating = None if self.validation is None or validation is None else self.validation.select(validation)
-        no_groups = dict.fromkeys(("test_groups", "validation_groups"))
-        return self._with_train(
-            self.train.select(train), train, test=self.test.select(test), validation=validating, clients=(), **no_groups
-        )
-
     def _with_train(self, train: Source, places: Indices, **changes: Any) -> "Task":
         """A copy of the task with some of its training samples, which were at these positions."""
         groups, encoding = None if self.groups is None else self.groups[places], self.encoding

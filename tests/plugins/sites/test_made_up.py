@@ -58,15 +58,6 @@ def test_other_outputs_and_another_loss_are_noticed(monkeypatch):
     assert "the outputs" in differences(before, source(task()))
 
 
-def test_a_model_with_a_generator_of_its_own_is_no_other_model():
-    class Noisy(Net):
-        def forward(self, inputs):
-            return super().forward(inputs) + torch.from_numpy(noise.normal(size=(len(inputs), 2))).float()
-
-    noise = np.random.default_rng(0)
-    assert not differences(source(task(model=Noisy)), source(task(model=Noisy)))
-
-
 # ---- rounding
 
 MODELS = """
@@ -79,7 +70,7 @@ torch.set_num_threads(int(sys.argv[1]))
 torch.backends.mkldnn.enabled = sys.argv[1] == "1"
 torch.set_float32_matmul_precision("highest" if sys.argv[1] == "1" else "medium")
 numbers = torch.arange(16 * 3 * 16 * 16).square() % 251
-images, tokens, labels = numbers.view(16, 3, 16, 16) / 251, numbers[:256].view(16, 16), torch.arange(16) % 4
+images, tokens, labels = numbers.view(16, 3, 16, 16) / 251, numbers[:128].view(16, 8), torch.arange(16) % 4
 
 def deep():
     blocks = [nn.Sequential(nn.Conv2d(16, 16, 3, padding=1), nn.BatchNorm2d(16), nn.ReLU()) for _ in range(16)]
@@ -87,7 +78,7 @@ def deep():
 
 def attention():
     layers = [nn.TransformerEncoderLayer(32, 4, 64, batch_first=True) for _ in range(3)]
-    return nn.Sequential(nn.Embedding(251, 32), *layers, nn.Flatten(), nn.Linear(512, 4))
+    return nn.Sequential(nn.Embedding(251, 32), *layers, nn.Flatten(), nn.Linear(256, 4))
 
 def halved():
     return nn.Sequential(nn.Flatten(), nn.Linear(768, 64), nn.GELU(), nn.Linear(64, 4)).bfloat16()

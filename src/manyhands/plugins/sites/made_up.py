@@ -1,7 +1,7 @@
 """What a task computes with made-up weights and samples, which are the same at all sites and at their server.
 
-The model computes on the processor with plain PyTorch. Other processors still round differently, so it computes a second
-time with slightly disturbed weights, which shows how much rounding matters to this model.
+The model computes on the processor with plain PyTorch. Other processors still round differently, so it computes a
+second time with slightly disturbed weights, which shows how much rounding matters to this model.
 """
 
 from collections.abc import Iterator
@@ -51,6 +51,8 @@ def observe(task: Task) -> Observations:
 
 
 def _results(task: Task, model: nn.Module, inputs: Tensor) -> dict[str, Sketch]:
+    if inputs.is_floating_point():
+        inputs = inputs.to(next(filter(torch.is_floating_point, model.parameters())).dtype)
     outputs = list(tensors_in(model(inputs)))
     results = {OUTPUTS: Sketch.of(outputs)}
     for targets in _targets_for(outputs[0].shape[1:]):

@@ -8,6 +8,7 @@ from typing import Any
 
 from manyhands.tasks.own_parts import parts_with_code
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.recognition.digest import digest_of_code
 from manyhands.trainer.specification import Specification
 from manyhands.utils.config.loaded_source import is_edited, own_file
 from manyhands.utils.config.own_code import is_of_package, is_yours
@@ -90,15 +91,6 @@ def _with_bases(codes: list[Any]) -> Iterator[Any]:
 def _is_replaced(code: Any) -> bool:
     """Whether the name of a class or function now stands for another one. An unchanged cell makes an equal one."""
     successor = reduce(lambda owner, name: getattr(owner, name, None), code.__qualname__.split("."), module_of(code))
-    return successor is not code and type(successor) is type(code) and _members(successor) != _members(code)
-
-
-def _members(code: Any) -> dict[str, object]:
-    """Return the functions and the plain values of a class, or a function itself, as values that can be compared."""
-    members: dict[str, object] = {}
-    for name, member in (vars(code) if isinstance(code, type) else {"": code}).items():
-        if type(member) is FunctionType:
-            members[name] = member.__code__
-        elif isinstance(member, int | float | str) and not name.startswith("__"):
-            members[name] = member
-    return members
+    if successor is code or type(successor) is not type(code):
+        return False
+    return digest_of_code("", successor).record["parts"] != digest_of_code("", code).record["parts"]

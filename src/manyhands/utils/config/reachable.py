@@ -16,7 +16,7 @@ _MOST_ENTRIES = 200
 _ENDS = (bool, int, float, complex, str, bytes, type(None))
 
 
-def reachable(*roots: object) -> list[Any]:
+def _reachable(*roots: object) -> list[Any]:
     """Return the objects, and all that they lead to, each once.
 
     The search follows attributes, collections, and the variables that your functions use. It stops at the code of
@@ -33,8 +33,8 @@ def reachable(*roots: object) -> list[Any]:
 
 
 def own_functions(*roots: object) -> list[FunctionType]:
-    """Return your functions and methods among all that is `reachable`."""
-    return [value for value in reachable(*roots) if is_own_function(value)]
+    """Return your functions and methods among all that is `_reachable`."""
+    return [value for value in _reachable(*roots) if is_own_function(value)]
 
 
 def is_own_function(value: object) -> bool:

@@ -22,40 +22,34 @@ class _Silence:
 
     def __init__(self) -> None:
         self._lock, self._redirection = threading.Lock(), ExitStack()
-        self._levels: list[int] = []
-        """up to which each open block hides the logs"""
-        self._level_of_program = logging.NOTSET
+        self._blocks = 0
 
-    def begin(self, level: int) -> None:
+    def begin(self) -> None:
         with self._lock:
-            if not self._levels:
-                self._level_of_program = logging.root.manager.disable
+            if not self._blocks:
+                self._redirection.callback(logging.disable, level := logging.root.manager.disable)
                 self._redirection.enter_context(redirect_stderr(io.StringIO()))
-            self._levels.append(level)
-            self._disable_logs()
+                logging.disable(max(level, logging.WARNING))
+            self._blocks += 1
 
-    def end(self, level: int) -> None:
+    def end(self) -> None:
         with self._lock:
-            self._levels.remove(level)
-            self._disable_logs()
-            if not self._levels:
+            self._blocks -= 1
+            if not self._blocks:
                 self._redirection.close()
-
-    def _disable_logs(self) -> None:
-        logging.disable(max([self._level_of_program, *self._levels]))
 
 
 _SILENCE = _Silence()
 
 
 @contextmanager
-def quietly(level: int = logging.WARNING) -> Iterator[None]:
-    """Hide standard error and the logs up to a level, such as what a library reports when it loads a model again."""
-    _SILENCE.begin(level)
+def quietly() -> Iterator[None]:
+    """Hide standard error and logs below errors, such as what a library reports when it loads a model again."""
+    _SILENCE.begin()
     try:
         yield
     finally:
-        _SILENCE.end(level)
+        _SILENCE.end()
 
 
 @contextmanager
