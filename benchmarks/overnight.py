@@ -150,7 +150,7 @@ class Night:
             self._repairs.pop(0)()
 
     def _wait_for_recovery(self) -> None:
-        self._job.wait_for(lambda: self._job.matches(r"\] step 1$"))
+        self._job.wait_for(lambda: self._job.matches(r"\] saved$"))  # without a checkpoint, launch does not restart
         if self.outcomes:
             self._job.wait_for(lambda: self.recovery_from(self.outcomes[-1]))
 

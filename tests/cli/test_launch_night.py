@@ -74,18 +74,18 @@ def test_a_spare_takes_the_rank_and_the_checkpoint_of_a_lost_machine(room, start
     assert re.search("attempt 1 runs.*lab1: the connection is lost.*attempt 2 runs", journal.read_text(), re.DOTALL)
 
 
-def test_a_script_that_does_not_resume_is_stopped_before_it_overwrites_its_checkpoint(room, start):
+def test_a_script_that_does_not_resume_is_stopped_and_keeps_its_checkpoint(room, start):
     job = start(f"--ssh lab1 --hosts 1:2 {PATIENT} train.py")
     job.shows("saved 3")
     room.switch_off(1)
-    job.ends(2, "was stopped before it could overwrite its checkpoint")
+    job.ends(2, "has not loaded its checkpoint after the restart")
     assert int((job.folder / "progress").read_text()) >= 3
-    job.shows("manyhands launch --restart-with=RESUME --ssh lab1 .* train.py RESUME")
+    job.shows("manyhands launch --restart-with=RESUME --ssh lab1 .* train.py")
 
 
 def test_a_range_starts_without_a_machine_and_takes_it_in_later(room, start):
     room.switch_off(1)
-    job = start(f"--ssh lab1 --hosts 1:2 {PATIENT} train.py --auto")
+    job = start(f"--ssh lab1 --hosts 1:2 {PATIENT} --restart-with= train.py --auto")
     job.shows("the job does without lab1")
     job.shows("runs on 1 of 2 machines. That changes the total batch")
     job.shows("saved 3")
@@ -98,7 +98,7 @@ def test_a_job_that_trains_elsewhere_waits_for_its_first_machine_and_fetches_the
     job = start(f"--ssh lab3,lab1,lab2 --hosts 2 --not-here --copy {PATIENT} train.py --auto")
     job.shows(r"\[lab3\] saved 3")
     room.switch_off(3)
-    job.shows("waits for lab3, which has the checkpoints")
+    job.shows("waits for lab3, where the checkpoints are")
     room.switch_on(3)
     assert int(job.shows(r"\[lab1\] rank 1 of 2 begins at (\d+)", times=2)) >= 3
     job.shows(r"rank 0 of 2", times=2)

@@ -1,4 +1,4 @@
-"""A restarted script may overwrite its checkpoint only after it has read it, whichever library it saves with."""
+"""The launcher learns what a script writes and reads, whichever library it saves with."""
 
 import os
 import subprocess
@@ -8,11 +8,10 @@ import pytest
 
 from manyhands.cli.script_process import reach_children
 from manyhands.clusters.launch import place
-from manyhands.clusters.launch.checkpoint_log import CheckpointLog, FileUse
+from manyhands.clusters.launch.checkpoint_log import CheckpointLog
 
 pytestmark = pytest.mark.slow
 
-WITHOUT_WAITING = "import time; time.sleep = lambda _: None\n"
 NUMPY = "import numpy; from safetensors.numpy import load_file, save_file; "
 
 
@@ -27,7 +26,7 @@ def run_rank(script, folder):
     variables = os.environ | {place.FOLDER: str(folder / "agent"), "TORCHELASTIC_RUN_ID": "job", "RANK": "0"}
     variables |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1", "WORLD_SIZE": "1", "GROUP_WORLD_SIZE": "1"}
     reach_children(variables)
-    return subprocess.run([sys.executable, "-c", WITHOUT_WAITING + script], cwd=folder, env=variables).returncode
+    return subprocess.run([sys.executable, "-c", script], cwd=folder, env=variables).returncode
 
 
 @pytest.mark.parametrize(
@@ -35,29 +34,25 @@ def run_rank(script, folder):
     [
         ("a.pkl", "open(FILE, 'rb').close()", "open(FILE, 'wb').write(b'new')"),
         ("a", "open(FILE).close()", "import os; open('part', 'w').close(); os.replace('part', FILE)"),
-        ("a", "open(FILE).close()", "import shutil; shutil.rmtree('out')"),
         ("a.safetensors", f"{NUMPY}load_file(FILE)", f"{NUMPY}save_file({{'a': numpy.ones(1)}}, FILE)"),
     ],
-    ids=["open", "rename", "empty the folder", "safetensors"],
+    ids=["open", "rename", "safetensors"],
 )
-def test_a_checkpoint_is_replaced_only_after_it_was_read(name, load, save, log, tmp_path):
-    file, content = tmp_path / "out" / name, (2).to_bytes(8, "little") + b"{}"
-    file.write_bytes(content)
-    log.protect([FileUse("written", os.path.join("out", name))])
-    assert run_rank(f"FILE = {str(file)!r}\n{save}", tmp_path) == 2
-    assert file.read_bytes() == content
+def test_the_launcher_learns_of_each_load_and_save(name, load, save, log, tmp_path):
+    file, path = tmp_path / "out" / name, os.path.join("out", name)
+    file.write_bytes((2).to_bytes(8, "little") + b"{}")
+    log.expect([path])
     assert run_rank(f"FILE = {str(file)!r}\n{load}\n{save}", tmp_path) == 0
+    assert [use.action for use in log.take_new() if use.path == path] == ["loaded", "written"]
 
 
-def test_the_launcher_learns_what_a_script_has_looked_for(log, tmp_path):
-    log.protect([])
+def test_caches_and_logs_are_no_saves_and_a_test_for_a_file_is_left_alone(log, tmp_path):
+    log.expect([])
     script = (
-        "import glob, os, pathlib, pickle\n"
-        "assert pickle.loads(pickle.dumps(os.path.exists)) is os.path.exists\n"
-        "os.path.exists('a.pt'), pathlib.Path('b.pt').is_file(), glob.glob('out/*.pt'), os.path.isfile(1)\n"
+        "import genericpath, os, tempfile\n"
+        "tempfile.TemporaryFile(dir='out')\n"
+        "assert os.path.exists is genericpath.exists\n"
         "os.makedirs('.cache'), open('.cache/c', 'w'), open('appended', 'a'), open('c.pt', 'w')"
     )
     assert run_rank(script, tmp_path) == 0
-    uses = {(use.action, use.path) for use in log.take_new()}
-    assert uses >= {("sought", "a.pt"), ("sought", "b.pt"), ("sought", "out/")}
-    assert [path for action, path in uses if action == "written"] == ["c.pt"]
+    assert [use.path for use in log.take_new() if use.is_write] == ["c.pt"]

@@ -6,19 +6,27 @@ import re
 import secrets
 import shutil
 from contextlib import closing
+from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+from manyhands.clusters.launch.earlier_files import EARLIER
 from manyhands.clusters.launch.project import Project
 from manyhands.clusters.launch.ssh.channel import KeeperMessage
+from manyhands.clusters.launch.ssh.connection import News
+from manyhands.clusters.launch.ssh.copying import Copier
+from manyhands.clusters.launch.ssh.host_list import SshHost
+from manyhands.clusters.launch.ssh.journal import Journal
 from manyhands.clusters.launch.ssh.mirror import Mirror, Original, ProjectOffer
 from manyhands.clusters.launch.ssh.results import ResultReceiver
 from manyhands.clusters.launch.ssh.transfer import send_files
 from manyhands.utils.errors import UserError
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
+
+BOOKS = (".manyhands-mirror", EARLIER)
 
 
 @pytest.fixture
@@ -38,7 +46,11 @@ def write(folder, files):
 
 def files_in(folder):
     files = {path.relative_to(folder).as_posix(): path for path in folder.rglob("*") if path.is_file()}
-    return {name: path.read_text() for name, path in files.items() if not name.startswith(".manyhands-mirror")}
+    return {name: path.read_text() for name, path in files.items() if not name.startswith(BOOKS)}
+
+
+def earlier_in(mirror):
+    return {name.partition("/")[2]: text for name, text in files_in(mirror.root / EARLIER).items()}
 
 
 def deliver(root, entries, receiver, *, until=None):
@@ -87,6 +99,7 @@ def test_only_changes_are_sent_and_what_the_user_deletes_goes(project):
     shutil.rmtree(project / "out")
     assert update()[1] == ["train.py", "data/x"]
     assert files_in(mirror.root) == {"train.py": "print()", "data/x": "1", "own.log": ""}
+    assert earlier_in(mirror) == {"out/rank1": "", "data/x": "spoilt"}
     write(mirror.root, {"out/rank1": "of the new run"})
     assert update()[1] == []
     assert (mirror.root / "out" / "rank1").exists()
@@ -99,6 +112,99 @@ def test_a_checkpoint_of_another_rank_stays_unless_the_first_host_saves_that_fil
     mirror.note_saved(str(mirror.root / "shard1.pt"))
     assert update()[1] == []
     assert update(checkpoints=["shard1.pt"])[1] == ["shard1.pt"]
+    assert earlier_in(mirror) == {"shard1.pt": "newer"}
+
+
+def test_a_newer_checkpoint_replaces_the_one_that_was_received(project):
+    for step in ("1", "20", "300"):
+        write(project, {"last.pt": step})
+        mirror, _ = update(checkpoints=["last.pt"])
+    assert (files_in(mirror.root)["last.pt"], earlier_in(mirror)) == ("300", {})
+
+
+def test_what_a_script_has_written_makes_room_for_another_kind_of_entry(project):
+    mirror, _ = update()
+    write(mirror.root, {"file/last.pt": "1", "folder": "2", "link": "3"})
+    write(project, {"file": "", "folder/x": ""})
+    (project / "link").symlink_to("file")
+    update()
+    assert files_in(mirror.root) == files_in(project)
+    assert earlier_in(mirror) == {"file/last.pt": "1", "folder": "2", "link": "3"}
+
+
+def test_secrets_stay_here_and_what_is_excluded_later_leaves_the_mirror(project, tmp_path):
+    secrets = [".env", "conf/.env.local", "north.invite", "server-keys/server.pem", "token", "vault/key"]
+    write(project, dict.fromkeys([*secrets, "late/secret", "out/received", "saved.pt"], ""))
+    write(tmp_path, {"outside": ""})
+    (project / "link").symlink_to(tmp_path / "outside")
+    for name in ("token", "vault", "link", "saved.pt"):
+        (project / name).chmod(0o700)
+    mirror, _ = update(checkpoints=["saved.pt"])
+    assert set(files_in(mirror.root)) == {"train.py", "late/secret", "out/received", "saved.pt"}
+    named = Original("train.py", []).offer([])[1].secrets
+    assert set(named) == {".env", "conf/.env.local", "north.invite", "server-keys", "token", "vault", "link"}
+    write(mirror.root, {"out/own": "1"})
+    update(excluded=["late", "out"])
+    assert files_in(mirror.root) == {"train.py": "pass", "out/own": "1", "saved.pt": ""}
+    assert not (mirror.root / "late").exists()
+    assert not earlier_in(mirror)
+
+
+@pytest.mark.parametrize("script", ["train.py", ""], ids=["script", "module"])
+def test_a_project_in_which_all_is_private_is_copied(script, project):
+    write(project, {"data/x": "", ".env": ""})
+    for path in project.rglob("*"):
+        path.chmod(0o700)
+    assert set(files_in(update(script)[0].root)) == {"train.py", "data/x"}
+
+
+@pytest.mark.parametrize("tick", [100, 2 * 10**9])
+def test_a_disk_with_coarse_times_gets_no_file_twice(tick, project, monkeypatch):
+    usual = os.utime
+    monkeypatch.setattr(os, "utime", lambda path, *, ns: usual(path, ns=tuple(time // tick * tick for time in ns)))
+    mirror, _ = update()
+    assert update()[1] == []
+    assert mirror.results(Original("train.py", []).offer([])[0], []) == ({}, {})
+    write(project, {"train.py": "print()"})
+    assert (update()[1], earlier_in(mirror)) == (["train.py"], {})
+
+
+def copy_while_editing(project, edits):
+    """Update a mirror through a `Copier`. While it sends, the user makes the next of these edits."""
+    original = Original("train.py", [])
+    mirror = Mirror(original.name)
+
+    class Connection:
+        host, has_ended = SshHost("lab1"), False
+
+        def __init__(self):
+            self.answers, self.handlers, self.channel = {}, {}, SimpleNamespace(send=self.take)
+
+        def send(self, _, offer):
+            self._receiver, self.answers["wanted"] = mirror.claim(secrets.token_hex()), mirror.wanted(offer)
+            self._offer = offer
+
+        def take(self, kind, content=None, payload=b""):
+            self._receiver.take(KeeperMessage(kind, content, payload))
+            if kind == "sent":
+                write(project, next(edits, {}))
+                mirror.note(self._offer)
+                self.answers["updated"] = None
+            return True
+
+    Copier(original, Journal([], print), News(), trains_here=True).update([Connection()], [])
+    return mirror
+
+
+def test_files_that_are_edited_during_the_copy_are_sent_again(project):
+    mirror = copy_while_editing(project, iter([{"config.yaml": "lr: 1"}, {"train.py": "print()"}]))
+    assert files_in(mirror.root) == {"config.yaml": "lr: 1", "train.py": "print()"}
+
+
+def test_a_log_may_grow_for_ever_but_no_setting(project):
+    assert not earlier_in(copy_while_editing(project, ({"nohup.out": "." * size} for size in count())))
+    with pytest.raises(UserError, match=r"changes of config\.yaml"):
+        copy_while_editing(project, ({"config.yaml": "." * size} for size in count()))
 
 
 def test_an_update_that_breaks_off_leaves_the_old_file_and_is_repeated(project):

@@ -1,13 +1,18 @@
 """The decisions between two attempts of ``manyhands launch --ssh``. tests/cli/test_launch_night.py has whole jobs."""
 
+from types import SimpleNamespace
+
 import pytest
 
-from manyhands.clusters.launch.checkpoint_log import FileUse
+from manyhands.clusters.launch.checkpoint_log import WARM_UP, CheckpointLog, FileUse
+from manyhands.clusters.launch.checkpoint_watch import CheckpointWatch
+from manyhands.clusters.launch.place import ScriptStopped
 from manyhands.clusters.launch.progress import SavedProgress
 from manyhands.clusters.launch.ssh.host_list import SshHost
 from manyhands.clusters.launch.ssh.restarts import MOST_FAILURES, STABLE, AttemptEnding, Decision, RestartRule
 from manyhands.clusters.launch.ssh.seats import Seats
 from manyhands.clusters.launch.supervision import Cause
+from manyhands.utils.system.launcher import MANAGED_FILE
 
 HOSTS = {name: SshHost(name) for name in "abcde"}
 
@@ -102,11 +107,11 @@ def test_an_error_ends_a_job_without_hosts_and_costs_a_spare_otherwise():
 def progress_after(*uses):
     progress = SavedProgress()
     for action, path, step in uses:
-        progress.note(FileUse(action, path, step=step))
+        progress.note(FileUse(action, path, step=step, moment=1.0))
     return progress
 
 
-START = [("imported", "", 0), ("saved", "features.pt", 0), ("written", "config.bin", 0), ("stepped", "", 1)]
+START = [("saved", "features.pt", 0), ("written", "config.bin", 0), ("stepped", "", 1)]
 
 
 def test_caches_settings_and_reports_are_no_checkpoints():
@@ -118,7 +123,7 @@ def test_caches_settings_and_reports_are_no_checkpoints():
 
 @pytest.mark.parametrize("trains_before_failing", [False, True])
 def test_a_script_whose_saves_are_unseen_resumes_unless_that_fails_at_its_start(trains_before_failing):
-    assert not progress_after(("imported", "", 0)).may_have_saved
+    assert not progress_after(*START[:-1]).has_begun
     progress = progress_after(*START)
     assert progress.may_have_saved
     progress.begin_attempt()
@@ -143,14 +148,38 @@ def test_a_checkpoint_is_finished_when_the_training_goes_on():
 
 
 @pytest.mark.parametrize(
-    ("action", "path", "resumes"),
+    ("uses", "resumes"),
     [
-        ("sought", "out/step-5/model.pt", True),
-        ("sought", "out/", True),
-        ("loaded", "out/step-5/model.pt", True),
-        ("loaded", "features.pt", False),
-        ("sought", "out", False),  # as os.makedirs does
+        ([FileUse("loaded", "out/last.tmp")], True),
+        ([FileUse("loaded", "out/last.pt", "digest")], True),  # the script has renamed it
+        ([FileUse("loaded", "out/step-5/model.bin")], True),
+        ([FileUse("stepped", step=3), FileUse("loaded", "out/last.tmp", step=3)], True),  # after a warm-up
+        ([FileUse("written", "cache"), FileUse("written", "cache"), FileUse("loaded", "out/last.tmp")], True),
+        ([FileUse("managed")], True),
+        ([FileUse("loaded", "pretrained.pt", "other")], False),
+        ([FileUse("saved", "out/last.tmp"), FileUse("loaded", "out/last.tmp")], False),  # its initial weights
     ],
 )
-def test_a_script_resumes_if_it_has_looked_for_its_checkpoint(action, path, resumes):
-    assert progress_after((action, path, 0), *START, ("saved", "out/step-5/model.pt", 5)).resumes == resumes
+def test_a_script_resumes_if_it_begins_by_loading_an_earlier_checkpoint(uses, resumes):
+    progress = SavedProgress([FileUse("saved", "out/last.tmp", "digest"), FileUse("written", "out/step-5")], 1.0)
+    for use in uses:
+        progress.note(use)
+        assert not progress.has_forgotten
+    progress.note(FileUse("stepped", step=WARM_UP + 1))
+    assert (progress.resumes, progress.has_forgotten) == (resumes, not resumes)
+
+
+@pytest.mark.slow
+def test_a_trial_needs_room_for_a_copy_unless_the_script_is_known_to_resume(tmp_path, monkeypatch):
+    (tmp_path / "last.pt").write_text("300")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv(MANAGED_FILE, "")
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=5))
+    settings, log = SimpleNamespace(supervision=None, restarts=True, script="train.py"), CheckpointLog(tmp_path)
+    watch = CheckpointWatch(settings, tmp_path, print)
+    watch.begin_start(is_first_host=True)
+    for use in (FileUse("loaded", "last.pt"), FileUse("stepped", moment=1.0), FileUse("saved", "last.pt", step=5)):
+        log.add(use)
+    watch.begin_start(is_first_host=True)
+    with pytest.raises(ScriptStopped, match=r"might overwrite .*last\.pt, and no copy can be kept.*--skip-checks"):
+        watch.begin_start(is_first_host=True)

@@ -50,12 +50,12 @@ class Launch:
     ssh: str = ""
     """also run on these machines, through ssh: names such as lab1,me@lab2, or a file with one on each line"""
     copy: bool = False
-    """with --ssh: keep a copy of the script's folder on each machine, with data and checkpoints"""
+    """with --ssh: keep a copy of the script's folder on each machine, with data and checkpoints, but without secrets"""
     exclude: str = ""
     """with --ssh: neither copy nor compare files and folders with these names or paths, such as 'old,data/*.zip'"""
     restart_with: str | None = None
-    """with --ssh: the arguments that make your script resume. They are added when it is restarted. Write them as in
-    --restart-with=--init_from=resume"""
+    """with --ssh: the arguments that make your script resume. They are added when it is restarted, or when you repeat a
+    job that has not finished. Write them as in --restart-with=--init_from=resume. If empty, it is restarted as it is"""
     not_here: bool = False
     """with --ssh: do not train on this machine; the first machine of --ssh has rank 0"""
     open_store: bool = False
@@ -96,7 +96,8 @@ class Launch:
     print: bool = False
     """print the commands for torchrun and Slurm instead of running the script"""
     grace: Seconds = 120
-    """seconds from SIGTERM until the script is killed; must be longer than the script's own grace"""
+    """seconds for a save that is under way, and again from SIGTERM until the script is killed; must be longer than the
+    script's own grace"""
     wait: Seconds = 20
     """seconds for which --join tries to reach the store, and --ssh its machines"""
     timeout: Seconds = 120
@@ -115,7 +116,7 @@ def check_options(options: Launch) -> None:
     conflicts = {
         "store_only": ("join", "emulate", "print", "per_host"),
         "emulate": ("join", "address", "print"),
-        "ssh": ("join", "emulate", "print", "store_only"),
+        "ssh": ("join", "key", "emulate", "print", "store_only"),
     }
     for name, others in conflicts.items():
         for other in others:

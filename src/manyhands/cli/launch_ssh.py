@@ -15,6 +15,7 @@ from manyhands.clusters.launch.ssh.host_list import SshHost, read_hosts
 from manyhands.clusters.launch.ssh.job import SshJob, split_off_this_machine
 from manyhands.clusters.launch.ssh.keeper import KeeperOrder
 from manyhands.clusters.launch.ssh.mirror import Original
+from manyhands.clusters.launch.ssh.record import JobRecord
 from manyhands.clusters.launch.ssh.supervisor import Supervisor
 from manyhands.clusters.launch.ssh.variables import library_variables, named_variables
 from manyhands.utils.errors import UserError
@@ -81,7 +82,13 @@ def supervise(options: Launch, command: ScriptCommand, argv: Sequence[str]) -> N
         command=["manyhands", "launch", *argv],
         skips_checks=options.skip_checks,
     )
-    Supervisor(job, options.say).run()
+    with JobRecord(_without_ending(command.words(), job.restart_arguments), may_be_twin=options.skip_checks) as record:
+        Supervisor(job, record, options.say).run()
+
+
+def _without_ending(words: list[str], ending: Sequence[str] | None) -> list[str]:
+    """It is the same job if the user adds the arguments for resuming by hand."""
+    return words[: -len(ending)] if ending and words[-len(ending) :] == list(ending) else words
 
 
 def _order_of(options: Launch, command: ScriptCommand) -> KeeperOrder:

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from manyhands.utils.system import whole_files
-from manyhands.utils.system.whole_files import SCRATCH, NoRoomForBoth, write_whole
+from manyhands.utils.system.whole_files import SCRATCH, write_whole
 
 KILLED = """
 import os, sys
@@ -24,7 +24,7 @@ def write(path):
 
 if sys.argv[2] == "hidden":
     whole_files._scratch_in = lambda folder, name, links: whole_files._hidden_scratch(folder, name)
-whole_files.write_whole(sys.argv[1], write, int, links=sys.argv[3])
+whole_files.write_whole(sys.argv[1], write, links=sys.argv[3])
 """
 
 
@@ -46,8 +46,8 @@ def file(tmp_path):
     return tmp_path / "last.pt"
 
 
-def save(path, write=lambda path: Path(path).write_text("new"), size=3):
-    write_whole(str(path), write, lambda: size, links=None)
+def save(path, write=lambda path: Path(path).write_text("new")):
+    write_whole(str(path), write, links=None)
 
 
 def fail_halfway(path):
@@ -70,31 +70,10 @@ def test_the_bytes_are_those_of_plain_torch(name, tmp_path):
 
 def test_a_failed_write_leaves_the_old_file_and_no_new_one(file):
     for path in (file, file.with_name("next.pt")):
-        with pytest.raises(RuntimeError, match="file write failed"):
-            save(path, fail_halfway, size=100)
+        with pytest.raises(RuntimeError, match=r"(?s)file write failed.*is unchanged"):
+            save(path, fail_halfway)
     assert list(file.parent.iterdir()) == [file]
     assert file.read_text() == "old"
-
-
-def test_a_disk_with_room_for_one_copy_is_told_from_a_full_one(file):
-    with pytest.raises(NoRoomForBoth):
-        save(file, fail_halfway, size=len("half") + len("old"))
-    assert file.read_text() == "old"
-
-
-@pytest.mark.unix
-def test_a_limit_on_the_size_of_files_is_not_taken_for_a_full_disk(file):
-    import resource
-
-    torch.save(weights := torch.zeros(1000), file)
-    size, limits = file.stat().st_size, resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (size // 2, limits[1]))
-    try:
-        with pytest.raises(RuntimeError):
-            save(file, lambda path: torch.save(weights + 1, path), size=size)
-    finally:
-        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-    assert torch.load(file).equal(weights)
 
 
 def test_a_search_for_checkpoints_finds_only_whole_ones(file):
@@ -149,7 +128,7 @@ def test_symbolic_links_stay(file, is_dangling):
 def test_all_hard_links_get_the_new_content_or_none(file):
     os.link(file, other := file.with_name("other"))
     with pytest.raises(RuntimeError):
-        save(file, fail_halfway, size=100)
+        save(file, fail_halfway)
     assert other.read_text() == "old"
     save(file)
     assert other.read_text() == "new"

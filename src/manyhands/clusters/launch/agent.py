@@ -34,6 +34,7 @@ from manyhands.clusters.launch.checkpoint_watch import CheckpointWatch
 from manyhands.clusters.launch.descriptions import describe_hosts
 from manyhands.clusters.launch.gate import Entrance
 from manyhands.clusters.launch.place import HOST_SIZES, check_for_stop
+from manyhands.clusters.launch.running_saves import wait_for_saves
 from manyhands.clusters.launch.settings import JOIN_TIMEOUT, LAST_CALL, HostSettings
 from manyhands.clusters.launch.stalls.state import forget_states
 from manyhands.clusters.launch.store import HEARTBEAT_LIFE, JOB, JobStore, LocalTimeBackend, PlacedNode, listen, serve
@@ -160,7 +161,7 @@ class HostAgent(LocalElasticAgent):
         """for the script's processes"""
         self._members: list[tuple[str, int]] = []
         self._failures, self._attempts, self._started = 0, ATTEMPTS, 0.0
-        self._watch = CheckpointWatch(settings, folder)
+        self._watch = CheckpointWatch(settings, folder, say)
 
     def run_script(self) -> None:
         """Returns when the script has succeeded; raises RunError if this host gives up."""
@@ -182,13 +183,14 @@ class HostAgent(LocalElasticAgent):
                 self._pcontext.close(timeout=0)
             raise
         finally:
-            self._watch.look()
+            self._watch.end_start()
 
     def _shutdown(self, death_sig: Any = signals.TERMINATION, timeout: int = 0) -> None:
         """Signal the ranks first. torchrun would also end their children, which they may need until they save."""
         with self._lock:
             if not isinstance(self._pcontext, SubprocessContext):  # the script has not started
                 return
+            wait_for_saves(self._folder, self._pcontext.pids().values(), self._settings.grace, self._say)
             ranks = [rank for rank in self._pcontext.subprocess_handlers.values() if rank.proc.poll() is None]
             deadline = time.monotonic() + self._settings.grace
             for rank in ranks:
@@ -255,8 +257,12 @@ class HostAgent(LocalElasticAgent):
         with self._lock:
             if self._backend.is_stopped:  # a script that has saved and ended with status 0 has not finished the job
                 raise RendezvousClosedError
+            assert isinstance(self._pcontext, SubprocessContext)
+            if any(rank.proc.poll() for rank in self._pcontext.subprocess_handlers.values()):  # torchrun ends the rest
+                wait_for_saves(self._folder, self._pcontext.pids().values(), self._settings.grace, self._say)
             result: RunResult = super()._monitor_workers(worker_group)
         self._watch.look()
+        self._watch.check_resumed()
         check_for_stop(self._folder, self._settings.script)
         if time.monotonic() - self._started > STABLE:
             self._failures = 0
@@ -275,7 +281,7 @@ class HostAgent(LocalElasticAgent):
             if result.failures[rank].exitcode < 0:
                 moment = words.moment if words.line else 0.0  # the others' errors follow from a sudden death
                 raise ScriptFailure(f"{failure}{cause}", moment, Cause.KILLED)
-            raise ScriptFailure(f"{failure}{cause}", words.moment)
+            raise ScriptFailure(f"{failure}{cause}", words.moment, last_words=words.line)
         if most := self._settings.agent.max_restarts:
             self._say(terminal.one_line(f"restart {most - self._remaining_restarts + 1} of {most}: {failure}{cause}"))
             return

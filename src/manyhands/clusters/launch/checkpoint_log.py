@@ -3,22 +3,24 @@
 import hashlib
 import json
 import os
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-Action = Literal["saved", "written", "loaded", "sought", "stepped", "imported", "managed"]
+Action = Literal["saved", "written", "loaded", "stepped", "managed", "began", "sharded", "fetched"]
 """
 - ``saved``: ``torch.save`` has ended. ``written``: the script is about to replace a file in another way.
-- ``sought``: it has looked for a file in vain, or has listed a folder, whose path then ends with a slash.
-- ``stepped``: it has ended its first step, or the first one after a save.
-- ``imported``: it has imported torch. ``managed``: `distribute` or an integration keeps its checkpoints.
+- ``stepped``: it has ended one of its first steps, or the first one after a save.
+- ``managed``: `distribute` or an integration keeps its checkpoints.
+- In a supervisor's record, the path can also be a host: rank 0 ``began`` there, a rank has ``sharded`` a checkpoint
+  there, or these shards were ``fetched``.
 """
 
+WARM_UP = 10
+"""steps within which a script that resumes has loaded. It may take a few to set up its optimizer, or to compile."""
 SAMPLE = 2**20
 """bytes at each end of a file that make its digest. PyTorch's archives end with a checksum of each tensor."""
-NOT_RESUMED = "has started from the beginning, and was stopped before it could overwrite its checkpoint"
 
 
 class FileUse(NamedTuple):
@@ -30,15 +32,12 @@ class FileUse(NamedTuple):
     digest: str = ""
     step: int = 0
     """the number of steps that the process had ended"""
+    moment: float = 0.0
+    """of a step, as of `time.time`"""
 
     @property
     def is_write(self) -> bool:
         return self.action in ("saved", "written")
-
-    @property
-    def is_at_start(self) -> bool:
-        """``torch.distributed.checkpoint`` takes one empty step before it loads."""
-        return self.step <= 1
 
 
 def digest_of(file: str) -> str:
@@ -49,19 +48,11 @@ def digest_of(file: str) -> str:
         return hashlib.sha256(b"%d %b%b" % (size, start, content.read(SAMPLE))).hexdigest()[:16]
 
 
-def has_resumed(uses: Iterable[FileUse], saves: Collection[FileUse]) -> bool:
-    """Whether a rank has begun by loading one of these earlier saves. The script may have renamed the file."""
-    paths, digests = {save.path for save in saves}, {save.digest for save in saves if save.digest}
-    loads = (use for use in uses if use.action == "loaded" and use.is_at_start)
-    folders = tuple(path + os.sep for path in paths)  # a script may fill a folder, and then rename that
-    return any(use.path in paths or use.digest in digests or use.path.startswith(folders) for use in loads)
-
-
 class CheckpointLog:
     """The log in an agent's ``folder``. Ranks add to it, and the launcher reads it."""
 
     def __init__(self, folder: Path | str) -> None:
-        self._file, self._protected_file = Path(folder, "checkpoints.jsonl"), Path(folder, "protected.json")
+        self._file, self._expected_file = Path(folder, "checkpoints.jsonl"), Path(folder, "expected.json")
         self._taken = 0
         """bytes"""
         self.managed_file = Path(folder, "managed")
@@ -73,8 +64,8 @@ class CheckpointLog:
 
     @property
     def is_followed(self) -> bool:
-        """Whether the launcher may restart the script, and so has called `protect`."""
-        return self._protected_file.exists()
+        """Whether the launcher may restart the script, and so has called `expect`."""
+        return self._expected_file.exists()
 
     def add(self, use: FileUse) -> None:
         with self._file.open("ab", buffering=0) as log:  # in a single write, so that the ranks' lines do not mix
@@ -94,12 +85,12 @@ class CheckpointLog:
                 uses.append(FileUse(*json.loads(line)))
         return uses
 
-    def protect(self, saves: Iterable[FileUse]) -> None:
-        """Stop a script that would overwrite one of these files before it has loaded any. Call this before it runs."""
-        self._protected_file.write_text(json.dumps(list(saves)), encoding="ascii")
+    def clear(self) -> None:
+        self._file.unlink(missing_ok=True)
 
-    def protected(self) -> list[FileUse]:
-        try:
-            return [FileUse(*fields) for fields in json.loads(self._protected_file.read_bytes())]
-        except FileNotFoundError:
-            return []
+    def expect(self, paths: Iterable[str]) -> None:
+        """Name the files whose loading the ranks must log, however many others they read. Call this before they run."""
+        self._expected_file.write_text(json.dumps(list(paths)), encoding="ascii")
+
+    def expected(self) -> set[str]:
+        return set(json.loads(self._expected_file.read_bytes())) if self.is_followed else set()

@@ -21,7 +21,7 @@ OWN_PROCESSES = "starts its own processes, so it must run only once on each host
 
 
 class ScriptStopped(RunError):
-    """One of the script's processes has called `Place.stop_script`."""
+    """One of our checks has stopped the script, and would do so again."""
 
 
 class StartsOwnProcesses(ScriptStopped):
@@ -73,12 +73,12 @@ class Place(NamedTuple):
         """Whether the script has started this process."""
         return os.getpid() != self.pid
 
-    def stop_script(self, reason: str) -> NoReturn:
+    def stop_script(self, reason: str, kind: type[ScriptStopped] = ScriptStopped) -> NoReturn:
         """Let the agent end the script. If this process ended by itself, its parent would print a traceback.
 
-        ``reason``: a sentence whose subject, the script, is left out.
+        ``reason``: a sentence whose subject, the script, is left out. ``kind``: of the agent's error.
         """
-        partial = Path(self.folder, f"stop-{os.getpid()}")
+        partial = Path(self.folder, f"stop-{os.getpid()}-{kind.__name__}")
         partial.write_text(reason, encoding="utf-8")
         partial.replace(partial.with_suffix(".txt"))
         time.sleep(5)
@@ -89,5 +89,5 @@ def check_for_stop(folder: Path, script: str) -> None:
     """In the agent: raise RunError if a process has called `Place.stop_script`."""
     if file := next(folder.glob("stop-*.txt"), None):
         reason = file.read_text(encoding="utf-8")
-        kind = StartsOwnProcesses if reason == OWN_PROCESSES else ScriptStopped
+        kind = StartsOwnProcesses if file.stem.endswith(StartsOwnProcesses.__name__) else ScriptStopped
         raise kind(f"{script} {reason}")

@@ -3,90 +3,80 @@
 import os
 import re
 import threading
-from collections import Counter
+from collections.abc import Iterable
 
-from manyhands.clusters.launch.checkpoint_log import FileUse, has_resumed
+from manyhands.clusters.launch.checkpoint_log import WARM_UP, FileUse
 
-REPORT = re.compile(r"\.(log|out|txt|md|html|csv|tsv|jsonl?|ya?ml|png|jpe?g|gif|svg|pdf|mp4|wav|lock)$|tfevents")
+REPORT = re.compile(r"\.(out|txt|md|html|csv|tsv|jsonl?|ya?ml|png|jpe?g|gif|svg|pdf|mp4|wav|lock)$|\blog$|tfevents")
 CHECKPOINT = re.compile("checkpoint|ckpt|snapshot|state", re.IGNORECASE)
 
 
-def is_report(use: FileUse) -> bool:
+def is_report(path: str) -> bool:
     """Whether a file is for people. A script that resumes may overwrite one that it has never read."""
-    name = os.path.basename(use.path)
-    return use.action == "written" and bool(REPORT.search(name)) and not CHECKPOINT.search(name)
+    name = os.path.basename(path)
+    return bool(REPORT.search(name)) and not CHECKPOINT.search(name)
 
 
 class SavedProgress:
-    """Follows the `CheckpointLog` of the host with rank 0. One thread may `note`, while another one asks."""
+    """Follows the `CheckpointLog` of the host with rank 0. One thread may `note`, while another one asks.
 
-    def __init__(self) -> None:
+    ``checkpoints`` and ``first_step``: those of earlier starts.
+    """
+
+    def __init__(self, checkpoints: Iterable[FileUse] = (), first_step: float = 0.0) -> None:
         self._lock = threading.Lock()
-        self._writes: dict[str, FileUse] = {}
-        """the latest for each path, the newest last"""
-        self._rewritten: set[str] = set()
-        self._write_counts = Counter[tuple[str, str]]()
-        self._reads: list[FileUse] = []
-        """the files that the script has loaded or looked for since its latest start"""
-        self._earlier: list[FileUse] = []
-        """the `checkpoints` at its latest start"""
-        self._uses_torch = self._has_stepped = self._has_failed_to_resume = False
-        self._is_training = False
-        """whether the script has stepped since its latest start"""
+        self._checkpoints = {use.path: use for use in checkpoints}
+        self.first_step = first_step
+        """the time at which the script has first stepped; 0 until then"""
         self.has_own_checkpoints = False
         """whether `distribute` or an integration saves and loads for the script"""
         self.finished_saves = 0
         """grows when the script has saved, and no further file of that checkpoint is expected"""
-        self._saves_at_start = 0
-        self._is_saving = False
+        self._has_failed_to_resume = False
+        self.begin_attempt()
 
     def begin_attempt(self) -> None:
-        self._earlier, self._reads = self.checkpoints, []
-        self._write_counts.clear()
+        self.earlier = self.checkpoints
+        """the `checkpoints` at the latest start"""
+        self.steps = 0
+        """since then, as far as the log tells"""
+        self._loads: list[FileUse] = []
+        self._writes: set[tuple[str, str]] = set()
         self._saves_at_start, self._is_saving = self.finished_saves, False
-        self._is_training = False
 
     def note(self, use: FileUse) -> None:
         with self._lock:
             if use.is_write:
                 self._note_write(use)
-            elif use.action in ("loaded", "sought"):
-                self._reads.append(use)
+            elif use.action == "loaded" and use.step <= WARM_UP:
+                if self._writes.isdisjoint([("saved", use.path), ("written", use.path)]):
+                    self._loads.append(use)
             elif use.action == "stepped":
+                if not self.first_step:
+                    self._checkpoints, self.first_step = {}, use.moment
                 self.finished_saves += self._is_saving
-                self._has_stepped = self._is_training = True
-                self._is_saving = self._has_failed_to_resume = False
-            self._uses_torch |= use.action == "imported"
+                self.steps, self._is_saving, self._has_failed_to_resume = use.step, False, False
             self.has_own_checkpoints |= use.action == "managed"
 
     def _note_write(self, use: FileUse) -> None:
-        self._write_counts[use.action, use.path] += 1
-        if self._write_counts[use.action, use.path] > 1:
-            self._rewritten.add(use.path)
-        earlier = self._writes.pop(use.path, use)
-        self._writes[use.path] = use._replace(step=max(use.step, earlier.step))
-        if not is_report(use) and self._is_of_training(use):
-            self._is_saving, self._has_failed_to_resume = self._has_stepped, False
-            self.finished_saves += not self._has_stepped
+        """A file that is written before the first step holds settings or data. Some scripts show no steps."""
+        is_of_training = use.step > 0 if self.first_step else (use.action, use.path) in self._writes
+        self._writes.add((use.action, use.path))
+        if is_of_training and (use.action == "saved" or not is_report(use.path)):
+            self._checkpoints.pop(use.path, None)
+            self._checkpoints[use.path] = use
+            self._is_saving, self._has_failed_to_resume = bool(self.first_step), False
+            self.finished_saves += not self.first_step
 
     def note_failed_resumption(self) -> None:
         """The user's arguments for resuming have failed. Perhaps there was nothing to resume from."""
-        self._has_failed_to_resume = not (self._is_training or self.has_advanced or self.resumes)
-
-    def _is_of_training(self, use: FileUse) -> bool:
-        """A file that is written before the first step holds settings or data. Some scripts show no steps."""
-        return use.step > 0 if self._has_stepped else use.path in self._rewritten
-
-    def _files_of_training(self) -> list[FileUse]:
-        with self._lock:
-            return [use for use in self._writes.values() if self._is_of_training(use)]
+        self._has_failed_to_resume = not (self.steps or self.has_advanced or self.resumes)
 
     @property
     def checkpoints(self) -> list[FileUse]:
-        """The files that a restart must not overwrite without loading one, the newest last."""
-        if self.has_own_checkpoints:
-            return []
-        return [use for use in self._files_of_training() if not is_report(use)]
+        """The files that the script has saved during its training, the newest last."""
+        with self._lock:
+            return [] if self.has_own_checkpoints else list(self._checkpoints.values())
 
     @property
     def last_save(self) -> tuple[str, str] | None:
@@ -99,15 +89,17 @@ class SavedProgress:
         return self.has_own_checkpoints or bool(self.checkpoints)
 
     @property
+    def has_begun(self) -> bool:
+        """Whether the script has anything to lose."""
+        return bool(self.first_step) or self.has_saved
+
+    @property
     def may_have_saved(self) -> bool:
         """Whether arguments that make the script resume may find something. Without any checkpoint, many fail.
 
-        A script that has trained may have saved in a way that we cannot see, as with HDF5.
+        A script may have saved in a way that we cannot see, as with HDF5.
         """
-        if self.has_own_checkpoints or self.last_save:
-            return True
-        has_only_started = self._uses_torch and not (self._has_stepped or self._writes)
-        return not (self._has_failed_to_resume or has_only_started)
+        return bool(self.has_own_checkpoints or self.last_save) or not self._has_failed_to_resume
 
     @property
     def has_advanced(self) -> bool:
@@ -115,24 +107,17 @@ class SavedProgress:
         return self.finished_saves > self._saves_at_start
 
     @property
-    def has_nothing_to_lose(self) -> bool:
-        return not (self._has_stepped or self.has_saved)
-
-    @property
     def resumes(self) -> bool:
-        """Whether the script has begun by loading one of its checkpoints, or by looking for one."""
-        checkpoints = self.checkpoints
-        places = {place for use in checkpoints for place in (use.path, *folders_of(use.path))}
-        reads = [use for use in self._reads.copy() if use.is_at_start]
-        return any(use.path in places for use in reads) or has_resumed(reads, checkpoints)
+        """Whether the script has begun by loading one of its checkpoints. It may have renamed the file."""
+        saves = self.earlier or self.checkpoints
+        paths, digests = {save.path for save in saves}, {save.digest for save in saves if save.digest}
+        folders = tuple(path + os.sep for path in paths)  # a script may fill a folder, and then rename that
+        loads = self._loads.copy()
+        return self.has_own_checkpoints or any(
+            use.path in paths or use.digest in digests or use.path.startswith(folders) for use in loads
+        )
 
     @property
     def has_forgotten(self) -> bool:
-        """Whether the restarted script has saved new files, and has loaded none of the earlier ones."""
-        return bool(self._earlier) and self.has_advanced and not has_resumed(self._reads.copy(), self._earlier)
-
-
-def folders_of(path: str) -> list[str]:
-    """Return the two innermost folders of a file, with a slash, as a `FileUse` names a folder that was listed."""
-    folder = os.path.dirname(path)
-    return [f"{name}/" for name in (folder, os.path.dirname(folder)) if name]
+        """Whether the restarted script trains, and has loaded none of its earlier checkpoints."""
+        return bool(self.earlier) and (self.steps > WARM_UP or self.has_advanced) and not self.resumes

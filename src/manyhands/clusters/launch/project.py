@@ -69,9 +69,15 @@ class Entry(NamedTuple):
     def is_folder(self) -> bool:
         return stat.S_ISDIR(self.mode)
 
-    def matches(self, other: "Entry | None") -> bool:
-        """Whether both have the same content, as far as their kinds, sizes and times tell."""
-        return other is not None and stat.S_IFMT(self.mode) == stat.S_IFMT(other.mode) and self[1:] == other[1:]
+    def matches(self, other: "Entry | None", tick: int = 1) -> bool:
+        """Whether both have the same content, as far as their kinds, sizes and times tell.
+
+        ``tick``: the nanoseconds to which a disk has rounded one of the times down.
+        """
+        return other is not None and self._signs(tick) == other._signs(tick)
+
+    def _signs(self, tick: int) -> tuple[int, int, int, str]:
+        return stat.S_IFMT(self.mode), self.size, self.modified // tick, self.target
 
 
 Listing = dict[str, Entry]
@@ -83,6 +89,8 @@ class ProjectSurvey(NamedTuple):
     left_out: list[str]
     """environments, and what the user has excluded"""
     unreadable: list[str]
+    secrets: list[str]
+    """which the `Original` of ``--copy`` takes out of the entries"""
 
 
 @dataclass(frozen=True)
@@ -111,7 +119,7 @@ class Project:
 
     def survey(self) -> ProjectSurvey:
         """List all that a copy must have."""
-        survey = ProjectSurvey({}, [], [])
+        survey = ProjectSurvey({}, [], [], [])
         for folder in self.folders:
             way = [path for path in [*reversed(folder.parents), folder] if self.root in path.parents]
             survey.entries.update({self.name_of(path): Entry(stat.S_IFDIR) for path in way})
@@ -124,7 +132,7 @@ class Project:
 
     def checksums(self) -> dict[str, int]:
         """Return one for each file of code or settings, by its path from the current folder. Data is not searched."""
-        entries = islice(self._walk(ProjectSurvey({}, [], []), skips_data=True), MOST_SEARCHED)
+        entries = islice(self._walk(ProjectSurvey({}, [], [], []), skips_data=True), MOST_SEARCHED)
         kinds = (*CODE, *SETTINGS, *SETTINGS_OR_OUTPUT)
         files = (path for path, _ in entries if path.name.endswith(kinds) and not LOG.fullmatch(path.name))
         return checksums_of(map(_from_current_folder, islice(files, MOST_COMPARED)))

@@ -12,7 +12,7 @@ from torch._C._distributed_c10d import PrefixStore, Store
 from torch.distributed import distributed_c10d
 
 from manyhands.clusters.launch.addresses import endpoint
-from manyhands.clusters.launch.place import OWN_PROCESSES, PLACE, Place
+from manyhands.clusters.launch.place import OWN_PROCESSES, PLACE, Place, StartsOwnProcesses
 from manyhands.clusters.launch.stalls.reporter import RankReporter
 from manyhands.clusters.processes.notices import notify
 from manyhands.utils.system import output
@@ -104,6 +104,8 @@ def _rendezvous(usual: Callable[..., Rendezvous], url: str, rank: int, world: in
     if has_own_launcher:
         request = request._replace(port=place.port)  # that launcher serves its own
     if place.world > 1 and (reason := _contradiction(request, place)):
+        if request.scheme in ("env", "tcp") and _is_in_copy_that_spawns(place):
+            place.stop_script(reason, StartsOwnProcesses)
         if request.scheme in ("env", "tcp"):
             place.stop_script(reason)
         notify(f"unless this group is a private one: the script {reason}")  # with a file, it needs no store of ours
@@ -131,7 +133,7 @@ def _rendezvous(usual: Callable[..., Rendezvous], url: str, rank: int, world: in
 def _contradiction(request: _Request, place: Place) -> str:
     """What is wrong in a job of several processes, and what to change; empty if nothing is known to be."""
     has_own_store, has_own_world = _has_own_store(request, place), request.world != place.world
-    if place.is_inherited and place.world > place.hosts:
+    if _is_in_copy_that_spawns(place):
         if has_own_store or has_own_world or request.rank != place.rank:
             return OWN_PROCESSES
     elif place.is_inherited:
@@ -145,6 +147,11 @@ def _contradiction(request: _Request, place: Place) -> str:
     if has_own_world or (has_own_store and place.is_inherited):
         changes.append(_advice_on_ranks(place))
     return _describe(" and ".join(problems), "; ".join(changes)) if problems else ""
+
+
+def _is_in_copy_that_spawns(place: Place) -> bool:
+    """Whether the script has started this process, although it runs several times on its host."""
+    return place.is_inherited and place.world > place.hosts
 
 
 def _has_own_store(request: _Request, place: Place) -> bool:

@@ -33,5 +33,6 @@ class StepCounter:
             self.count += 1
             self._optimizers.clear()
         self._optimizers.add(id(optimizer))
-        while self._waiting:
-            self._waiting.pop(0)(optimizer)
+        due, self._waiting = self._waiting, []
+        for function in due:
+            function(optimizer)

@@ -40,11 +40,21 @@ class Cause(StrEnum):
     """the supervisor has stopped the script, to take in more machines"""
 
 
+class Caution(StrEnum):
+    """How far a start of the script is trusted with the checkpoints of earlier ones."""
+
+    NONE = "none"
+    KEEPS_COPIES = "keeps copies"
+    MUST_RESUME = "must resume"
+    """copies are kept too, and the script is stopped if it trains from its beginning"""
+
+
 class TimedFailure(RunError):
     """A failure that has begun before it was noticed. Of several hosts' failures, the earliest counts as the cause."""
 
-    def __init__(self, message: str, moment: float, cause: Cause = Cause.FAILED) -> None:
+    def __init__(self, message: str, moment: float, cause: Cause = Cause.FAILED, last_words: str = "") -> None:
         super().__init__(message)
+        self.last_words = last_words
         self.cause, self.moment = cause, moment
         """as of `time.time`"""
 
@@ -67,8 +77,10 @@ class Role(NamedTuple):
     """of the job. A command line would show it to other users"""
     is_replaceable: bool
     """whether the job could go on without one of its hosts"""
-    protected: list[FileUse]
-    """earlier saves, which the script may overwrite only after it has loaded one"""
+    caution: Caution
+    checkpoints: list[FileUse]
+    first_step: float
+    """these two are what `SavedProgress` knows of earlier starts"""
 
 
 class Supervision(NamedTuple):
@@ -93,7 +105,7 @@ class Supervision(NamedTuple):
             return None
         fields, *rest = json.loads(Path(file).read_bytes())
         role = Role(*fields)
-        return cls(role._replace(protected=[FileUse(*save) for save in role.protected]), *rest)
+        return cls(role._replace(checkpoints=[FileUse(*save) for save in role.checkpoints]), *rest)
 
     def end_with_keeper(self) -> None:
         """Let this process get SIGTERM if its keeper is killed. Nobody else could stop it then.
@@ -121,15 +133,15 @@ class Supervision(NamedTuple):
         self._tell("file", use)
 
     def tell_failure(self, error: Exception) -> None:
-        """Send the message, its age in seconds, which does not depend on this host's clock, and its cause."""
-        age, cause = 0.0, Cause.FAILED
+        """Send the message, its cause, the last words, and its age, which does not depend on this host's clock."""
+        age, cause, last_words = 0.0, Cause.FAILED, ""
         if isinstance(error, TimedFailure):
-            age, cause = time.time() - error.moment, error.cause
+            age, cause, last_words = time.time() - error.moment, error.cause, error.last_words
         elif isinstance(error, ScriptStopped):
             age, cause = inf, Cause.STOPPED
         elif isinstance(error, UserError):
             cause = Cause.REFUSED
-        self._tell("failed", [str(error), age, cause])
+        self._tell("failed", [str(error), age, cause, last_words])
 
     def _tell(self, kind: str, content: object) -> None:
         with _telling, suppress(OSError):  # the keeper is gone

@@ -3,6 +3,7 @@
 import multiprocessing
 import os
 import signal
+import stat
 import subprocess
 import sys
 import tempfile
@@ -11,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from multiprocessing import connection
 from multiprocessing.process import BaseProcess
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 if TYPE_CHECKING:
@@ -77,6 +79,22 @@ def condition_of(pid: int) -> Literal["runs", "stopped", "ended"]:
     return "ended" if status == psutil.STATUS_ZOMBIE else "runs"
 
 
+def writable_files(pid: int) -> dict[str, bool]:
+    """Return the files on disks that a process has open for writing, and whether also for reading. Only Linux tells.
+
+    Unlike psutil's list, this has files without a name, but not standard output and standard error.
+    """
+    files = {}
+    with suppress(OSError):  # the process has ended
+        for link in list(Path(f"/proc/{pid}/fd").iterdir()):
+            with suppress(OSError):  # it has closed the file
+                mode, path = link.lstat().st_mode, os.readlink(link)
+                is_on_disk = link.is_file() and not path.startswith(("/dev/", "/memfd:"))
+                if int(link.name) > 2 and mode & stat.S_IWUSR and is_on_disk:
+                    files[path] = bool(mode & stat.S_IRUSR)
+    return files
+
+
 def end_with_children(process: subprocess.Popen[bytes]) -> None:
     """End a process and all that it has started, on a system without process groups."""
     import psutil
@@ -94,13 +112,13 @@ def start_apart(command: Sequence[str], environment: Mapping[str, str]) -> subpr
     return subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment, start_new_session=True)
 
 
-def end_group(process: subprocess.Popen[bytes]) -> None:
-    """Ask a process of `start_apart` to end, with all that it has started."""
+def end_group(process: subprocess.Popen[bytes], *, kills: bool = False) -> None:
+    """End a process of `start_apart`, with all that it has started. Unless this ``kills``, it only asks them to."""
     if sys.platform == "win32":
         end_with_children(process)
     elif process.poll() is None:
         with suppress(ProcessLookupError, PermissionError):
-            os.killpg(process.pid, signal.SIGTERM)
+            os.killpg(process.pid, signal.SIGKILL if kills else signal.SIGTERM)
 
 
 def wait_and_end_group(process: subprocess.Popen[bytes]) -> int:

@@ -30,10 +30,6 @@ MOST_LINKS = 40
 DISK_IS_FULL = (errno.ENOSPC, errno.EDQUOT)
 
 
-class NoRoomForBoth(Exception):
-    """The disk has room for the new file only in place of the old one."""
-
-
 class _Scratch(NamedTuple):
     path: Path
     """by which the new content is written"""
@@ -41,16 +37,15 @@ class _Scratch(NamedTuple):
     """puts the content in the place of a file, in one step"""
 
 
-def write_whole(path: str, write: Callable[[str], None], measure: Callable[[], int], *, links: str | None) -> None:
+def write_whole(path: str, write: Callable[[str], None], *, links: str | None) -> None:
     """Let ``write`` fill a scratch file, and put that in the place of ``path``.
 
     The scratch file has the same stem, and its path is ASCII if this one is: PyTorch names its archive by both.
     ``write`` gets the path itself if that is a device or a pipe, or if no file can be made beside it.
 
-    ``measure``: returns the size of the content, and is only called after a failed write.
     ``links``: a folder for temporary links; None for the system's.
 
-    Raises NoRoomForBoth if the caller should write in place. After an error of ``write``, the old file is unchanged.
+    After an error of ``write``, the old file is unchanged.
     """
     name = os.path.basename(path).rsplit(".", 1)[0] + (".part" if path.isascii() else ".pärt")
     with ExitStack() as cleanup:
@@ -64,13 +59,12 @@ def write_whole(path: str, write: Callable[[str], None], measure: Callable[[], i
         can_replace = _prepare_replacement(scratch.path, target)
         try:
             write(str(scratch.path))
-        except (OSError, RuntimeError):
-            if _fits_only_in_place(scratch.path, target, measure):
-                os.truncate(scratch.path, 0)  # the failed writer may keep it open
-                raise NoRoomForBoth from None
+        except (OSError, RuntimeError) as error:
+            error.add_note(f"{path} is unchanged. The disk needs room for the new file beside the old one.")
             raise
         if not (can_replace and _replace(scratch, target)):
-            _copy_into(target, scratch.path)
+            shutil.copyfile(scratch.path, target)
+            _flush_if_possible(target)
 
 
 def _writable_file(path: str) -> Path | None:
@@ -217,16 +211,6 @@ def _replace(scratch: _Scratch, target: Path) -> bool:
     return True
 
 
-def _copy_into(target: Path, scratch: Path) -> None:
-    try:
-        shutil.copyfile(scratch, target)
-    except OSError as error:
-        if error.errno in DISK_IS_FULL:
-            raise NoRoomForBoth from None
-        raise
-    _flush_if_possible(target)
-
-
 def _flush_if_possible(file: Path) -> None:
     """Raise OSError if the content is lost. A file server may only now report that it is full."""
     try:
@@ -234,22 +218,3 @@ def _flush_if_possible(file: Path) -> None:
     except OSError as error:
         if error.errno in (*DISK_IS_FULL, errno.EIO):
             raise
-
-
-def _fits_only_in_place(scratch: Path, target: Path, measure: Callable[[], int]) -> bool:
-    """After a failed write: whether the part that was written, and the old file, together have room for all."""
-    try:
-        written, old = scratch.stat().st_size, target.stat().st_size
-        return written < measure() <= written + old and not _has_other_obstacle(scratch)
-    except (OSError, RuntimeError):  # there is no old file, or the content itself is the cause
-        return False
-
-
-def _has_other_obstacle(scratch: Path) -> bool:
-    """Whether more room would not help, as with a limit on the size of files. PyTorch's error does not tell."""
-    try:
-        with scratch.open("ab") as file:
-            file.write(b"\0")
-    except OSError as error:
-        return error.errno not in DISK_IS_FULL
-    return False

@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from ipaddress import ip_address
 from math import inf
@@ -13,13 +13,14 @@ from manyhands.clusters.launch.ssh.channel import KeeperMessage
 from manyhands.clusters.launch.ssh.connection import HostFailure, KeeperConnection, News, SharedOutput, close_all
 from manyhands.clusters.launch.ssh.job import SshJob
 from manyhands.clusters.launch.ssh.keeper import HostFacts
+from manyhands.clusters.launch.ssh.record import JobRecord
 from manyhands.clusters.launch.ssh.restarts import AttemptEnding
-from manyhands.clusters.launch.supervision import Cause, Role
+from manyhands.clusters.launch.supervision import Cause, Caution, Role
 from manyhands.utils.system import network
 
 
 class Attempt:
-    """``connections``: in the order of the ranks. ``on_use`` gets what the first host's ranks do with files."""
+    """``connections``: in the order of the ranks. The ``record`` gets what the ranks do with files."""
 
     def __init__(
         self,
@@ -27,23 +28,26 @@ class Attempt:
         connections: Sequence[KeeperConnection],
         output: SharedOutput,
         news: News,
-        on_use: Callable[[FileUse], None],
+        record: JobRecord,
     ) -> None:
         self._job, self.connections, self._output, self._news = job, connections, output, news
-        self._first = connections[0]
+        self._first, self._record = connections[0], record
         self._began = self._stopped = inf
         self._is_cut_short = False
         """whether it was stopped while all was well"""
         self._failures: dict[KeeperConnection, HostFailure] = {}
+        self.caution = Caution.NONE
         self.processes = 0
         """of all hosts; 0 until the script runs"""
         for connection in connections:
             print_line = partial(self._print, connection)
-            connection.handlers.update(out=print_line, err=print_line, tunnel=self._pass_to_store)
+            connection.handlers.update(
+                out=print_line, err=print_line, tunnel=self._pass_to_store, sharded=self._note_shards
+            )
         self._first.handlers.update(
             tunnel=self._pass_from_store,
             running=self._note_start,
-            file=lambda message: on_use(FileUse(*message.content)),
+            file=lambda message: record.note(FileUse(*message.content)),
         )
 
     def _print(self, connection: KeeperConnection, message: KeeperMessage) -> None:
@@ -55,7 +59,13 @@ class Attempt:
     def _pass_from_store(self, message: KeeperMessage) -> None:
         self.connections[message.content[0]].channel.send(*message)
 
+    def _note_shards(self, _: KeeperMessage) -> None:
+        """If one host has written a shard, all have. A host may be lost before it can say so."""
+        for connection in self.connections[1:]:
+            self._record.note(FileUse("sharded", connection.host.destination))
+
     def _note_start(self, message: KeeperMessage) -> None:
+        self._record.note(FileUse("began", self._first.host.destination))
         self._began, self.processes = time.monotonic(), message.content
 
     @property
@@ -64,13 +74,17 @@ class Attempt:
         ended = [host for host in self.connections if host.has_ended]
         return any(host.status or host.failure for host in ended) or len(ended) == len(self.connections)
 
-    def start(self, added_arguments: Sequence[str], protected: list[FileUse], *, is_replaceable: bool) -> None:
+    def start(self, added_arguments: Sequence[str], caution: Caution, *, is_replaceable: bool) -> None:
         """Start the first host before the others, because they need the port of its store."""
+
+        progress, self.caution = self._record.progress, caution
+        first_role = Role("", 0, self._job.key, is_replaceable, caution, progress.checkpoints, progress.first_step)
+        keeps_own = caution != Caution.NONE and self._job.original  # otherwise, all may work in one folder
+        other_role = first_role._replace(caution=Caution.KEEPS_COPIES if keeps_own else Caution.NONE, checkpoints=[])
 
         def start_host(place: int, arguments: list[str]) -> None:
             connection = self.connections[place]
-            saves = [] if place else protected
-            role = Role(connection.host.name, place, self._job.key, is_replaceable, saves)
+            role = (other_role if place else first_role)._replace(name=connection.host.name, place=place)
             connection.start(keeper.Start([*arguments, *added_arguments], role))
 
         first, arguments = self._first, self._job.arguments
@@ -100,7 +114,7 @@ class Attempt:
             self._news.wait_until(lambda: all(host.has_ended for host in started), deadline - time.monotonic())
 
         self._stopped, self._is_cut_short = time.monotonic(), not self.is_over
-        deadline = self._stopped + self._job.order.grace + keeper.LEAVING + 2 * keeper.LEFTOVERS
+        deadline = self._stopped + 2 * self._job.order.grace + keeper.LEAVING + 2 * keeper.LEFTOVERS
         try:
             for connection in self.connections:
                 connection.stop()
@@ -138,8 +152,8 @@ class Attempt:
         culprit, failure = min(self._failures.items(), key=lambda item: item[1])
         if self.lost:
             culprit, failure = self.lost[0], self._failures[self.lost[0]]
-        errors = [other.message.partition("): ")[2] for other in self._failures.values() if other.cause == Cause.FAILED]
-        is_common = failure.cause == Cause.FAILED and errors.count(failure.message.partition("): ")[2]) > 1
+        errors = [other.last_words for other in self._failures.values() if other.cause == Cause.FAILED]
+        is_common = failure.cause == Cause.FAILED and errors.count(failure.last_words) > 1
         names = ", ".join(host.host.name for host in self.lost or [culprit])
         return AttemptEnding(failure.cause, f"{names}: {failure.message}", None if is_common else culprit.host, seconds)
 

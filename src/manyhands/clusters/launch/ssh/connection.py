@@ -71,6 +71,8 @@ class HostFailure(NamedTuple):
     """as of `time.monotonic`"""
     message: str
     cause: Cause
+    last_words: str = ""
+    """of the script"""
 
 
 class Patience(NamedTuple):
@@ -175,7 +177,7 @@ class KeeperConnection:
     def _finish(self) -> None:
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(0 if self.silence else 5)
-        processes.end_group(self._process)
+        processes.end_group(self._process, kills=bool(self.silence))  # with a full buffer, ssh puts off its end
         status = processes.wait_and_end_group(self._process)  # under nohup, a ProxyCommand would outlive its ssh
         if not self.has_ended:
             with suppress(TimeoutError):
@@ -207,8 +209,8 @@ class KeeperConnection:
             case "checked":
                 self.facts = HostFacts(*content)
             case "failed":
-                text, age, cause = content
-                failure = HostFailure(time.monotonic() - age, text, Cause(cause))
+                text, age, cause, *last_words = content
+                failure = HostFailure(time.monotonic() - age, text, Cause(cause), *last_words)
                 self.told_failure = min(failure, self.told_failure or failure)
             case "ended":
                 self._note_end(content)

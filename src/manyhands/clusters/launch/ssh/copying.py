@@ -1,11 +1,12 @@
-"""The supervisor's part of ``--copy``: it updates the mirrors, and fetches the results of a first host elsewhere."""
+"""The supervisor's part of ``--copy``: it updates the mirrors, and fetches what only they have."""
 
 from collections.abc import Collection, Sequence
+from concurrent.futures import Future
 from contextlib import closing
 from functools import partial
 
 from manyhands.clusters.launch.addresses import name_some
-from manyhands.clusters.launch.project import JOBS
+from manyhands.clusters.launch.project import CODE, JOBS, SETTINGS
 from manyhands.clusters.launch.ssh import transfer
 from manyhands.clusters.launch.ssh.channel import KeeperMessage
 from manyhands.clusters.launch.ssh.connection import KeeperConnection, News
@@ -17,6 +18,9 @@ from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal
 from manyhands.utils.system.threads import in_background
 
+MOST_ROUNDS = 4
+"""of an update. A file that changes during each of them is a log, or the like."""
+
 
 class Copier:
     """``trains_here``: whether the script writes into the original itself."""
@@ -25,7 +29,7 @@ class Copier:
         self._original, self._journal, self._news = original, journal, news
         self._trains_here, self._is_first_offer = trains_here, True
 
-    def offer(self, checkpoints: Collection[str] = ()) -> ProjectOffer:
+    def offer(self, checkpoints: Collection[str]) -> ProjectOffer:
         """List the original. If the script runs elsewhere, what the user deletes meanwhile is not deleted there."""
         original = self._original
         offer, survey = original.offer(checkpoints, notes_deletions=self._trains_here or self._is_first_offer)
@@ -34,17 +38,35 @@ class Copier:
             if survey.left_out:
                 line += f", without {name_some(survey.left_out, most=6)}"
             self._journal.say(line)
+            if survey.secrets:
+                self._journal.say(
+                    f"these may be secret, and stay here: {name_some(survey.secrets, most=8)}. To pass a variable, "
+                    "export it, and name it in --env. To copy a private file, run chmod g+r on it"
+                )
         if survey.unreadable:
             self._journal.warn_once(f"--copy leaves out what you may not read: {name_some(survey.unreadable)}")
         self._is_first_offer = False
         return offer
 
-    def note_results(self) -> None:
+    def note_results(self, checkpoints: Collection[str]) -> None:
         """Call this at the end. If the user deletes a result to begin anew, the mirrors must lose theirs too."""
-        self._original.offer((), notes_deletions=self._trains_here)
+        self._original.offer(checkpoints, notes_deletions=self._trains_here)
 
     def update(self, connections: Sequence[KeeperConnection], checkpoints: Collection[str]) -> None:
-        """Return when all mirrors are up to date, or one of their hosts has ended."""
+        """Return when all mirrors have the files as they are now, or one of their hosts has ended."""
+        offer = self.offer(checkpoints)
+        for number in range(MOST_ROUNDS):
+            if not self._send(offer, connections, is_announced=not number):
+                return
+            sent, offer = offer.entries, self.offer(checkpoints)
+            if sent == offer.entries:
+                return
+        changed = {name for name, _ in sent.items() ^ offer.entries.items() if name.endswith((*CODE, *SETTINGS))}
+        if changed:
+            raise UserError(f"--copy cannot keep up with the changes of {name_some(sorted(changed))}: add --exclude")
+
+    def _send(self, offer: ProjectOffer, connections: Sequence[KeeperConnection], *, is_announced: bool) -> bool:
+        """Return False if a host has ended."""
 
         def wait_for_all(answer: str) -> bool:
             self._news.wait_until(lambda: have_failed() or all(answer in host.answers for host in connections))
@@ -56,14 +78,14 @@ class Copier:
                     raise UserError(f"--copy cannot read {error.filename} ({error.strerror}): add it to --exclude")
             return any(host.has_ended for host in connections)
 
-        offer, sendings = self.offer(checkpoints), []
+        sendings: list[Future[None]] = []
         for connection in connections:
-            connection.send("update", offer)
+            self._ask(connection, "update", offer)
         if not wait_for_all("wanted"):
-            return
+            return False
         parts = {host: {name: offer.entries[name] for name in host.answers["wanted"]} for host in connections}
         files = {name: entry.size for part in parts.values() for name, entry in part.items() if entry.is_file}
-        if files:
+        if files and is_announced:
             hosts = names_of([connection.host for connection, part in parts.items() if part], most=4)
             self._journal.say(f"sending {name_some(list(files))} ({format_size(sum(files.values()))}) to {hosts}")
         total = sum(entry.size for part in parts.values() for entry in part.values())
@@ -71,10 +93,22 @@ class Copier:
             for connection, part in parts.items():
                 send = partial(transfer.send_files, connection.channel, self._original.root, part, partial(_add, bar))
                 sendings.append(in_background(send))
-            wait_for_all("updated")
+            return wait_for_all("updated")
 
-    def fetch(self, connection: KeeperConnection) -> bool:
-        """Bring home what the script has written into this host's mirror. Returns False if the host has ended."""
+    def _ask(self, connection: KeeperConnection, kind: str, content: object) -> None:
+        def tell_moved(message: KeeperMessage) -> None:
+            names, folder = message.content
+            self._journal.say(f"{connection.host.name} has moved its own {name_some(names)} to {folder}")
+
+        connection.answers.clear()
+        connection.handlers["moved"] = tell_moved
+        connection.send(kind, content)
+
+    def fetch(self, connection: KeeperConnection, checkpoints: Collection[str], ending: str = "") -> bool:
+        """Bring home the files with this ending that the script has written into a host's mirror.
+
+        Returns False if the host has ended.
+        """
         errors: list[OSError] = []
 
         def take(message: KeeperMessage) -> None:
@@ -96,12 +130,17 @@ class Copier:
                     f"fetching the script's files ({format_size(sum(sizes))}) from {connection.host.name}"
                 )
 
-        offer = self.offer()
+        offer = self.offer(checkpoints)
         receiver = ResultReceiver(self._original, offer)
         with closing(receiver), terminal.bar("fetching", None, "B") as bar:
             connection.handlers.update(dict.fromkeys(transfer.KINDS, take), results=announce)
-            connection.send("fetch", offer)
+            self._ask(connection, "fetch", [offer, ending])
             self._news.wait_until(lambda: "sent" in connection.answers or connection.has_ended or errors)
+        if ending and receiver.set_aside:
+            raise UserError(
+                f"{name_some(receiver.set_aside)} of {connection.host.name} could not replace your file safely, so the "
+                "checkpoint would mix two saves: put the right file in its place, or delete that checkpoint"
+            )
         if receiver.set_aside:
             self._journal.warn(
                 f"some files of {connection.host.name} could not replace yours safely, so yours stay in use. Those of "

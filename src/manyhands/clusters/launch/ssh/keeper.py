@@ -6,8 +6,8 @@ Both talk over standard input and output. So no shell sees a path or an argument
 |---|---|
 | | ``ready``, and from then on a ``beat`` every few seconds |
 | ``order`` | ``checked`` |
-| ``fetch``, if it wants the results in the mirror | ``results``, and then these files |
-| ``update``, if it copies the project | ``wanted`` |
+| ``fetch``, if it wants the mirror's results with some ending | ``results``, and then these files |
+| ``update``, if it copies the project | ``moved``, if the mirror has made room, and ``wanted`` |
 | these files | ``updated`` |
 | ``start`` | ``out`` and ``err`` for each line of output, the events of `Supervision`, and at last ``ended`` |
 | ``tunnel`` | ``tunnel`` |
@@ -29,6 +29,7 @@ from contextlib import closing, suppress
 from functools import partial
 from importlib.util import find_spec
 from math import inf
+from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import IO, NamedTuple
 
@@ -37,7 +38,7 @@ from manyhands.clusters.launch import supervision
 from manyhands.clusters.launch.checkpoint_log import FileUse, digest_of
 from manyhands.clusters.launch.project import JOBS, checksums_of
 from manyhands.clusters.launch.ssh.channel import KeeperChannel
-from manyhands.clusters.launch.ssh.mirror import Mirror, ProjectOffer
+from manyhands.clusters.launch.ssh.mirror import SHARD, Mirror, ProjectOffer
 from manyhands.clusters.launch.ssh.transfer import send_files
 from manyhands.clusters.launch.ssh.tunnel import TunnelEnd
 from manyhands.clusters.launch.ssh.variables import fitting_this_host
@@ -180,7 +181,7 @@ class HostKeeper:
             assert self._mirror
             try:
                 if kind == "fetch":
-                    self._send_results(self._mirror, ProjectOffer.read(content), order.excluded)
+                    self._send_results(self._mirror, ProjectOffer.read(content[0]), content[1], order.excluded)
                 else:
                     self._update(self._mirror, ProjectOffer.read(content))
             except OSError as error:
@@ -193,14 +194,19 @@ class HostKeeper:
             if other.arguments[:1] == [self._job] and int(other.arguments[1]) < self._attempt:
                 processes.kill_descendants(other.pid)
 
-    def _send_results(self, mirror: Mirror, offer: ProjectOffer, excluded: list[str]) -> None:
+    def _send_results(self, mirror: Mirror, offer: ProjectOffer, ending: str, excluded: list[str]) -> None:
         results, bases = mirror.results(offer, excluded)
+        names = {str(path) for name in results if name.endswith(ending) for path in (name, *Path(name).parents)}
+        results = {name: entry for name, entry in results.items() if name in names}
+        self._tell_moved(mirror)
         self._channel.send("results", [[entry.size for entry in results.values() if entry.is_file], bases])
         send_files(self._channel, mirror.root, results, lambda _: None)
 
     def _update(self, mirror: Mirror, offer: ProjectOffer) -> None:
         receiver = mirror.claim(f"{self._job}-{offer.time}", is_shared=self._has_other_job())
-        self._channel.send("wanted", mirror.wanted(offer) if receiver else [])
+        wanted = mirror.wanted(offer) if receiver else []
+        self._tell_moved(mirror)
+        self._channel.send("wanted", wanted)
         if receiver:
             with closing(receiver):
                 while (message := self._channel.receive()).kind != "sent":
@@ -209,6 +215,10 @@ class HostKeeper:
         else:
             self._channel.receive()
         self._channel.send("updated")
+
+    def _tell_moved(self, mirror: Mirror) -> None:
+        if mirror.earlier.names:
+            self._channel.send("moved", [mirror.earlier.names, str(mirror.earlier.folder)])
 
     # ---- the job
 
@@ -273,20 +283,26 @@ class HostKeeper:
     def _stop_when_asked(self, launch: subprocess.Popen[bytes], grace: int) -> None:
         self._must_stop.wait()
         processes.ask_to_end(launch)
-        self._must_kill.wait(grace + LEAVING)
+        self._must_kill.wait(2 * grace + LEAVING)  # for a save that is under way, and for one after SIGTERM
         processes.kill_descendants()
 
     def _relay_events(self, events: IO[bytes]) -> None:
-        saved = set()
+        saved = set[str]()
         for line in events:
             kind, content = json.loads(line)
             if kind == "store":
                 self._tunnel.store_port = content[1]
-            if kind == "file" and self._mirror and (use := FileUse(*content)).is_write and use.path not in saved:
+            if kind == "file" and (use := FileUse(*content)).is_write and use.path not in saved:
                 saved.add(use.path)
-                with suppress(OSError):
-                    self._mirror.note_saved(use.path)
+                self._note_saved(Path(use.path).absolute())
             self._channel.send(kind, content)
+
+    def _note_saved(self, file: Path) -> None:
+        if file.suffix == SHARD and file.is_relative_to(self._mirror.root if self._mirror else Path.cwd()):
+            self._channel.send("sharded")
+        if self._mirror:
+            with suppress(OSError):
+                self._mirror.note_saved(str(file))
 
     def _relay_output(self, pipe: int, kind: str) -> None:
         """Send each line. Of those that a progress bar draws over each other, send only a few."""

@@ -6,11 +6,11 @@ from contextlib import closing
 from functools import partial
 from math import inf
 
-from manyhands.clusters.launch.progress import SavedProgress
 from manyhands.clusters.launch.ssh.connection import KeeperConnection, News
 from manyhands.clusters.launch.ssh.host_list import SshHost
 from manyhands.clusters.launch.ssh.job import SshJob
 from manyhands.clusters.launch.ssh.journal import Journal, names_of
+from manyhands.clusters.launch.ssh.record import JobRecord
 from manyhands.clusters.launch.ssh.roll_call import (
     RollCall,
     describe_obstacles,
@@ -30,8 +30,8 @@ REBOOT = 5
 
 
 class JobMachines:
-    def __init__(self, job: SshJob, journal: Journal, progress: SavedProgress, news: News) -> None:
-        self._job, self._journal, self._progress, self._news = job, journal, progress, news
+    def __init__(self, job: SshJob, journal: Journal, record: JobRecord, news: News) -> None:
+        self._job, self._journal, self._record, self._news = job, journal, record, news
         self._checksums = {} if job.original else job.project.checksums()
         self._order = order_for_others(job, self._checksums)
         self._resting_until: dict[SshHost, float] = {}
@@ -39,9 +39,24 @@ class JobMachines:
         self.attempts = 0
         """the number of those that have begun"""
 
+    @property
+    def leader(self) -> SshHost | None:
+        """The host on which rank 0 has last run, unless the user no longer names it."""
+        return next((host for host in self._job.hosts if host.destination == self._record.leader), None)
+
+    @property
+    def holders(self) -> list[SshHost]:
+        """The hosts that alone have a shard of a checkpoint."""
+        return [host for host in self._job.hosts if host.destination in self._record.holders and self._job.original]
+
+    @property
+    def needed(self) -> list[SshHost]:
+        """The hosts that have the job's progress. With a spare in their place, it might resume from older shards."""
+        return [self.leader, *self.holders] if self.leader else self.holders
+
     def call(self, hosts: Sequence[SshHost]) -> RollCall:
         rested = [host for host in hosts if self._resting_until.get(host, -inf) < time.monotonic()]
-        order = self._order._replace(last_save=self._progress.last_save)
+        order = self._order._replace(last_save=self._record.progress.last_save)
         return RollCall(self._job, rested, order, self.attempts + 1, self._news)
 
     def gather(self) -> list[KeeperConnection]:
@@ -52,7 +67,8 @@ class JobMachines:
         limit = inf if self._job.is_persistent else REBOOT * self._job.client.timeout
         deadline, told = time.monotonic() + limit, ""
         while True:
-            call, chosen = self.call(self.seats.candidates()), list[SshHost]()
+            candidates = sorted(self.seats.candidates(), key=lambda host: host not in self.needed)
+            call, chosen = self.call(candidates), list[SshHost]()
             try:
                 if chosen := self._choose(call):
                     return self._seat(call, chosen)
@@ -69,13 +85,8 @@ class JobMachines:
 
     def newcomers(self, gives_up: Callable[[], bool]) -> list[SshHost]:
         """Return the absent machines that answer now, if the job has room for more."""
-
-        def is_decided() -> bool:
-            call.advance()
-            return call.is_complete or gives_up()
-
         with closing(call := self.call(self.seats.absent())):
-            self._news.wait_until(is_decided)
+            call.complete(gives_up)
             self._note_obstacles(call)
             return call.answering()
 
@@ -83,15 +94,13 @@ class JobMachines:
         """Return none if too few answer. Only the first attempt waits for all, so that the user learns of obstacles."""
 
         def choice() -> list[SshHost]:
-            return self.seats.choose(call.answering(), partial(self._may_lead, call))
+            chosen = self.seats.choose(call.answering(), partial(self._may_lead, call))
+            return chosen if set(self.holders) <= set(chosen) else []
 
-        def is_decided() -> bool:
-            call.advance()
-            return call.is_complete or (self.attempts > 0 and len(choice()) == self._job.counts[-1])
-
-        self._news.wait_until(is_decided)
+        call.complete(lambda: self.attempts > 0 and len(choice()) == self._job.counts[-1])
         chosen = choice()
-        if not chosen and not self.attempts:
+        is_too_few = len(call.answering()) < self._job.counts[0]
+        if not chosen and not self.attempts and (is_too_few or self._job.here in call.obstacles()):
             *lines, last_line = describe_obstacles(call.obstacles())
             for line in lines:
                 terminal.tell(terminal.one_line(f"manyhands: error: {line}"), always=True)
@@ -105,8 +114,8 @@ class JobMachines:
         """Rank 0 stays on the machine that has its checkpoints."""
         if self._job.here:
             return host == self._job.here
-        facts = call.connections[host].facts
-        return not self._progress.has_saved or host == self.seats.members[0] or bool(facts and facts.has_last_save)
+        facts, has_begun = call.connections[host].facts, self._record.progress.has_begun
+        return not has_begun or self.leader in (None, host) or bool(facts and facts.has_last_save)
 
     def _note_obstacles(self, call: RollCall) -> None:
         """Name all at the start. Later, it is no news that a lost machine does not answer."""
@@ -132,5 +141,6 @@ class JobMachines:
         silent = [host for host in self._job.hosts if host not in answering]
         lacking = self._job.counts[0] - len(answering)
         if lacking <= 0:
-            return f"{self.seats.members[0].name}, which has the checkpoints"
+            absent = [host for host in self.needed if host not in answering] or self.holders
+            return f"{names_of(absent)}, where the checkpoints are"
         return names_of(silent) if lacking == len(silent) else f"{lacking} of {names_of(silent)}"

@@ -3,7 +3,7 @@
 import os
 import sys
 from collections import defaultdict, deque
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import takewhile
 from pathlib import Path
 
@@ -25,7 +25,7 @@ LOGIN, SILENCE = 0.7, 0.9
 
 
 class RollCall:
-    """Starts a keeper on each of some ``hosts``. Call `advance` whenever there is ``news``, and `close` at the end.
+    """Starts a keeper on each of some ``hosts``. Call `complete`, and `close` at the end.
 
     ``order``: for the other machines. ``attempt``: the number of the one for which they are called.
     """
@@ -36,15 +36,20 @@ class RollCall:
         self._uncalled = deque(hosts)
         self.connections: dict[SshHost, KeeperConnection] = {}
 
-    def advance(self) -> None:
+    def complete(self, is_enough: Callable[[], bool] = lambda: False) -> None:
+        """Return when each host has answered or failed, or earlier if that ``is_enough``."""
+
+        def is_decided() -> bool:
+            self._advance()
+            return all(map(self._is_settled, self._hosts)) or is_enough()
+
+        self._news.wait_until(is_decided)
+
+    def _advance(self) -> None:
         logins = sum(not (called.has_logged_in or called.has_ended) for called in self.connections.values())
         for _ in range(min(LOGINS - logins, len(self._uncalled))):
             host = self._uncalled.popleft()
             self.connections[host] = self._connect(host)
-
-    @property
-    def is_complete(self) -> bool:
-        return all(map(self._is_settled, self._hosts))
 
     def answering(self) -> list[SshHost]:
         """Return the hosts that are ready, in their order, up to the first one that may still answer."""

@@ -1,10 +1,11 @@
 """The life of a job under ``--ssh``: take the machines that answer, run an attempt, and repeat that after a loss."""
 
+import glob
+import re
 from collections.abc import Callable, Sequence
 from contextlib import closing
 
-from manyhands.clusters.launch.checkpoint_log import NOT_RESUMED
-from manyhands.clusters.launch.progress import SavedProgress
+from manyhands.clusters.launch.checkpoint_log import FileUse
 from manyhands.clusters.launch.project import JOBS
 from manyhands.clusters.launch.ssh.attempt import Attempt
 from manyhands.clusters.launch.ssh.connection import KeeperConnection, News, SharedOutput
@@ -12,18 +13,19 @@ from manyhands.clusters.launch.ssh.copying import Copier
 from manyhands.clusters.launch.ssh.job import SshJob
 from manyhands.clusters.launch.ssh.journal import Journal, names_of
 from manyhands.clusters.launch.ssh.machines import PAUSE, JobMachines
+from manyhands.clusters.launch.ssh.mirror import SHARD
+from manyhands.clusters.launch.ssh.record import JobRecord
 from manyhands.clusters.launch.ssh.restarts import AttemptEnding, Decision, RestartRule
-from manyhands.clusters.launch.supervision import Cause
+from manyhands.clusters.launch.supervision import Cause, Caution
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system import shell, signals, terminal
 
 
 class Supervisor:
-    def __init__(self, job: SshJob, say: Callable[[str], None]) -> None:
-        self._job, self._say = job, say
+    def __init__(self, job: SshJob, record: JobRecord, say: Callable[[str], None]) -> None:
+        self._job, self._record, self._say = job, record, say
         self._news, self._output, self._journal = News(), SharedOutput(), Journal(job.command, say)
-        self._progress = SavedProgress()
-        self._machines = JobMachines(job, self._journal, self._progress, self._news)
+        self._machines = JobMachines(job, self._journal, record, self._news)
         self._seats = self._machines.seats
         self._rule = RestartRule(retries_errors=job.is_persistent)
         self._copier: Copier | None = None
@@ -40,22 +42,26 @@ class Supervisor:
             self._say(f"connecting to {names_of(others, most=4)}")
         else:
             self._journal.warn(f"{self._job.hosts[0].name} is this machine, so the job has no other host")
+        self._forget_deleted_checkpoints()
+        if self._record.progress.has_begun:
+            self._journal.say(f"this job has not finished last time. To begin anew, delete {self._record.folder}")
         try:
             self._repeat_attempts()
         except (UserError, RunError, KeyboardInterrupt) as error:
             self._journal.end_attempt(str(error) or "interrupted")
             self._journal.write(f"the job has ended: {str(error) or 'interrupted'}")
-            self._finish(self._how_to_go_on(error))
+            self._finish(self._how_to_go_on())
             raise
         if problem := self._finish("the job has finished"):
             raise RunError(problem)
+        self._record.clear()
 
     def _finish(self, outcome: str) -> str:
         """Return why the results have not come home; empty if they are here."""
         try:
             self._fetch_results()
             if self._copier and self._first_processes:
-                self._copier.note_results()
+                self._copier.note_results(self._checkpoints)
         except (UserError, RunError) as error:
             self._journal.warn(str(error))
             return str(error)
@@ -73,6 +79,12 @@ class Supervisor:
             decision = self._rule.decide(ending, can_spare_host=can_spare_host)
             if decision == Decision.END:
                 raise RunError(ending.message)
+            progress = self._record.progress
+            if progress.steps and not progress.has_saved and self._job.restart_arguments is None:
+                raise RunError(
+                    f"{ending.message}. The script is not restarted, because manyhands has seen no checkpoint of it. "
+                    "Say how it resumes with --restart-with; an empty --restart-with= restarts it as it is"
+                )
             if ending.host and decision == Decision.RESTART_WITHOUT_HOST:
                 self._seats.bench(ending.host)
                 terminal.warn([f"the job goes on without {ending.message}"], always=True)
@@ -81,17 +93,21 @@ class Supervisor:
 
     # ---- one attempt
 
+    @property
+    def _checkpoints(self) -> list[str]:
+        return [save.path for save in self._record.progress.checkpoints]
+
     def _run_attempt(self, connections: Sequence[KeeperConnection]) -> AttemptEnding:
-        attempt = Attempt(self._job, connections, self._output, self._news, self._progress.note)
-        added_arguments = self._arguments_for_restart()
+        attempt = Attempt(self._job, connections, self._output, self._news, self._record)
+        added_arguments: Sequence[str] = ()
         try:
             self._update_files(connections)
             if not attempt.is_over:
-                trusts_user = bool(added_arguments) or self._job.restart_arguments == []
-                protected = [] if trusts_user else self._progress.checkpoints
+                added_arguments = self._arguments_for_restart()
+                caution = Caution.NONE if added_arguments else self._caution()
                 is_replaceable = self._machines.attempts > 1 or len(self._job.hosts) > self._job.counts[0]
-                self._progress.begin_attempt()
-                attempt.start(added_arguments, protected, is_replaceable=is_replaceable)
+                self._record.progress.begin_attempt()
+                attempt.start(added_arguments, caution, is_replaceable=is_replaceable)
                 self._watch(attempt)
                 if lost := [connection.host for connection in connections if connection.is_lost]:
                     self._journal.warn(f"lost {names_of(lost)}; stopping the script on the other machines")
@@ -102,54 +118,80 @@ class Supervisor:
         finally:
             with signals.termination_ignored():
                 attempt.stop()
-        ending = attempt.ending()._replace(has_saved=connections[0].is_started and self._progress.has_advanced)
+        ending = attempt.ending()._replace(has_saved=connections[0].is_started and self._record.progress.has_advanced)
         for connection in attempt.lost:
             self._is_eventful = True
             self._seats.note_loss(connection.host)
             if ending.cause == Cause.FINISHED:
                 self._journal.warn(f"{connection.host.name} was lost at the end, but rank 0 has finished")
         if added_arguments and ending.cause == Cause.FAILED:
-            self._progress.note_failed_resumption()
-            return ending._replace(found_no_checkpoint=not self._progress.may_have_saved)
+            self._record.progress.note_failed_resumption()
+            return ending._replace(found_no_checkpoint=not self._record.progress.may_have_saved)
         return ending
 
     def _arguments_for_restart(self) -> Sequence[str]:
         """Return the arguments that make the script resume, and say how it will go on."""
-        progress, arguments = self._progress, self._job.restart_arguments
-        if not self._first_processes:
-            return ()
-        if arguments and progress.may_have_saved:
+        progress, arguments = self._record.progress, self._job.restart_arguments
+        if arguments and progress.has_begun and progress.may_have_saved:
             self._journal.say(f"the script resumes with {shell.join(arguments)}")
             return arguments
-        if not progress.has_saved:
-            self._journal.warn("manyhands has seen no checkpoint yet, so the script starts as it did at first")
         return ()
 
+    def _caution(self) -> Caution:
+        """A user who repeats the command may want to begin anew. A restart must never do that by itself."""
+        if self._job.restart_arguments == [] or self._record.progress.resumes:
+            return Caution.NONE
+        is_restart = self._first_processes and self._job.restart_arguments is None
+        return Caution.MUST_RESUME if is_restart else Caution.KEEPS_COPIES
+
+    def _forget_deleted_checkpoints(self, *, has_fetched: bool = False) -> None:
+        """The user has deleted or renamed them to begin anew. One with a higher number may be newer than the record."""
+        patterns = [re.sub(r"\d+", "*", glob.escape(path)) for path in self._checkpoints]
+        if (self._job.here or has_fetched) and patterns and not any(map(glob.glob, set(patterns))):
+            self._record.clear()
+
     def _update_files(self, connections: Sequence[KeeperConnection]) -> None:
-        if not self._copier or (not self._job.here and not self._copier.fetch(connections[0])):
+        if not self._copier or not all(map(self._fetch, connections)):
             return
+        if not self._first_processes:
+            self._forget_deleted_checkpoints(has_fetched=True)
         if others := [connection for connection in connections if connection.host != self._job.here]:
-            self._copier.update(others, [save.path for save in self._progress.checkpoints])
+            self._copier.update(others, self._checkpoints)
+
+    def _fetch(self, connection: KeeperConnection) -> bool:
+        """Bring home the results of rank 0, or the shards of another host. Returns False if the host has ended."""
+        assert self._copier
+        host = connection.host
+        is_first = host == self._seats.members[0]
+        if host == self._job.here or not (is_first or host in self._machines.holders):
+            return True
+        if has_answered := self._copier.fetch(connection, self._checkpoints, "" if is_first else SHARD):
+            self._record.note(FileUse("fetched", host.destination))
+        return has_answered
 
     def _watch(self, attempt: Attempt) -> None:
         """Return when the attempt is over, or should end to take in more machines."""
         self._news.wait_until(lambda: attempt.is_over or attempt.processes)
         if attempt.processes:
-            self._warn_of_size(attempt.processes)
+            self._check_size(attempt.processes)
         while not attempt.is_over:
             self._news.wait_until(lambda: attempt.is_over, PAUSE)
-            if self._job.restart_arguments is None and self._progress.has_forgotten:
+            if attempt.caution == Caution.KEEPS_COPIES and self._record.progress.has_forgotten:
                 self._journal.warn_once("the script has not loaded its earlier checkpoint, so it has begun again")
             if not attempt.is_over and self._should_grow(attempt):
                 return
 
-    def _warn_of_size(self, processes: int) -> None:
+    def _check_size(self, processes: int) -> None:
+        """Raise RunError if a spare changes the number of ranks, although the user has not allowed a range."""
         count, most = len(self._seats.members), self._job.counts[-1]
         change = "That changes the total batch, unless your script divides a fixed one among its ranks"
         if count < most:
             self._journal.warn(f"the job runs on {count} of {most} machines. {change}")
         elif self._first_processes not in (0, processes):
-            self._journal.warn(f"the job now has {processes} processes instead of {self._first_processes}. {change}")
+            line = f"the job now has {processes} processes instead of {self._first_processes}. {change}"
+            if len(self._job.counts) == 1 and not self._job.skips_checks:
+                raise RunError(f"{line}. Use machines with equally many GPUs, or add --skip-checks")
+            self._journal.warn(line)
         self._first_processes = self._first_processes or processes
 
     def _should_grow(self, attempt: Attempt) -> bool:
@@ -157,8 +199,8 @@ class Supervisor:
         newcomers = self._machines.newcomers(lambda: attempt.is_over)
         if not newcomers or attempt.is_over:
             return False
-        progress = self._progress
-        if not (progress.has_nothing_to_lose or progress.has_own_checkpoints):
+        progress = self._record.progress
+        if progress.has_begun and not progress.has_own_checkpoints:
             if self._job.restart_arguments is None and progress.checkpoints and not progress.resumes:
                 self._journal.warn_once(
                     f"{names_of(newcomers)} could join, but the script is not known to resume from its checkpoint, so "
@@ -176,28 +218,27 @@ class Supervisor:
     # ---- the end
 
     def _fetch_results(self) -> None:
-        if self._job.here or not self._first_processes:
+        if not self._first_processes:
             return
         first = self._seats.members[0]
-        if not (self._copier and self._job.original):
-            self._journal.say(f"what the script has saved at rank 0 is on {first.name}")
+        if not self._job.original:
+            if not self._job.here:
+                self._journal.say(f"what the script has saved at rank 0 is on {first.name}")
             return
-        with closing(call := self._machines.call([first])):
-            call.advance()
-            self._news.wait_until(lambda: call.is_complete)
-            if not (call.answering() and self._copier.fetch(call.connections[first])):
-                raise RunError(
-                    f"{first.name} does not answer: the results are in its ~/{JOBS}/{self._job.original.name}"
-                )
+        hosts = [host for host in dict.fromkeys([first, *self._machines.holders]) if host != self._job.here]
+        with closing(call := self._machines.call(hosts)):
+            call.complete()
+            fetched = [host for host in call.answering() if self._fetch(call.connections[host])]
+        if absent := [host for host in hosts if host not in fetched]:
+            raise RunError(
+                f"no answer from {names_of(absent)}: results are in ~/{JOBS}/{self._job.original.name} there"
+            )
 
-    def _how_to_go_on(self, error: BaseException) -> str:
-        command, arguments = list(self._job.command), self._job.restart_arguments
-        if NOT_RESUMED in str(error):
-            command[2:2] = ["--restart-with=RESUME"]
-            return f"to continue, replace RESUME with your script's argument for that: {shell.join(command)} RESUME"
-        if arguments and self._first_processes and self._progress.may_have_saved:
-            if command[-len(arguments) :] != list(arguments):
-                command += arguments
-        elif arguments is None and self._progress.checkpoints and not self._progress.resumes:
-            return f"to go on, add the argument with which your script resumes, if it has one: {shell.join(command)}"
+    def _how_to_go_on(self) -> str:
+        command, progress = list(self._job.command), self._record.progress
+        if self._job.restart_arguments is None and progress.has_begun and not progress.resumes:
+            command.insert(2, "--restart-with=RESUME")
+            return (
+                f"to go on, replace RESUME with your script's argument for that, or with nothing: {shell.join(command)}"
+            )
         return f"to go on, run: {shell.join(command)}"

@@ -5,7 +5,6 @@ rsync would need a second login with a shell that prints nothing, and a matching
 
 import os
 import secrets
-import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import IO
@@ -32,7 +31,7 @@ def send_files(channel: KeeperChannel, root: Path, entries: Listing, count: Call
             continue
         with file:
             channel.send("entry", [name, entry])
-            while block := file.read(BLOCK):
+            while block := file.read(min(BLOCK, entry.size - file.tell())):  # a log may have grown since the listing
                 if not channel.send("block", None, block):
                     return
                 count(len(block))
@@ -66,12 +65,10 @@ class FileReceiver:
             file.close()
 
     def _begin(self, path: Path, entry: Entry) -> None:
-        present = Entry.of(path)
-        if present and (present.is_folder != entry.is_folder or entry.target):
-            remove(path)
         if entry.is_folder:
             path.mkdir(exist_ok=True)
         elif entry.target:
+            path.unlink(missing_ok=True)
             link_if_possible(path, entry.target)
         else:
             scratch = (self._scratch or path.parent) / f"{OWN_PREFIX}{secrets.token_hex(6)}"
@@ -94,10 +91,3 @@ def path_within(root: Path, name: str) -> Path:
     if os.path.realpath(path.parent) != str(path.parent) or path.name == ".." or root not in path.parents:
         raise OSError(0, f"the way to {name} is a link, or leads out of the folder")
     return path
-
-
-def remove(path: Path) -> None:
-    if path.is_dir() and not path.is_symlink():
-        shutil.rmtree(path)
-    else:
-        path.unlink(missing_ok=True)
