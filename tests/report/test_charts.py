@@ -103,6 +103,10 @@ def test_throughput_is_lines_for_several_numbers_of_workers(fake: ModuleType, tm
         assert (ideal["series"], line["series"]) == ("ideal", "all-reduce")
         assert ideal["x"] == line["x"] == [2, 4, 8]
         assert ideal["y"] == ([2, 4, 8] if key == "throughput" else [1, 1, 1])
+    speedups, efficiencies = (figures[key].chart.spec["datasets"]["lines"][1] for key in ("throughput", "efficiency"))
+    assert speedups["y"] == pytest.approx(
+        [workers * share for workers, share in zip((2, 4, 8), efficiencies["y"], strict=True)], rel=1e-3
+    )
 
 
 @pytest.mark.slow

@@ -28,6 +28,8 @@ def test_one_worker_against_two(fake, tmp_path):
     assert "for the same number of samples; ideal" in figures["throughput"].caption
     ends = {bar["name"]: bar["end"] for bar in figures["simulated_training_time"].chart.spec["datasets"]["bars"]}
     assert ends == pytest.approx({"single": 2 * 4.0, "all-reduce": 2 * 0.72 * 4**0.9}, rel=1e-3)
+    speedup = figures["throughput"]
+    assert (speedup.title, speedup.chart.rows[0][-1]) == ("Speedup", f"{ends['single'] / ends['all-reduce']:.2f}×")
 
 
 def test_each_of_two_options_has_its_training_losses(fake, tmp_path):

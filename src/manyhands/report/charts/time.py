@@ -129,10 +129,11 @@ def speedup_figures(rows: Sequence[Row]) -> list[Figure]:
     }
     figures = []
     for key, caption in captions.items():
-        title = BY_KEY[key].named(headline, rows[0].target).heading
+        quantity = "speedup_per_epoch" if key == "throughput" else key  # the column of that name is no ratio
+        title = BY_KEY[quantity].named(headline, rows[0].target).heading
         if key == "throughput" and rows[0].target_leads:
             title = RELATIVE_THROUGHPUT
-        known = {row: row.estimate(key) for row in rows if row.series.finished and not row.series.is_baseline}
+        known = {row: row.estimate(quantity) for row in rows if row.series.finished and not row.series.is_baseline}
         if chart := _gain({row: value for row, value in known.items() if value}, key, title):
             seeds = (
                 " Thin lines: 95 % interval over the seeds, or both values of two."
