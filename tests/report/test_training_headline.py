@@ -75,7 +75,7 @@ def test_it_says_what_the_speedup_costs_and_who_avoids_that(run, said):
     assert "local-sgd has the best accuracy of the distributed runs: 85.00 % after 5.00 s." in said()
     run("all-reduce", 8, 0.9)
     run("gossip", 6, 0.89)
-    assert "gossip is no worse than one worker, within the noise: 89.00 % after 6.00 s." in said()
+    assert "gossip keeps the accuracy of one worker, within the noise: 89.00 % after 6.00 s." in said()
 
 
 @pytest.mark.parametrize("correct", [860, 870, 875, 920, 930])

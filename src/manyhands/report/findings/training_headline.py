@@ -209,7 +209,7 @@ def _alternative(first: Row, slower: Sequence[Row], every: Sequence[Row]) -> Sen
     best = max(others, key=lambda row: row.merit, default=None)
     usual = [row for row in others if row.series.is_plain_all_reduce and row.series.workers == first.series.workers]
     if keeping:
-        chosen, verdict = keeping[0], "is no worse than one worker, within the noise:"
+        chosen, verdict = keeping[0], f"keeps the {name} of one worker, within the noise:"
     elif best and best.merit > first.merit and judge(best.series, first.series) != "alike":
         chosen, verdict = best, f"has the best {name} of the distributed runs:"
     elif usual and not first.series.is_plain_all_reduce:
