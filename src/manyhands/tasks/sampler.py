@@ -6,6 +6,7 @@ from math import ceil
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
+import torch
 from torch import Generator, Tensor
 
 from manyhands.optim.schedule import Tick
@@ -90,7 +91,7 @@ class Batch:
 
     def generator(self, seed: int, rank: int) -> Generator:
         """Return the generator with which a worker augments this batch."""
-        generator = Generator()
+        generator = torch.Generator()
         if self.window:
             generator = PartGenerator()
             generator.start, generator.total = self.window.start, self.window.total

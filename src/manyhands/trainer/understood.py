@@ -1,5 +1,7 @@
 """What a run has understood of its task and its options. `manyhands.runs.run_summary` puts it into words."""
 
+from typing import Any
+
 import torch
 
 from manyhands.learner.torch_optimizer import TorchOptimizer
@@ -56,7 +58,7 @@ def _samples(experiment: Experiment, site: int | None) -> SamplesRecord:
 def _environment(task: Task) -> EnvironmentRecord | None:
     if not task.acting:
         return None
-    environment = task.acting.environment
+    environment: Any = task.acting.environment
     record = EnvironmentRecord(name=str(environment.name), steps=task.epoch_length, episodes=len(task.test))
     if not getattr(environment, "has_own_limit", True):
         record["cut_off"] = environment.limit

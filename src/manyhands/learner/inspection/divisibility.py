@@ -35,11 +35,11 @@ class _Result(NamedTuple):
     """what the loss is a mean over, if it is one"""
 
 
-class _SameDraws(EagerDispatchMode):
+class _SameDraws(EagerDispatchMode):  # type: ignore[no-untyped-call]
     """Gives each copy of a sample the random numbers of the first step, such as the noise of a VAE."""
 
     def __init__(self, first: list[Tensor]) -> None:
-        super().__init__()
+        super().__init__()  # type: ignore[no-untyped-call]
         self._first, self._count = first, 0
 
     def __torch_dispatch__(self, function: Any, types: Any, arguments: Any = (), options: Any = None) -> Any:

@@ -107,8 +107,8 @@ def meaning(name: str) -> str:
 
 
 def is_word(name: str) -> bool:
-    """Whether a category is something else than a small number, or yes or no. A long number can identify somebody."""
-    return not re.fullmatch(r"-?\d{1,3}(\.\d*)?", meaning(name))
+    """Whether a category is more than a letter, a small number, or yes or no. A long number can identify somebody."""
+    return not re.fullmatch(r"[a-z]|-?\d{1,3}(\.\d*)?", meaning(name))
 
 
 def places_among(known: Sequence[str], names: Iterable[str]) -> list[int]:
