@@ -238,8 +238,8 @@ def test_groups_that_do_not_fit_are_refused(content: str, message: str, written:
 def test_files_without_groups_are_refused(tmp_path: Path) -> None:
     with pytest.raises(UserError, match=r"nowhere.txt is missing"):
         split_groups(f"groups:{tmp_path / 'nowhere.txt'}", 3, 2)
-    np.save(tmp_path / "table.npy", np.zeros((3, 2)))
-    with pytest.raises(UserError, match=r"must be whole numbers or strings \[n\], not float64 \[3, 2\]"):
+    np.save(tmp_path / "table.npy", np.zeros((3, 2, 1)))
+    with pytest.raises(UserError, match=r"must be whole numbers or strings \[n\], not float64 \[3, 2, 1\]"):
         split_groups(f"groups:{tmp_path / 'table.npy'}", 3, 2)
     for damaged in (b"", b"\x93NUMPY", b"\x00\xff\x93"):
         for name in ("damaged.npy", "damaged.txt"):

@@ -82,5 +82,9 @@ class FrameConverter(ABC):
         """Inputs and targets with the columns of the training data. With a schema, the inputs become a tensor."""
 
     @abstractmethod
+    def without_rare_words(self, train: Source) -> Tables:
+        """``tables`` with a schema that may be saved: if it was inferred, it names no word that few rows have."""
+
+    @abstractmethod
     def with_leakage(self, notes: Sequence[str], parts: Mapping[str, Source]) -> tuple[str, ...]:
         """A task's notes with warnings about test or validation rows that are trained on, in place of older ones."""

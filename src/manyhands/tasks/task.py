@@ -217,6 +217,9 @@ class Task:
         if data["train"].tables.columns or has_frame(given["test"]):
             frames = tabular().frame_converter(data["train"].tables)
             self._set(notes=frames.with_leakage(self.notes, self._parts))
+            if data["train"].tables.columns:
+                saved = frames.without_rare_words(self.train)
+                self._set(schema=saved.schema, encoding=saved.encoding)
         self._take_groups(data)
         self._take_batch_sizes(data)
         if self.traits is None:

@@ -182,3 +182,12 @@ def test_a_name_in_one_cell_stays_out_of_a_run(trial):
     assert not re.search(b"Weber|Okafor", b"".join(file.read_bytes() for file in run.rglob("*") if file.is_file()))
     kept = load_task("north.csv/logistic:targets=fell,least=1").schema
     assert "Anna Weber" in kept.inputs[-1].categories
+
+
+def test_a_name_in_one_cell_of_a_frame_stays_out_of_its_schema(trial):
+    write(["P-0,5,Anna Weber,ill", *ROWS])
+    frame = pd.read_csv("north.csv")[["income", "ward", "fell"]].rename(columns={"fell": "label"})
+    task = Task(model=nn.Linear(4, 2), train=frame, test=frame)
+    assert task.schema.inputs[1].categories == ("(rare 1)", "east", "west")
+    run = lab.train(specified("single", 1, workers=1), task=task, out="alone")
+    assert b"Weber" not in b"".join(file.read_bytes() for file in run.rglob("*") if file.is_file())

@@ -72,7 +72,7 @@ def test_another_form_gets_one_message(text):
 
 
 @pytest.mark.parametrize(
-    "content", [{"10": [1, 2], "9": [3, 0]}, {"b": [1, 2], "a": [0, 3]}, [[0, 3], [2, 1]], [5, 7, 7, 5]]
+    "content", [{"10": [1, 2], "9": [3, 0]}, {"b": [1, 2], "a": [0, 3]}, [[0.0, 3.0], [2, 1]], [5, 7, 7, 5]]
 )
 def test_a_partition_can_list_the_samples_of_each_client(content):
     Path("a.json").write_text(json.dumps(content))

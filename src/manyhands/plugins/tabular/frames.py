@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.plugins.tabular.leakage import VALIDATED_ON_TRAINING_ROWS, leakage_of_frames
-from manyhands.plugins.tabular.summary import merged_inputs
-from manyhands.plugins.tabular.words import loose
+from manyhands.plugins.tabular.summary import fewest_rows, merged_inputs
+from manyhands.plugins.tabular.words import is_word, loose
 from manyhands.runs.format import TESTED_ON_TRAINING_ROWS
 from manyhands.tasks.batches import target_key, tensors_in
 from manyhands.tasks.frames import FrameConverter, Tables, is_frame
@@ -110,6 +110,17 @@ class SchemaAligner(FrameConverter):
             raise UserError(f"{labels.where(known.argmin())} has none of the classes {listed(schema.classes)}")
         return inputs, torch.from_numpy(classes)
 
+    def without_rare_words(self, train: Source) -> Tables:
+        schema, encoding = self.tables.schema, self.tables.encoding
+        if not (schema and encoding and encoding.inferred and isinstance(train, Samples)):
+            return self.tables
+        counts = train.inputs.count_nonzero(0).split([column.width for column in schema.inputs])
+        inputs = tuple(
+            _unnamed(column, rows.tolist(), len(train)) for column, rows in zip(schema.inputs, counts, strict=True)
+        )
+        schema = replace(schema, inputs=inputs)
+        return replace(self.tables, schema=schema, encoding=replace(encoding, inferred=schema))
+
     def with_leakage(self, notes: Sequence[str], parts: Mapping[str, Source]) -> tuple[str, ...]:
         kept = [note for note in notes if not note.startswith((TESTED_ON_TRAINING_ROWS, VALIDATED_ON_TRAINING_ROWS))]
         schema, train = self.tables.schema, parts["train"]
@@ -117,6 +128,15 @@ class SchemaAligner(FrameConverter):
             if schema and isinstance(train, Samples) and isinstance(held_out := parts.get(name), Samples):
                 kept += leakage_of_frames(schema, train, held_out, name)
         return tuple(kept)
+
+
+def _unnamed(column: Column, counts: Sequence[int], rows: int) -> Column:
+    """The column with numbers for its rare words. They keep their places, because your model has a fixed width."""
+    names = [
+        f"(rare {place + 1})" if count < fewest_rows(rows) and is_word(name) else name
+        for place, (name, count) in enumerate(zip(column.categories, counts, strict=False))
+    ]
+    return replace(column, categories=tuple(names))
 
 
 def _is_pair(data: Sequence[Any]) -> bool:

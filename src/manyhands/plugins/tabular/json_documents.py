@@ -23,7 +23,10 @@ def is_leaf(document: Mapping[str, Any]) -> bool:
 def leaf_rows(file: Path, document: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     """Yield an object for each sample of LEAF (Caldas et al. 2018, https://arxiv.org/abs/1812.01097)."""
     users, widths = document["user_data"], set[int]()
-    for user, samples in users.items() if isinstance(users, dict) else [("", None)]:
+    if not (isinstance(users, dict) and isinstance(document["users"], list)):
+        raise UserError(f"{file}: in LEAF's form, users is a list, and user_data has an object for each user")
+    for user in dict.fromkeys([*map(str, document["users"]), *users]):
+        samples = users.get(user)
         inputs, targets = (samples.get(key) if isinstance(samples, dict) else None for key in ("x", TARGET))
         if not (isinstance(inputs, list) and isinstance(targets, list) and len(inputs) == len(targets)):
             raise UserError(f"{file}: in LEAF's user_data, the user {user!r:.40} needs lists x and y of one length")

@@ -60,6 +60,11 @@ class TableSummary(TypedDict):
     normalise: bool
 
 
+def fewest_rows(rows: int) -> int:
+    """The rows that a word of a single table needs for its schema. A small table needs its rare words."""
+    return min(LEAST, 1 + rows // 20)
+
+
 def summary_lines(summary: TableSummary) -> list[str]:
     """The whole content of a summary, in words."""
     lines = [f"{summary['rows']:,} training rows, {'to be' if summary['normalise'] else 'not'} scaled"]

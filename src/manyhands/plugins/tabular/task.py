@@ -22,7 +22,7 @@ from manyhands.plugins.tabular.parts import TARGETS, check_options, one_in_ten
 from manyhands.plugins.tabular.people import People, are_few, find_people, is_measured, personal_columns
 from manyhands.plugins.tabular.rare_classes import CLASS_OPTIONS
 from manyhands.plugins.tabular.rows import Rows, names_in, where
-from manyhands.plugins.tabular.summary import LEAST, ColumnSummary, Kind, TableSummary, merge
+from manyhands.plugins.tabular.summary import LEAST, ColumnSummary, Kind, TableSummary, fewest_rows, merge
 from manyhands.plugins.tabular.table import SPELLING, DataTable, column_and_cell, read_as, several
 from manyhands.plugins.tabular.totals import without_totals
 from manyhands.plugins.tabular.words import as_option, is_number, is_word, loose, places_among
@@ -48,8 +48,6 @@ OPTIONS = {
     "missing": ("mean",),
 }
 """with their values; empty if any text is allowed"""
-_ROWS_FOR_EACH = 20
-"""training rows for each further row that a word of a single table needs, up to `LEAST`"""
 _ADVICE = "Correct such cells, name those that mean missing with na=WORD+WORD, or add categories={0} or skip={0}"
 
 
@@ -312,10 +310,9 @@ class TableFiles:
     def _omit_rare_words(self, summary: TableSummary) -> None:
         """The schema goes wherever the model goes, so it must not have a name that is in a cell by mistake.
 
-        A small table needs its rare words, so the threshold is lower for it. A class needs only a second row.
+        A class needs only a second row.
         """
-        usual = min(LEAST, 1 + summary["rows"] // _ROWS_FOR_EACH)
-        fewest = whole_option("least", self._options.get("least", usual), 10**9)
+        fewest = whole_option("least", self._options.get("least", fewest_rows(summary["rows"])), 10**9)
         thresholds = [(column, fewest) for column in summary["columns"] if column["kind"] == "category"]
         if "classes" not in self._options and fewest >= LEAST:
             thresholds.append((summary["target"], 2))

@@ -151,7 +151,7 @@ def read_groups(file: Path, samples: int) -> Indices:
     """
     if file.suffix.lower() == ".npy":
         groups = _array(file)
-        is_listed = np.ndim(groups) == 2 and groups.dtype.kind in "iu"
+        is_listed = np.ndim(groups) == 2 and groups.dtype.kind in "iuf"
         return (
             _of_lists(file, dict(enumerate(groups.tolist())), samples)
             if is_listed
@@ -183,7 +183,8 @@ def _of_lists(file: Path, lists: Mapping[Any, Any], samples: int) -> Indices:
     for number, (name, places) in enumerate(lists.items()):
         if not isinstance(places, list):
             raise UserError(f"{file}: the group {name!r:.40} is no list of samples: {rule}")
-        for place in places:
+        for entry in places:
+            place = int(entry) if isinstance(entry, float) and entry.is_integer() else entry  # as NumPy joins lists
             if type(place) is not int or not 0 <= place < samples or groups[place] >= 0:
                 again = " again" if type(place) is int and 0 <= place < samples else ""
                 raise UserError(f"{file}: the group {name!r:.40} has the sample {place!r:.40}{again}: {rule}")
