@@ -114,7 +114,7 @@ class SchemaAligner(FrameConverter):
         schema, encoding = self.tables.schema, self.tables.encoding
         if not (schema and encoding and encoding.inferred and isinstance(train, Samples)):
             return self.tables
-        counts = train.inputs.count_nonzero(0).split([column.width for column in schema.inputs])
+        counts = torch.split(train.inputs.count_nonzero(0), [column.width for column in schema.inputs])
         inputs = tuple(
             _unnamed(column, rows.tolist(), len(train)) for column, rows in zip(schema.inputs, counts, strict=True)
         )
