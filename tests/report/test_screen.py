@@ -1,5 +1,7 @@
 """What ``compare`` prints fits a terminal, whatever the runs are."""
 
+import json
+
 import pytest
 
 from manyhands.report.cells import Label
@@ -38,6 +40,15 @@ def test_the_table_has_the_five_numbers(fake, tmp_path):
         "For comparison: one worker",
         "single 40.0 s 1.00× 100 % 90.00 % 1,500/s 0 %",
     ]
+
+
+def test_rows_that_differ_in_their_transport_have_short_names(fake, tmp_path):
+    for transport in ("auto", "gloo"):
+        file = fake.write_run(tmp_path / transport, "all-reduce", clock="real") / "run.json"
+        record = json.loads(file.read_text())
+        record["specification"]["cluster"]["transport"] = transport
+        file.write_text(json.dumps(record))
+    assert sorted(row.series.name for row in Contents.read([tmp_path]).rows) == ["all-reduce", "all-reduce · gloo"]
 
 
 @pytest.mark.slow

@@ -62,9 +62,10 @@ _RECIPE = (
 )  # fmt: skip
 """the beginnings of the options that change the time or the result, however many workers there are"""
 _STRAGGLERS = "cluster.slow"
+_TRANSPORT = "cluster.transport"
 CONDITION_KEYS = ("partition", "faults", _STRAGGLERS)
 _COUNTED = ("workers", "epochs", "rounds")
-_UNNAMED = ("task", "mesh", "partition", "faults", "precision", "strategy", "optimizer", "clock")
+_UNNAMED = ("task", "mesh", "partition", "faults", "precision", "strategy", "optimizer", "clock", _TRANSPORT)
 _WORDS = {
     "batch_size": "batch",
     "total_batch": "total batch",
@@ -545,6 +546,8 @@ def written_options(run: RunView) -> dict[str, Option]:
     flat["faults"] = run.faults
     flat["algorithm"] = run.facts.get("algorithm")  # only for `_differing`: it follows from task and strategy
     flat["mesh"] = flat.get("mesh") and f"mesh {'×'.join(map(str, run.mesh))}"
+    if flat.get(_TRANSPORT) == "auto":  # in a row's name, it would read as the strategy auto
+        del flat[_TRANSPORT]
     flat[_STRAGGLERS] = flat.pop(_STRAGGLERS, None) and run.stragglers  # the last one in a label
     return {key: _text(key, value) for key, value in flat.items() if value not in (None, [], "")}
 
