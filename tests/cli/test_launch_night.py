@@ -157,3 +157,16 @@ def test_other_settings_and_another_checkpoint_are_named(room):
         job = start_elsewhere(f"env --chdir={room.work}/job {words}", "")
         job.ends(2, "rank 0 has loaded last.pt with epoch 8, but rank 1 nothing")
         job.shows("lab3: these files differ from yours: settings/base.yaml")
+
+
+def test_a_machine_with_a_stale_module_is_refused_also_if_yours_does_not_train(room):
+    for folder, scale in ((room.work, 1), (room.as_seen_by(3, room.work), 2)):
+        (folder / "stale").mkdir(parents=True)
+        (folder / "stale" / "data.py").write_text(f"scale = {scale}")
+        (folder / "stale" / "train.py").write_text("import data")
+    with terminals_in(room.folder) as start_elsewhere:
+        for options in ("", "--not-here"):
+            words = room.command(f"--ssh lab3 {options} --wait 9999 --timeout 9999 train.py")
+            job = start_elsewhere(f"env --chdir={room.work}/stale {words}", "")
+            job.ends(2, "--skip-checks")
+            job.shows("error: .*differ.*: data.py")
