@@ -130,7 +130,7 @@ def the_store_stays_for_a_host_that_finishes_later(start: Start) -> None:
 
 def a_failure_ends_a_fixed_job(start: Start) -> None:
     first = start(f"{FIRST} --hosts 2 --grace 1 train.py")
-    start(first.join, FAILING).ends(2, "(exit status 1)")
+    start(first.join.replace("--join", "--skip-checks --join"), FAILING).ends(2, "(exit status 1)")
     first.ends(2, "has ended the job: train.py has stopped at rank")
     first.ends(2, "(exit status 1): no data")
     first.shows("killed 1 s after SIGTERM")
@@ -187,7 +187,7 @@ def a_joiner_whose_script_always_fails_gives_up(start: Start) -> None:
     first = start(f"{FIRST} --hosts 1:2 train.py")
     first.allow("saved")
     first.shows("one of 1")
-    start(first.join, FAILING).ends(2, "3 times in a row")
+    start(first.join.replace("--join", "--skip-checks --join"), FAILING).ends(2, "3 times in a row")
     first.shows("one of 1", times=2)
     first.allow("done")
     first.ends(0)

@@ -141,7 +141,7 @@ def test_a_checkpoint_of_another_training_is_named_and_does_not_spread(hosts):
 @launched
 def test_a_zero_redundancy_optimizer_resumes_with_the_same_bits(hosts):
     for error, resumed, undisturbed in (host["zero"] for host in hosts[:2]):
-        assert "resume with the same kind of optimizer" in error
+        assert "optimizer=ZeroRedundancyOptimizer instead of SGD" in error
         assert resumed.equal(undisturbed)
 
 
