@@ -49,8 +49,8 @@ def test_the_tutorial_runs_once_on_a_host_with_two_gpus(start):
 
 
 def test_on_two_hosts_the_tutorial_stops_and_runs_with_the_advised_lines(start):
-    first = start(f"{FIRST} --hosts 2 train.py", tutorial(FORK))
-    for host in (first, start(first.join, tutorial(FORK))):
+    first = start(f"{FIRST} --hosts 2 train.py", script := tutorial(FORK))
+    for host in (first, start(first.join, script)):
         host.ends(2, "in line 6 of train.py, remove the lines that set MASTER_ADDR or MASTER_PORT")
     arguments = ", ".join(re.search("give (rank=.*) and (world_size=.*), and keep", first.output).groups())
     mended = SCRIPT.format(variables="", arguments=arguments, start=f"{FORK}; {FORK}")
