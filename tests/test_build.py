@@ -116,7 +116,7 @@ def test_a_compiler_on_windows_keeps_its_path_and_does_not_count_on_an_aligned_s
     compilers = []
     monkeypatch.setattr(build, "sys", SimpleNamespace(platform="win32"))
     monkeypatch.setattr(build, "sysconfig", SimpleNamespace(get_platform=lambda: "win-amd64"))
-    monkeypatch.setattr(build, "compile_kernels", lambda compiler, processor: compilers.append(compiler))
+    monkeypatch.setattr(build, "compile_kernels", lambda compiler, processor, out: compilers.append(compiler))
     monkeypatch.setattr(build.shutil, "which", lambda name: name)
     monkeypatch.setenv("CXX", r'"C:\Program Files\g++.exe" -g')
     build.for_this_machine()
@@ -162,7 +162,7 @@ def test_ziglang_compiles_for_the_machine_on_which_it_runs(build, monkeypatch, s
     monkeypatch.setattr(build, "sys", SimpleNamespace(platform=system, executable="python"))
     monkeypatch.setattr(build, "platform", SimpleNamespace(machine=lambda: processor))
     monkeypatch.setattr(build, "sysconfig", SimpleNamespace(get_platform=lambda: "win-amd64"))
-    monkeypatch.setattr(build, "compile_kernels", lambda words, _: targets.append(words[words.index("-target") + 1]))
+    monkeypatch.setattr(build, "compile_kernels", lambda words, _, out: targets.append(words[words.index("-target") + 1]))
     build.for_this_machine()
     assert targets == ([target] if target else [])
     assert bool(build.build_requirements()) == bool(target)
