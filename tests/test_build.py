@@ -162,7 +162,9 @@ def test_ziglang_compiles_for_the_machine_on_which_it_runs(build, monkeypatch, s
     monkeypatch.setattr(build, "sys", SimpleNamespace(platform=system, executable="python"))
     monkeypatch.setattr(build, "platform", SimpleNamespace(machine=lambda: processor))
     monkeypatch.setattr(build, "sysconfig", SimpleNamespace(get_platform=lambda: "win-amd64"))
-    monkeypatch.setattr(build, "compile_kernels", lambda words, _, out: targets.append(words[words.index("-target") + 1]))
+    monkeypatch.setattr(
+        build, "compile_kernels", lambda words, _, out: targets.append(words[words.index("-target") + 1])
+    )
     build.for_this_machine()
     assert targets == ([target] if target else [])
     assert bool(build.build_requirements()) == bool(target)
