@@ -72,6 +72,7 @@ EDITS = {
     "noise": "noise = np.random.default_rng(«0|1»)\ndef root(): return noise.normal()",
     "the root": "root = {'a', «'b'|'c'», (1, 2)}",
     "the environment variable EDITED": "os.environ['EDITED'] = «'1'|'2'»\ndef root(): return os.getenv('EDITED')",
+    "local": "local = threading.local(); local.lr = «1|2»\ndef root(): return local",
     "sys.argv": "sys.argv = ['train.py', «'1'|'2'»]\ndef root(): return sys.argv[1]",
 }
 
@@ -155,11 +156,19 @@ OBJECTS = {
     "keras": """
         import keras
         class Scaled(keras.layers.Layer):
-            def call(self, inputs): return VALUE * inputs
+            def __init__(self, factor):
+                super().__init__()
+                self._factor = factor
+            def call(self, inputs): return self._factor * inputs
         keras.utils.set_random_seed(0)
-        model = keras.Sequential([keras.Input([4]), keras.layers.Dense(2), keras.layers.Dropout(0.1), Scaled()])
+        model = keras.Sequential([keras.Input([4]), keras.layers.Dense(2), keras.layers.Dropout(0.1), Scaled(VALUE)])
         model.compile(keras.optimizers.Adam(0.1), keras.losses.MeanSquaredError(), metrics=["mae"])
         root = model""",
+    "pydantic": """
+        import pydantic
+        class Options(pydantic.BaseModel):
+            lr: float = pydantic.Field(VALUE, gt=0)
+        root = Options""",
     "lightning": """
         import lightning, torchmetrics
         class Lit(lightning.LightningModule):

@@ -1,9 +1,13 @@
 """A run is trained again if a file changes that its code or its Datasets have read, and for no other file."""
 
 import functools
+import importlib
 import json
 import os
+import pydoc
+import runpy
 import shutil
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,7 +19,7 @@ from torch import nn
 
 import manyhands as mh
 from manyhands.strategies import FedAvg
-from manyhands.trainer.recognition import files
+from manyhands.trainer.recognition import digest, files
 
 pytestmark = pytest.mark.slow
 
@@ -135,6 +139,82 @@ def test_a_file_that_was_missing_counts_when_it_appears():
     first = names(method(rate))
     Path("rate.txt").write_text("0.5")
     assert names(method(rate)) != first
+
+
+def test_so_does_a_file_for_which_your_code_only_asks():
+    run = method(lambda _: 0.5 if Path("slow.flag").exists() else 1.0)
+    first = names(run)
+    assert names(run) == first
+    Path("slow.flag").touch()
+    assert names(run) != first
+
+
+def test_an_open_archive_counts_by_its_file():
+    def study():
+        with np.load("rates.npz") as rates:
+            return names(method(lambda _: float(rates["rate"])))
+
+    np.savez("rates.npz", rate=1.0)
+    first = study()
+    assert study() == first
+    np.savez("rates.npz", rate=0.5)
+    assert study() != first
+
+
+FOUND = """
+from torch import nn
+RATE = {0}
+def rate(): return RATE
+def make(): return nn.Sequential(nn.Dropout({0}), nn.Linear(4, 2))
+class Net(nn.Linear):
+    def forward(self, inputs): return {0} * super().forward(inputs)
+"""
+
+
+def from_a_library():
+    import found_later
+
+    return found_later.RATE
+
+
+def from_a_registry(name):
+    """Return a model's factory that gets it from a module of Python, where no digest looks."""
+    return lambda: vars(json)["registered"][name](*(4, 2) * (name == "Net"))
+
+
+@pytest.mark.parametrize(
+    ("place", "is_loaded", "model", "rate"),
+    [
+        ("code", False, None, lambda _: importlib.import_module("found_later").RATE),
+        ("code", False, None, lambda _: runpy.run_path("code/found_later.py")["RATE"]),
+        ("code", False, None, lambda _: pydoc.locate("found_later.rate")()),
+        ("code", True, None, lambda _: pydoc.locate("found_later.rate")()),
+        ("code", False, lambda: pydoc.locate("found_later.Net")(4, 2), None),
+        ("code", True, from_a_registry("Net"), None),
+        ("code", True, from_a_registry("make"), None),
+        ("site-packages", False, None, lambda _: from_a_library()),
+    ],
+)
+def test_code_that_is_found_only_while_it_runs(place, is_loaded, model, rate, monkeypatch):
+    Path(place).mkdir()
+    monkeypatch.syspath_prepend(Path(place).absolute())
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    monkeypatch.setattr("manyhands.trainer.recognition.digest.loaded_files", dict)  # those of other tests
+
+    def after_a_restart(value):
+        Path(place, "found_later.py").write_text(FOUND.format(value))
+        importlib.invalidate_caches()
+        digest._digest_of_package.cache_clear()
+        files._read_by.clear()
+        if is_loaded:
+            monkeypatch.setattr(json, "registered", vars(importlib.import_module("found_later")), raising=False)
+        task = mh.Task(model=model or functools.partial(nn.Linear, 4, 2), train=DATA, test=DATA)
+        try:
+            return mh.compare([method(rate) if rate else RUN], task=task, out="study", jobs=1).runs[0].folder.name
+        finally:
+            sys.modules.pop("found_later", None)
+
+    assert after_a_restart(0.5) == after_a_restart(0.5) != after_a_restart(0.25)
 
 
 def test_what_a_run_writes_and_reads_again_is_no_input():

@@ -10,6 +10,7 @@ from keras.src.utils.naming import to_snake_case
 from torch import Tensor
 
 from manyhands.tasks.keras_models import is_of_keras
+from manyhands.utils.config.own_code import is_yours
 
 
 def layers_of(model: Any) -> list[Any]:
@@ -197,6 +198,13 @@ def _public_attributes(part: Any) -> dict[str, Any]:
     }
 
 
+def _private_attributes(part: Any) -> dict[str, Any]:
+    """Those that the methods of the user's classes name. The others belong to Keras."""
+    members = [member for kind in type(part).__mro__ if is_yours(kind.__module__) for member in vars(kind).values()]
+    names = {name for member in members if isinstance(member, FunctionType) for name in member.__code__.co_names}
+    return {name: vars(part)[name] for name in sorted(names) if name[0] == "_" and name in vars(part)}
+
+
 def code_of(part: Any) -> Callable[..., Any]:
     """A function itself, or the class of an object."""
     return part if isinstance(part, FunctionType) else type(part)
@@ -246,6 +254,7 @@ def content_of(part: Any) -> list[Any]:
     if isinstance(part, keras.Variable):
         return [part.value, part.trainable, part.regularizer, part.constraint]
     content = [_public_attributes(part), getattr(part, "_fn", None), getattr(part, "_fn_kwargs", None)]
+    content.append(_private_attributes(part))
     if isinstance(part, keras.Layer):
         content += [layers_of(part)[1:], own_weights(part), part.trainable, part.dtype_policy.name, *_connections(part)]
     if isinstance(part, keras.Model) and part.compiled:

@@ -11,10 +11,12 @@ import re
 import sys
 from collections import defaultdict, deque
 from collections.abc import Hashable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
+from importlib import metadata
 from importlib.machinery import ModuleSpec, PathFinder
-from importlib.util import resolve_name
+from importlib.util import find_spec, resolve_name
 from itertools import islice
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
@@ -41,6 +43,8 @@ _NO_BEHAVIOUR = {
     *("__module__", "__doc__", "__dict__", "__weakref__", "__qualname__", "__firstlineno__", "__repr__"),
     *("__annotations__", "__annotate_func__", "__annotations_cache__", "__static_attributes__", "__orig_bases__"),
     *("__dataclass_fields__", "__dataclass_params__", "__slotnames__", "__match_args__", "_abc_impl"),
+    *("__pydantic_core_schema__", "__pydantic_validator__", "__pydantic_serializer__"),  # made from the fields
+    *("__pydantic_parent_namespace__", "__pydantic_setattr_handlers__", "__signature__", "__classdictcell__"),
 }
 _OF_PYTHON = re.compile(r"__.*|_|_i{1,3}|_i?\d+|_[dio]h|In|Out|exit|quit|get_ipython")
 """variables that Python and IPython put into a module"""
@@ -53,6 +57,8 @@ class Digest:
     """all that the object holds, and that its code has as constants. Some may name files"""
     functions: list[CodeType]
     """yours, including inner ones"""
+    classes: list[type]
+    """yours"""
 
 
 def digest_of_code(name: str, root: object) -> Digest:
@@ -78,13 +84,16 @@ class _Walk:
     def finish(self) -> Digest:
         while self._waiting:
             self._take(*self._waiting.popleft())
+            if not self._waiting:
+                for text in sorted(filter(_code_named, self.texts)):
+                    self.number_of(_code_named(text))
         for name, value in list(self._surroundings()):
             self._take(name, value)
         parts = {name: short_digest(*digests)[:8] for name, digests in self._parts.items()}
         record = DigestRecord(digest=short_digest(*self._whole), parts=parts)
         if self._unknown:
             record |= {"digest": uuid4().hex, "unknown": self._unknown}
-        return Digest(record, self.texts, self._functions)
+        return Digest(record, self.texts, self._functions, [part for part in self._own if isinstance(part, type)])
 
     def _take(self, name: str, value: object) -> None:
         pickler = _Pickler(self)
@@ -149,7 +158,11 @@ class _Walk:
         instructions = instructions_of(code)
         self._names |= instructions.names
         self.texts |= instructions.texts
-        modules = [spec for statement in instructions.imports for spec in _own_modules(statement, namespace)]
+        modules = []
+        for statement in instructions.imports:
+            modules += (own := list(_own_modules(statement, namespace)))
+            if not own and (package := statement.module.partition(".")[0]):
+                self.packages.add(package)
         return repr(instructions.steps).encode(), [self._imported(spec) for spec in modules]
 
     def _imported(self, spec: ModuleSpec) -> object:
@@ -207,6 +220,13 @@ def _is_own_code(value: object) -> bool:
     return is_own_function(value) or (issubclass(type(value), type | ModuleType) and is_yours(_module_of(value)))
 
 
+def _code_named(text: str) -> object:
+    """Return your function or class that a text such as ``models.Net`` names, as in a configuration of Hydra."""
+    module, _, name = text.replace(":", ".").rpartition(".")
+    code = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    return code if callable(code) and _is_own_code(code) else None
+
+
 def _has_name(function: FunctionType) -> bool:
     """Whether a function of a library is known by its name. One that it has made for you holds your arguments."""
     return "<" not in function.__qualname__ and not is_yours(_module_of(function))
@@ -214,11 +234,17 @@ def _has_name(function: FunctionType) -> bool:
 
 @cache
 def _digest_of_package(name: str) -> str:
-    module = sys.modules.get(name)
-    folders, file = getattr(module, "__path__", ()), getattr(module, "__file__", None) or ""
-    files = list(islice((file for folder in folders for file in Path(folder).rglob("*.py")), SMALL_PACKAGE + 1))
-    texts = map(present_text, sorted(files or [Path(file)])) if len(files) <= SMALL_PACKAGE else ()
-    return short_digest(str(getattr(module, "__version__", "")), *map(repr, texts))
+    """It is the same before and after the package is imported."""
+    spec, version = None, ""
+    with suppress(ImportError, ValueError):  # it is missing, or has another name as a distribution
+        spec = find_spec(name)
+        version = metadata.version(name)
+    folders = [Path(folder) for folder in spec.submodule_search_locations or ()] if spec else []
+    files = list(islice((file for folder in folders for file in folder.rglob("*.py")), SMALL_PACKAGE + 1))
+    if len(files) > SMALL_PACKAGE:
+        files = [file for folder in folders for file in (folder / "__init__.py", *folder.glob("*version.py"))]
+    texts = map(present_text, sorted(files or [Path(str(spec and spec.origin))]))
+    return short_digest(str(version), *map(repr, texts))
 
 
 def _own_modules(statement: Import, namespace: Namespace) -> Iterator[ModuleSpec]:

@@ -1,15 +1,18 @@
 """The files that your code and your Datasets read in a run. Its folder lists them in ``inputs.jsonl``.
 
 Python's audit event ``open`` shows most of them. A library in C, such as OpenCV or HDF5, opens files unseen. So a file
-also counts if your code or its objects name it, or if it is in a folder that a Dataset names.
+also counts if your code or its objects name it, or if it is in a folder that a Dataset names. A Python file counts if
+your code loads it without an import statement, because no digest has it then.
 
 All processes of a run append to the list while it trains. At its end, it marks the files that it has written, and
 adds a digest of the others' content.
 """
 
+import dis
 import hashlib
 import json
 import os
+import re
 import stat
 import sys
 import time
@@ -34,7 +37,8 @@ MOST_LISTED = 200_000
 _CODE = (".py", ".pyc", ".ipynb")
 _TEXTS = (*_CODE, ".txt", ".md", ".log", ".json", ".yaml", ".html")
 """Python opens these, so they are seen if they are read"""
-_MACHINERY = ("importlib", "linecache", "torch._dynamo", "torch._inductor", "triton")
+_FILE_NAME = re.compile(r"\S+\.[a-z]\w*")
+_MACHINERY = ("linecache", "torch._dynamo", "torch._inductor", "triton")
 _WRITING = os.O_WRONLY | os.O_TRUNC | os.O_APPEND
 """flags of ``open``. A file that is opened with ``r+``, as NumPy maps it by default, counts as read"""
 
@@ -61,12 +65,12 @@ def stamp_of(path: str) -> list[int]:
 # ---- before and during a run
 
 
-def expected(texts: Iterable[str], of_datasets: Iterable[str], functions: Iterable[CodeType]) -> list[InputRecord]:
+def expected(texts: Iterable[str], of_datasets: Iterable[str], functions: list[CodeType]) -> list[InputRecord]:
     """Return the files that a run may read unseen: those that its texts name, and that its functions have read."""
     earlier = [row for code in functions if id(code) in _read_by for row in _read_by[id(code)][1].values()]
-    rows = [row for row in earlier if os.path.exists(row["path"])]
+    asks = any(not {"exists", "isfile", "is_file"}.isdisjoint(code.co_names) for code in functions)
+    rows = [_row(text, "named") for text in texts if stamp_of(text) or (asks and _FILE_NAME.fullmatch(text))]
     folders = set()
-    rows += [_row(text, "named") for text in texts if stamp_of(text)]
     for text in of_datasets:
         if stamp_of(text):
             rows.append(_row(text, "listed"))
@@ -75,7 +79,8 @@ def expected(texts: Iterable[str], of_datasets: Iterable[str], functions: Iterab
     for folder in filter(os.path.isdir, folders):
         if not Path.cwd().is_relative_to(Path(folder).resolve()):
             rows += [_row(file, "listed") for file in islice(_files_in(folder), MOST_LISTED)]
-    return [row for row in rows if _may_be_input(os.path.abspath(row["path"]))]
+    rows = [row for row in rows if not row["path"].endswith(_CODE) and _may_be_input(os.path.abspath(row["path"]))]
+    return [*(row for row in earlier if os.path.exists(row["path"])), *rows]
 
 
 def _files_in(top: str) -> Iterator[str]:
@@ -87,7 +92,7 @@ def _files_in(top: str) -> Iterator[str]:
 
 def _may_be_input(path: str) -> bool:
     is_of_system = path.startswith(("/proc/", "/sys/"))
-    return not (is_of_system or path.endswith(_CODE) or is_installed(Path(path).parent))
+    return not (is_of_system or path.endswith(".pyc") or is_installed(Path(path).parent))
 
 
 def _row(path: str, evidence: Evidence) -> InputRecord:
@@ -150,10 +155,16 @@ def listen() -> None:
 
 
 def _on_event(event: str, arguments: tuple[Any, ...]) -> None:
-    if event != "open" or isinstance(arguments[0], int) or not (reader := _reader()):
+    if event == "exec" and (file := getattr(arguments[0], "co_filename", "")).endswith(".py"):
+        reader, flags = _may_be_input(file) and _reader(imports=True), os.O_RDONLY
+    elif event == "open" and not isinstance(file := arguments[0], int):
+        reader, flags = _reader(), arguments[2]
+    else:
+        return
+    if not reader or (event == "exec" and reader.f_code.co_code[reader.f_lasti] == dis.opmap["IMPORT_NAME"]):
         return
     with suppress(OSError):  # the caller's own open must not fail because of this
-        path, flags = os.path.abspath(os.fsdecode(arguments[0])), arguments[2]
+        path = os.path.abspath(os.fsdecode(file))
         if not _may_be_input(path) or os.path.isdir(path):
             return
         writes = bool(flags & _WRITING)
@@ -167,7 +178,7 @@ def _on_event(event: str, arguments: tuple[Any, ...]) -> None:
             rows[path] = row | {"evidence": "earlier"}
 
 
-def _reader() -> FrameType | None:
+def _reader(*, imports: bool = False) -> FrameType | None:
     """Return the function of yours that opens a file for a call of manyhands, or else the one that reads a Dataset."""
     own = None
     for frame, _ in walk_stack(sys._getframe()):
@@ -178,7 +189,9 @@ def _reader() -> FrameType | None:
             return frame
         if not own and (module.startswith(_MACHINERY) or module == "manyhands.trainer.trainer"):
             return None
-        if not own and is_yours(module):
+        if not (own or imports) and module.startswith("importlib"):
+            return None
+        if not own and is_yours(module) and not (imports and frame.f_code.co_name == "<module>"):
             own = frame
     return own if _watches and own and own.f_code.co_name != "<module>" else None  # in a thread of your own
 

@@ -23,7 +23,7 @@ from manyhands.tasks.task import Task
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.recognition import data, files, options
 from manyhands.trainer.recognition.own_parts import definitions, outdated, roots_of
-from manyhands.trainer.recognition.snapshot import CodeSnapshot
+from manyhands.trainer.recognition.snapshot import UNNAMED_LAYER, CodeSnapshot
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.own_files import use_folders_of
 from manyhands.utils.observations import short_digest
@@ -78,6 +78,8 @@ class Fingerprint:
         self.task = replace(task, model=task.original_model)
         """without a model that was loaded"""
         self._parts = self.findings.code | self.findings.snapshot.of_methods(run)
+        if self.findings.code:
+            self._parts |= self.findings.snapshot.of_layers(model, self.findings.code)
         self._prepare = prepare_again if prepare_again and is_made_once(task) else lambda: experiment
         self._roots = roots_of(experiment)
 
@@ -100,7 +102,8 @@ class Fingerprint:
         if commit := hub_revision(task):
             self.source["hub_revision"] = commit
         if self._parts:
-            origins = [digest for part in self._parts.values() for digest in part.origin["parts"].values()]
+            lasting = [part for role, part in self._parts.items() if not role.startswith(UNNAMED_LAYER)]
+            origins = [digest for part in lasting for digest in part.origin["parts"].values()]
             roles = {role: part.record for role, part in self._parts.items()}
             self.source["code"] = CodeRecord(python=PYTHON, roles=roles, origin=short_digest(*sorted(origins)))
             self.source["outdated"] = self.findings.once(self.code, partial(outdated, experiment))

@@ -99,7 +99,7 @@ def parameters_of(code: CodeType) -> tuple[str, ...]:
 def _steps_of(code: CodeType) -> Iterator[Step]:
     """Yield the steps that do something, and then the handlers of exceptions. Jumps count these steps, not bytes."""
     bytecode: Any = dis.Bytecode(code)
-    instructions = [instruction for instruction in bytecode if instruction.opname not in _IDLE]
+    instructions = [instruction for instruction in bytecode if not _is_idle(instruction, code)]
     offsets = [instruction.offset for instruction in instructions]
     for instruction in instructions:
         if instruction.opcode in dis.hasjrel:
@@ -113,6 +113,12 @@ def _steps_of(code: CodeType) -> Iterator[Step]:
             yield _SAME.get(instruction.opname, instruction.opname), instruction.argval
     for entry in bytecode.exception_entries:
         yield "HANDLER", [bisect_left(offsets, offset) for offset in (entry.start, entry.end, entry.target)]
+
+
+def _is_idle(instruction: dis.Instruction, code: CodeType) -> bool:
+    if instruction.opname in ("LOAD_FAST", "LOAD_FAST_BORROW"):  # since Python 3.13, also in place of LOAD_CLOSURE
+        return instruction.argval in (*code.co_cellvars, *code.co_freevars)
+    return instruction.opname in _IDLE
 
 
 def _accesses(steps: Sequence[Step], place: int) -> Iterator[Access]:

@@ -5,6 +5,7 @@ its end. While the code is still in that state, later calls for the same folder 
 a repeated cell trains nothing. This knowledge ends with the process: in a new one, that state would be your edit.
 """
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, fields
@@ -23,10 +24,12 @@ from manyhands.trainer.recognition import files
 from manyhands.trainer.recognition.digest import Digest, digest_of_code
 from manyhands.trainer.recognition.own_parts import own_methods
 from manyhands.trainer.specification import Specification
+from manyhands.utils.config.own_code import is_yours, without_addresses
 from manyhands.utils.config.values import Value, family_of
 from manyhands.utils.measures import Measure
 from manyhands.utils.system.tensors import training_mode
 
+UNNAMED_LAYER = "a layer that your code does not name"
 _earlier: dict[str, dict[Path | None, DigestRecord]] = {}
 """for the digest of a state that calls have left: the one from before them, by their folder, the oldest first"""
 
@@ -75,13 +78,27 @@ class CodeSnapshot:
             parts[f"an attribute of {role}"] = self._take(f"an attribute of {role}", value, _held_by)
         return parts
 
+    def of_layers(self, model: nn.Module, code: dict[str, OwnPart]) -> dict[str, OwnPart]:
+        """Return what a model shows beyond the ``code`` of its task, which may get it from a registry or a file."""
+        kinds = [kind for kind in dict.fromkeys(map(type, model.modules())) if is_yours(kind.__module__)]
+        names = {kind.__name__ for kind in kinds}
+        layers = re.sub(r"\w+", lambda word: "" if word[0] in names else word[0], without_addresses(str(model)))
+        record = digest_of_code("a layer of the model", layers).record
+        parts = {"a layer of the model": OwnPart(record, set(), [], [], record)}
+        named = [kind for part in code.values() for kind in part.classes]
+        for number, kind in enumerate(kind for kind in kinds if kind not in named):
+            parts[f"{UNNAMED_LAYER} ({number + 1})"] = self._take(kind.__qualname__, kind, _itself)
+        return parts
+
     def _take(self, role: str, root: object, content_of: Callable[..., object]) -> OwnPart:
         if id(root) not in self._taken:
             files.listen()
             now = (digest := partial(_digest, role, root, content_of))()
             earlier = _earlier.get(state := now.record["digest"], {})
             record, origin = earlier.get(self._out, now.record), next(iter(earlier.values()), now.record)
-            self._taken[id(root)] = _Taken(OwnPart(record, now.texts, now.functions, origin), state, digest)
+            self._taken[id(root)] = _Taken(
+                OwnPart(record, now.texts, now.functions, now.classes, origin), state, digest
+            )
         return self._taken[id(root)].part
 
     @contextmanager

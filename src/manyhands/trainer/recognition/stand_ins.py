@@ -4,6 +4,7 @@ import hashlib
 import io
 import os
 import random
+import threading
 import weakref
 from functools import cache, cached_property
 from pathlib import PurePath
@@ -38,6 +39,8 @@ def stand_in(value: Any) -> object:
     """Return what counts of a value; None if that is its pickle."""
     kind = type(value)
     name = f"{kind.__module__}.{kind.__qualname__}."
+    if kind is threading.local:
+        return vars(value)
     if any(name.startswith(f"{outlet}.") for outlet in _OUTLETS) or any(value is shared for shared in _GLOBAL):
         return ()
     if issubclass(kind, Tensor):
@@ -79,6 +82,8 @@ def _of_array(array: np.ndarray) -> object:
 
 
 def _of_library(value: Any, name: str) -> object:
+    if name.endswith(".NpzFile.") and value.zip:
+        return value.zip.filename
     if name.startswith("h5py._hl."):
         return (value.file.filename, value.name) if value else ()
     if name.startswith("wandb.sdk.wandb_run."):

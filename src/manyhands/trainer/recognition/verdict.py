@@ -8,6 +8,7 @@ from manyhands.runs.folder import digest_of_weights
 from manyhands.runs.format import CodeRecord, DigestRecord
 from manyhands.trainer.recognition import data, files, options
 from manyhands.trainer.recognition.fingerprint import Fingerprint, model_digest
+from manyhands.trainer.recognition.snapshot import UNNAMED_LAYER
 from manyhands.trainer.recognition.stored import StoredRun
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.observations import differences
@@ -108,7 +109,8 @@ def _other_code(stored: CodeRecord | None, today: CodeRecord | None) -> str:
         return "your code is no longer used"
     if stored["python"] != today["python"]:
         return f"your code ran with {stored['python']}, and cannot be compared under {today['python']}"
-    required = [role for role in stored["roles"] if not role.startswith("the metric")]  # you may drop a metric
+    optional = "the metric", UNNAMED_LAYER  # you may drop a metric, and code names a layer once it has imported it
+    required = [role for role in stored["roles"] if not role.startswith(optional)]
     for role in dict.fromkeys([*today["roles"], *required]):
         before, now = stored["roles"].get(role), today["roles"].get(role)
         if not (before and now):
