@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, fields
 from functools import cached_property, partial
+from inspect import getattr_static
 from pathlib import Path
 from typing import NamedTuple
 
@@ -125,7 +126,7 @@ def _itself(root: object) -> object:
 def _held_by(value: Value) -> dict[str, object]:
     """Return the attributes that a specification does not show."""
     idle = {option.name for option in fields(value) if not option.compare or _is_shown(getattr(value, option.name))}
-    idle |= {name for name in vars(value) if isinstance(getattr(type(value), name, None), cached_property)}
+    idle |= {name for name in vars(value) if isinstance(getattr_static(type(value), name, None), cached_property)}
     return {name: vars(value)[name] for name in sorted(vars(value).keys() - idle)}
 
 
