@@ -141,15 +141,16 @@ def lose_a_rank(entrance, transport, how):
     for step in count():
         loss = net(torch.randint(10, (6,)))
         if step == 4 and own_rank() == 1:
-            os.kill(os.getpid(), signal.SIGKILL) if how == "dies" else threading.Event().wait()
+            threading.Event().wait({"dies": 0, "dies late": 0.5, "sleeps": None}[how])  # late, a thread waits for it
+            os.kill(os.getpid(), signal.SIGKILL)
         loss.backward()
         optimizer.step()
 
 
-@pytest.mark.parametrize("transport", ["auto", "gloo"])
+@pytest.mark.parametrize(("transport", "how"), [("auto", "dies"), ("auto", "dies late"), ("gloo", "dies")])
 @pytest.mark.parametrize("entrance", ["wrapper", "distribute"])
-def test_a_dead_rank_is_named_alike_with_both_transports(tmp_path, entrance, transport):
-    survivor, _ = on_one_machine(tmp_path, lose_a_rank, entrance, transport, "dies")
+def test_a_dead_rank_is_named_alike_with_both_transports(tmp_path, entrance, transport, how):
+    survivor, _ = on_one_machine(tmp_path, lose_a_rank, entrance, transport, how)
     assert survivor.status == 1
     assert survivor.printed.splitlines()[-1] == "manyhands: error: node 1 died; the run was stopped"
 

@@ -175,7 +175,9 @@ def _execute(call: Call, place: ProcessRank, store: Store, pipe: Connection) -> 
 
 def is_loss(error: BaseException) -> bool:
     """Whether a node has only lost its connection to another process."""
-    return isinstance(error, PeerLost | dist.DistError) or (type(error) is RuntimeError and "gloo/" in str(error))
+    if type(error) is RuntimeError:  # of Gloo, or one of shared memory that has passed through a future of torch
+        return "gloo/" in str(error) or dist.DistNetworkError.__name__ in str(error)
+    return isinstance(error, PeerLost | dist.DistError)
 
 
 def describe_failure(error: BaseException, rank: int) -> str:
