@@ -1,6 +1,7 @@
 """A run that divides a batch ends with the weights of a plain loop, or refuses to begin."""
 
 from copy import deepcopy
+from functools import partial
 
 import pytest
 import torch
@@ -128,6 +129,43 @@ def test_the_batch_of_a_contrastive_loss_is_not_cut(options):
 )
 def test_right_programs_near_the_check_are_accepted(step, options, kind):
     assert lab.prepare(Specification(**options), task_of(step)).task.traits.indivisible == kind
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_sum_is_found_in_spite_of_noise(seed):
+    def masked(model, batch, reduce):
+        outputs = model(batch[0])
+        torch.rand(seed)
+        return reduce(outputs.square() * torch.rand_like(outputs) ** 8)
+
+    for reduce in (torch.sum, torch.mean):
+        task = task_of(partial(masked, reduce=reduce))
+        assert lab.prepare(Specification(**ALL_REDUCE), task).task.traits.sums == (reduce is torch.sum)
+
+
+class OwnDropout(nn.Module):
+    def forward(self, inputs):
+        return F.dropout(inputs, 0.2, self.training)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        OwnDropout,
+        lambda: nn.utils.parametrizations.spectral_norm(nn.Linear(3, 3)),
+        lambda: nn.BatchNorm1d(3),
+        lambda: nn.BatchNorm1d(3, track_running_stats=False),
+    ],
+    ids=["own dropout", "spectral norm", "batch norm", "batch norm without statistics"],
+)
+def test_the_loss_decides_and_not_a_layer(make):
+    def prepare(step):
+        task = Task(model=lambda: nn.Sequential(deepcopy(NET), make()), train=(X, Y), test=(X, Y), step=step)
+        return lab.prepare(Specification(**TOTAL_BATCH), task)
+
+    assert prepare(mean_and_penalty).task.traits.indivisible is None
+    with pytest.raises(UserError, match="neither a mean nor a sum"):
+        prepare(contrastive)
 
 
 def test_a_right_distillation_has_helped(tmp_path, capsys, judged):

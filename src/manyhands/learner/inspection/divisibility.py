@@ -6,13 +6,16 @@ that fails for the tried batches, or does not repeat its own result, counts as d
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
+from types import UnionType
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 
 from manyhands.learner.counting import uncompiled
+from manyhands.learner.inspection.testing import is_sum
 from manyhands.learner.inspection.watch import global_generators
 from manyhands.learner.step import TaskStep
 from manyhands.tasks.layers.dropout import Dropout
@@ -26,6 +29,10 @@ _ROUNDING, _HALF_ROUNDING = 2e-5, 2e-2
 """the relative error of a result in float32, and in 16 bits"""
 _NOTICEABLE = 0.02
 """the relative difference from which the gradients of the halves of a batch do not give that of the batch"""
+_WITH_BATCH_EFFECTS = (
+    nn.modules.batchnorm._NormBase | nn.modules.dropout._DropoutNd | nn.MultiheadAttention | nn.RNNBase | Dropout
+)
+"""layers that make no loss indivisible, although they depend on the batch"""
 
 
 class _Result(NamedTuple):
@@ -52,6 +59,19 @@ class _SameDraws(EagerDispatchMode):  # type: ignore[no-untyped-call]
             if result.dim() == first.dim() and first.numel():
                 result.copy_(first.repeat([size // own for size, own in zip(result.shape, first.shape, strict=True)]))
         return result
+
+
+class _FixedStatistics(TorchFunctionMode):
+    """Keeps the batch out of a batch norm that cannot evaluate, because it has no running statistics."""
+
+    def __torch_function__(
+        self, function: Callable[..., Any], types: Any, arguments: Any = (), options: Any = None
+    ) -> Any:
+        if function is nn.functional.batch_norm and options["training"]:
+            inputs = arguments[0]
+            zeros = inputs.new_zeros(inputs.shape[1])
+            return function(inputs, zeros, zeros + 1, **options | {"training": False})
+        return function(*arguments, **(options or {}))
 
 
 class _Trial:
@@ -90,26 +110,38 @@ class _Trial:
         return outcome.loss, len(places) if outcome.weight is None else outcome.weight
 
 
+def is_noisy_sum(step: TaskStep, module: nn.Module, places: list[int]) -> bool:
+    """Whether a loss that draws random numbers is a sum. With new numbers for each copy, chance could hide that."""
+    trial = _Trial(step, module)
+    with suppress(Exception), _evaluating(module, nn.Module):
+        trial.loss(places)
+        return is_sum(lambda copies: trial.loss(places * copies).values)
+    return False
+
+
 def why_indivisible(step: TaskStep, module: nn.Module, samples: int) -> Literal["mixed", "coupled"] | None:
-    """Return `Traits.indivisible` for a model in training mode. No batch has more than four times ``samples``."""
-    trial, some = _Trial(step, module), list(range(samples))
-    with suppress(Exception), _without_batch_effects(module):
-        if not trial.loss(some).values.equal(trial.loss(some).values):
-            return None
-        if all(_is_mixed(measure, some, trial.rounding) for measure in (trial.loss, trial.gradient)):
-            return "mixed"
-        if trial.is_random or not _is_coupled(trial.loss, 2 * samples, trial.rounding):
-            return None
-        return "coupled" if _is_coupled(trial.gradient, 2 * samples, max(_NOTICEABLE, 5 * trial.rounding)) else None
+    """Return `Traits.indivisible` for a model in training mode. No batch has more than four times ``samples``.
+
+    If chance or a state leaves the answer open, as with the dropout inside an attention, all layers evaluate.
+    """
+    some = list(range(samples))
+    for kinds in (_WITH_BATCH_EFFECTS, nn.Module):
+        trial = _Trial(step, module)
+        with suppress(Exception), _evaluating(module, kinds), _FixedStatistics():
+            if not trial.loss(some).values.equal(trial.loss(some).values):
+                continue
+            if all(_is_mixed(measure, some, trial.rounding) for measure in (trial.loss, trial.gradient)):
+                return "mixed"
+            if trial.is_random:
+                continue
+            tests = (trial.loss, trial.rounding), (trial.gradient, max(_NOTICEABLE, 5 * trial.rounding))
+            return "coupled" if all(_is_coupled(measure, 2 * samples, most) for measure, most in tests) else None
     return None
 
 
 @contextmanager
-def _without_batch_effects(module: nn.Module) -> Iterator[None]:
-    """Let batch norm and dropout evaluate. They make no loss indivisible, although they depend on the batch."""
-    kinds = (
-        nn.modules.batchnorm._NormBase | nn.modules.dropout._DropoutNd | nn.MultiheadAttention | nn.RNNBase | Dropout
-    )
+def _evaluating(module: nn.Module, kinds: type[nn.Module] | UnionType) -> Iterator[None]:
+    """Let the layers of these kinds evaluate."""
     layers = [layer for layer in module.modules() if isinstance(layer, kinds) and layer.training]
     for layer in layers:
         layer.training = False

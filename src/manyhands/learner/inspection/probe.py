@@ -14,7 +14,7 @@ from manyhands.learner.adapters import Adapter, Factor
 from manyhands.learner.counting import uncompiled
 from manyhands.learner.evaluation_step import EvaluationStep
 from manyhands.learner.inspection.activations import storage_of
-from manyhands.learner.inspection.divisibility import why_indivisible
+from manyhands.learner.inspection.divisibility import is_noisy_sum, why_indivisible
 from manyhands.learner.inspection.flops import Count, counting_flops
 from manyhands.learner.inspection.testing import is_sum
 from manyhands.learner.inspection.watch import StepWatch, global_generators, variables
@@ -223,7 +223,7 @@ class ModelProbe:
             repeats = repeats or bool(task.update)  # it may step with the gradients that it finds
             with nullcontext() if known else counting_flops(count):
                 differentiates, draws = _in_evaluation(EvaluationStep(task, loss_of(task)), module)
-            sums = sums or (task.reduction is None and _sums(step, module))
+            sums = sums or (task.reduction is None and _sums(step, module, features))
             features |= set() if repeats or Feature.OWN_BUFFERS in features else {Feature.REMEMBERS}
         sums = sums if task.reduction is None else task.reduction == "sum"
         features |= {Feature.SUMMED_LOSS} if sums else set()
@@ -348,7 +348,7 @@ def _weighs(step: TaskStep, module: nn.Module, features: set[Feature]) -> bool:
     return calls.over_classes and (each != {1} or (labels is not None and bool(labels.min() < 0)))
 
 
-def _sums(step: TaskStep, module: nn.Module) -> bool:
+def _sums(step: TaskStep, module: nn.Module, features: set[Feature]) -> bool:
     """Whether the training loss is a sum over the samples."""
     task = step.task
     assert task.traits
@@ -361,7 +361,7 @@ def _sums(step: TaskStep, module: nn.Module) -> bool:
         with seeds.seeded(0), evaluation_mode(module):
             return step(module, task.unpack(task.train.read(np.tile(places, copies), 0)), look=False).loss
 
-    sums = is_sum(loss_of_copies)
+    sums = is_sum(loss_of_copies) or (Feature.TORCH_RANDOM in features and is_noisy_sum(step, module, places.tolist()))
     module.zero_grad()
     return sums
 
