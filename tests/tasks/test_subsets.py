@@ -46,6 +46,11 @@ def test_a_rare_class_at_the_end_is_kept():
     assert task_of((INPUTS, labels)).subset(20).train.targets.bincount().tolist() == [19, 1]
 
 
+def test_a_class_that_was_appended_to_shuffled_data_is_kept():
+    labels = torch.where(torch.arange(400) < 380, SHUFFLED % 3, 3)
+    assert task_of((INPUTS, labels)).subset(100).train.targets.bincount()[3] == 5
+
+
 def test_a_larger_draw_contains_a_smaller_one():
     small, large = (set(task_of((INPUTS, SORTED)).subset(count).train.inputs[:, 0].tolist()) for count in (30, 90))
     assert small < large

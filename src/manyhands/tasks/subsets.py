@@ -35,7 +35,7 @@ def look_shuffled(samples: Source, count: int, clients: Indices, kinds: Sequence
     """
     if count >= len(samples):
         return True
-    if any(_come_in_runs(kind, clients) for kind in kinds):
+    if any(_come_in_runs(kind, clients) or _come_early_or_late(kind, clients) for kind in kinds):
         return False
     first = first_of_each(clients, max(count, min(COMPARED, len(samples) // 2)))
     rest = np.setdiff1d(np.arange(len(samples)), first)
@@ -73,6 +73,15 @@ def _come_in_runs(kind: Indices, clients: Indices) -> bool:
     expected = np.count_nonzero(are_neighbours) - repeats
     deviation = np.sqrt(max(0.0, min(expected, max(repeats, 1.0))))
     return bool(changes < max(expected / 2, expected - _DEVIATIONS * deviation))
+
+
+def _come_early_or_late(kind: Indices, clients: Indices) -> bool:
+    """Whether the samples of any kind are nearer to one end of their clients' data than chance explains."""
+    sizes, order = np.bincount(clients), np.argsort(clients, kind="stable")
+    own = clients[order]
+    from_middle = (np.arange(len(order)) - (sizes.cumsum() - sizes)[own] + 0.5) / sizes[own] - 0.5
+    _, kinds, counts = np.unique(kind[order], return_inverse=True, return_counts=True)
+    return bool((abs(np.bincount(kinds, from_middle)) > _DEVIATIONS * np.sqrt(counts / 12)).any())
 
 
 def _spread(places: Indices) -> Indices:
