@@ -12,6 +12,8 @@ from manyhands.utils.system.threads import alongside
 
 _TICK, _IDLE = 0.5, 0.002
 """the seconds between two looks at the clock, and the processor time below which the process has only waited"""
+_LEAST_SHARE = 0.1
+"""of the time that always counts: a thread in the background can make a waiting process look busy"""
 
 
 class TimeLimitError(BaseException):
@@ -25,7 +27,8 @@ class TimeLimitError(BaseException):
 def limited_to(seconds: float | None) -> Iterator[None]:
     """Raise TimeLimitError in the block when the process has computed or been idle for this long. None is no limit.
 
-    While the process computes, only processor time counts, so a busy machine does not cause the error.
+    While the process computes, its processor time counts, so a busy machine does not cause the error. In any case,
+    the error comes within ten times the limit.
     """
     if seconds is None:
         yield
@@ -38,7 +41,7 @@ def limited_to(seconds: float | None) -> Iterator[None]:
             if has_ended.wait(_TICK):
                 return
             computed = time.process_time() - before
-            left -= computed if computed > _IDLE else _TICK
+            left -= max(computed, _LEAST_SHARE * _TICK) if computed > _IDLE else _TICK
         ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(TimeLimitError))
         wake()
 
