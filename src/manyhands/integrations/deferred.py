@@ -46,7 +46,7 @@ class DeferredGathers:
             value.compute()
 
     def _gather_all(self) -> None:
-        """The numbers travel as lists, because a pickled tensor takes some hundred bytes."""
+        """The numbers travel as lists, whose lengths may differ between the ranks."""
         own, self._own = self._own, []
         joined: list[list[list[Any]]] = [[[] for _ in tensors] for tensors in own]
         for batches in self._exchange([[tensor.tolist() for tensor in tensors] for tensors in own]):

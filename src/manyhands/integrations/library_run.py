@@ -8,6 +8,7 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
@@ -128,10 +129,11 @@ class LibraryRun:
         if not self._final:
             return
         node, own = self.worker.node, self._checksums()
-        told: list[Any] = [None] * node.grid.world
-        dist.all_gather_object(told, (own != self._final, own))
-        have_changed, checksums = zip(*told, strict=True)
-        differs = [node.grid.differ_between_workers(by_rank) for by_rank in zip(*checksums, strict=True)]
+        numbers = torch.tensor([own != self._final, *own], dtype=torch.int64, device=self.worker.weights.device)
+        told = [torch.empty_like(numbers) for _ in range(node.grid.world)]
+        dist.all_gather(told, numbers)
+        have_changed, *checksums = torch.stack(told, dim=1).tolist()
+        differs = [node.grid.differ_between_workers(by_rank) for by_rank in checksums]
         if not (any(have_changed) and any(differs)):
             return
         remedy = "each rank keeps its own: average them, or use all-reduce"

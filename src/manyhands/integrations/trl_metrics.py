@@ -1,11 +1,13 @@
 """The metrics of TRL's trainers. They gather them for every batch, but show them only every ``logging_steps``."""
 
+import json
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from accelerate.utils import gather_object
+import torch
+from accelerate.utils import gather, pad_across_processes
 from torch import Tensor
 
 from manyhands.clusters.processes.notices import notify
@@ -43,9 +45,15 @@ class TrlMetrics:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._gathers = DeferredGathers(lambda own: gather_object([own]))
+        self._gathers = DeferredGathers(self._exchange)
         self._unpublished = defaultdict[str, list[Any]](list)
         self._tokens: Any = TOKEN_COUNT.of(trainer)
+
+    def _exchange(self, own: object) -> list[Any]:
+        """Return the lists of numbers of all ranks. They travel as JSON, because a peer's pickle could run code."""
+        text = torch.frombuffer(bytearray(json.dumps(own), "ascii"), dtype=torch.uint8)
+        padded = pad_across_processes(text.to(self._trainer.accelerator.device), pad_index=ord(" "))
+        return [json.loads(bytes(row)) for row in gather(padded[None]).tolist()]
 
     @contextmanager
     def deferring(self) -> Iterator[None]:
