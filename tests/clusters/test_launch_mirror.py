@@ -153,9 +153,23 @@ def test_secrets_stay_here_and_what_is_excluded_later_leaves_the_mirror(project,
 @pytest.mark.parametrize("script", ["train.py", ""], ids=["script", "module"])
 def test_a_project_in_which_all_is_private_is_copied(script, project):
     write(project, {"data/x": "", ".env": ""})
-    for path in project.rglob("*"):
+    for path in (project, *project.rglob("*")):
         path.chmod(0o700)
     assert set(files_in(update(script)[0].root)) == {"train.py", "data/x"}
+
+
+def test_a_private_script_does_not_take_private_files_with_it(project):
+    write(project, {"token": ""})
+    for name in ("train.py", "token"):
+        (project / name).chmod(0o700)
+    assert set(files_in(update()[0].root)) == {"train.py"}
+
+
+def test_an_installed_module_does_not_take_private_files_with_it(project):
+    (project / "train.py").rename("config.yaml")
+    write(project, {"token": ""})
+    (project / "token").chmod(0o600)
+    assert set(files_in(update("")[0].root)) == {"config.yaml"}
 
 
 @pytest.mark.parametrize("tick", [100, 2 * 10**9])

@@ -111,7 +111,9 @@ class Original:
         self.script = os.path.relpath(Path(script).parent.resolve() / Path(script).name)
         """relative to the working folder"""
         self._record = Path.home() / JOBS / f"{OWN_PREFIX}{self.name}.json"
-        self._is_all_private = all(map(_is_private, [Path(script)] if script else Path().rglob("*.py")))
+        self._is_all_private = all(
+            map(_is_private, [Path(script), Path(script).parent] if script else Path().iterdir())
+        )
         """as after ``umask 077``. The rights of a file then say nothing."""
 
     def python_path(self, own_path: str) -> str:
