@@ -6,6 +6,7 @@ import pytest
 
 from manyhands.clusters.launch.checkpoint_log import WARM_UP, CheckpointLog, FileUse
 from manyhands.clusters.launch.checkpoint_watch import CheckpointWatch
+from manyhands.clusters.launch.earlier_files import EARLIER
 from manyhands.clusters.launch.place import ScriptStopped
 from manyhands.clusters.launch.progress import SavedProgress
 from manyhands.clusters.launch.ssh.host_list import SshHost
@@ -183,3 +184,24 @@ def test_a_trial_needs_room_for_a_copy_unless_the_script_is_known_to_resume(tmp_
     watch.begin_start(is_first_host=True)
     with pytest.raises(ScriptStopped, match=r"might overwrite .*last\.pt, and no copy can be kept.*--skip-checks"):
         watch.begin_start(is_first_host=True)
+
+
+def test_a_failed_trial_destroys_neither_the_earlier_checkpoint_nor_its_own(tmp_path, monkeypatch):
+    """The script may have resumed in a way that the launcher cannot see. Its own save is then the newer one."""
+    (agent := tmp_path / "agent").mkdir()
+    (work := tmp_path / "work").mkdir()
+    monkeypatch.chdir(work)
+    monkeypatch.setenv(MANAGED_FILE, "")
+    watch = CheckpointWatch(SimpleNamespace(supervision=None, restarts=True, script="train.py"), agent, print)
+    for content in ("step 900", "step 1000"):
+        watch.begin_start(is_first_host=True)
+        (work / "last.pt").write_text(content)
+        for use in (
+            FileUse("stepped", "", "", 1, 1.0),
+            FileUse("saved", "last.pt", step=5),
+            FileUse("stepped", step=6),
+        ):
+            CheckpointLog(agent).add(use)
+    watch.end_start()
+    assert (work / "last.pt").read_text() == "step 900"
+    assert [file.read_text() for file in (work / EARLIER).glob("*/*")] == ["step 1000"]

@@ -28,8 +28,12 @@ class EarlierFiles:
         shutil.copy2(self._root / name, self._make_place(name))
 
     def put_back(self, name: str) -> None:
-        (self._root / name).parent.mkdir(parents=True, exist_ok=True)
-        shutil.move(self._place_of(name), self._root / name)
+        """If another file has taken its place, that one is kept instead."""
+        file, copy = self._root / name, self._place_of(name)
+        if (present := Entry.of(file)) and not present.matches(Entry.of(copy)):
+            shutil.move(file, f"{copy}.of-restart")
+        file.parent.mkdir(parents=True, exist_ok=True)
+        shutil.move(copy, file)
 
     def drop_needless_copies(self) -> None:
         """Delete the copies of the files that are still in their places, unchanged."""
