@@ -8,7 +8,7 @@ import os
 import re
 import sys
 import sysconfig
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import wraps
 from itertools import islice
 from typing import Any, NamedTuple
@@ -49,7 +49,9 @@ class RankStart(NamedTuple):
 
 def contradiction(first: RankStart, other: RankStart, steps: tuple[int, int]) -> str:
     """Return why two ranks cannot train together, whatever their weights. ``steps``: as their optimizers count them."""
-    stale = [file for name, (file, crc) in first.modules.items() if other.modules.get(name, (file, crc))[1] != crc]
+    stale = sorted(
+        {file for name, (file, crc) in first.modules.items() if other.modules.get(name, ("", crc))[1] != crc}
+    )
     if stale:
         return f"imports files that differ between ranks {first.rank} and {other.rank}: {name_some(stale)}. Update them"
     has_two_versions = any(other.counters.get(path, counters) != counters for path, counters in first.counters.items())
@@ -111,10 +113,23 @@ class LoadLog:
         self._place, self._is_open = place, True
         self._loads: set[int] = set()
         self._counters: dict[str, dict[str, int]] = {}
+        self._checksums: dict[str, int] = {}
+        """of each module's file as it was imported, because the user may edit it while the script loads its data"""
+        self._standard_library = sysconfig.get_path("stdlib")
 
     def install(self) -> None:
+        self._note_code(_files_of_modules().values())
+        sys.addaudithook(self._audit)
         for owner in (nn.Module, Optimizer):
             owner.load_state_dict = self._noting(owner.load_state_dict)  # type: ignore[method-assign]
+
+    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "exec" and self._is_open:
+            self._note_code([getattr(arguments[0], "co_filename", "")])
+
+    def _note_code(self, files: Iterable[str]) -> None:
+        own = (file for file in files if file.endswith(".py") and not file.startswith(self._standard_library))
+        self._checksums |= checksums_of(file for file in own if "-packages" + os.sep not in file)
 
     def _noting(self, usual: Callable[..., Any]) -> Any:
         @wraps(usual)
@@ -141,15 +156,13 @@ class LoadLog:
             self._loads, self._counters = set(), {}
         device = torch.device("cuda" if torch.cuda.is_initialized() else "cpu")  # type: ignore[no-untyped-call]
         difference = os.environ.get(DIFFERENCE, "")
+        files, checksums = _files_of_modules().items(), self._checksums
+        modules = {name: (os.path.basename(file), checksums[file]) for name, file in files if file in checksums}
         return RankStart(
-            dist.get_rank(), _own_modules(), sorted(self._loads), self._counters, difference, arithmetic_of(device)
+            dist.get_rank(), modules, sorted(self._loads), self._counters, difference, arithmetic_of(device)
         )
 
 
-def _own_modules() -> dict[str, tuple[str, int]]:
+def _files_of_modules() -> dict[str, str]:
     """Some modules import others as soon as they are asked for an attribute, so this reads their dictionaries."""
-    files = {name: str(getattr(module, "__dict__", {}).get("__file__")) for name, module in sys.modules.copy().items()}
-    standard = sysconfig.get_path("stdlib")
-    own = (file for file in files.values() if file.endswith(".py") and not file.startswith(standard))
-    checksums = checksums_of(file for file in own if "-packages" + os.sep not in file)
-    return {name: (os.path.basename(file), checksums[file]) for name, file in files.items() if file in checksums}
+    return {name: str(getattr(module, "__dict__", {}).get("__file__")) for name, module in sys.modules.copy().items()}
