@@ -15,6 +15,7 @@ from manyhands.tasks.registry import load_task
 from manyhands.trainer.preparation import with_task_defaults
 from manyhands.trainer.pretrained import check_pretrained
 from manyhands.utils.errors import UserError
+from verdicts import without_digest
 
 NAME = "a.csv/logistic:missing=mean"
 SPECIFICATION = Specification(task=NAME, workers=1, epochs=3, batch_size=8)
@@ -51,9 +52,7 @@ def test_a_run_without_a_schema_goes_on_with_the_samples_of_its_release(loads, c
         lab.train(SPECIFICATION, task=task, out=stopped.path, observer=stop)
     record = stopped.read_run()
     del record["understood"]["schema"]
-    stopped.update_run(
-        understood=record["understood"], source=record["source"] | {"revisions": [], "other_revisions": []}
-    )
+    stopped.update_run(understood=record["understood"], source=without_digest(record["source"]) | {"revisions": []})
     resumed = lab.resume(stopped.path, task=load_task(NAME) if loads else None)
     assert (resumed / "model.safetensors").read_bytes() == (whole / "model.safetensors").read_bytes()
     assert "tells identifiers" in capsys.readouterr().err

@@ -41,7 +41,7 @@ def test_a_run_from_before_a_correction_goes_on_and_can_be_evaluated(make, befor
     with pytest.raises(KeyboardInterrupt):
         lab.train(SPECIFICATION, task=make(**before), out=run.path, observer=stop)
     source = {key: value for key, value in run.read_run()["source"].items() if key != "code"}  # as in that release
-    run.update_run(source=source | {"revisions": [], "other_revisions": []})
+    run.update_run(source=source | {"revisions": []})
     lab.resume(run.path, task=make())
     assert words in capsys.readouterr().err
     assert lab.evaluate(run.path, task=make()).loss == pytest.approx(RunFolder(whole).read_last_row()["test_loss"])

@@ -25,6 +25,7 @@ from manyhands.optim.optimizers import SGD, AdamW
 from manyhands.runs.folder import RunFolder
 from manyhands.trainer.placement import Architecture
 from manyhands.utils.errors import RunError, UserError
+from verdicts import without_digest
 
 pytestmark = pytest.mark.slow
 
@@ -167,7 +168,7 @@ def test_a_run_that_began_with_one_block_goes_on_with_it(tmp_path: Path, monkeyp
         with pytest.raises(KeyboardInterrupt):
             train(specification, task, tmp_path / "broken", observer=Interrupt(1))
     stopped = RunFolder(tmp_path / "broken")
-    stopped.update_run(source=stopped.read_run()["source"] | {"other_revisions": []})  # that release knew no such fix
+    stopped.update_run(source=without_digest(stopped.read_run()["source"]))
     assert Run(lab.resume(stopped.path, task=task)).files() == whole.files()
 
 

@@ -17,6 +17,7 @@ from manyhands.tasks.task import Augmentation
 from manyhands.trainer.preparation import prepare
 from manyhands.trainer.recognition.fingerprint import Fingerprint
 from own_loop import DATA, Y, assert_same, mlp, specify, stop_after, trained
+from verdicts import without_digest
 
 pytestmark = [pytest.mark.slow, pytest.mark.near_side("no threshold concerns an augmentation")]
 
@@ -160,6 +161,6 @@ def test_a_stored_run_that_has_ignored_augment_goes_on_without_it(tmp_path):
         train(specify(), task=task, out=tmp_path / "old", observer=stop_after(1))
     folder = RunFolder(tmp_path / "old")
     folder.update_run(specification=folder.read_run()["specification"] | {"augment": True})
-    folder.update_run(source=folder.read_run()["source"] | {"other_revisions": []})  # that release did not know it
+    folder.update_run(source=without_digest(folder.read_run()["source"]))
     assert_same(trained(specify(augment=True), task, folder.path), trained(specify(), task, tmp_path / "new"), 0)
     assert "applies --augment" in str(RunView.read(folder.path).warnings)

@@ -23,6 +23,7 @@ from manyhands.trainer.evaluating import final_state
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import LOSS
 from own_loop import DATA, X, Y, mlp, specify, stop_after
+from verdicts import without_digest
 
 pytestmark = pytest.mark.slow
 
@@ -92,7 +93,7 @@ def test_fewer_test_samples_come_from_all_clients(tmp_path):
     run = train(specify("fedavg", test_samples=16), task=TASK, out=tmp_path)
     shares = {"north": (X[:10], Y[:10]), "south": (X[40:46], 2 - Y[40:46])}
     assert RunView.read(run).evaluation["loss"] == lab.evaluate(run, task=TASK).loss == pooled(run, shares)
-    RunFolder(run).update_run(source=RunView.read(run).record["source"] | {"revisions": [], "other_revisions": []})
+    RunFolder(run).update_run(source=without_digest(RunView.read(run).record["source"]) | {"revisions": []})
     assert lab.evaluate(run, task=TASK).loss == pooled(run, {"north": (X[:16], Y[:16])})
 
 
@@ -211,7 +212,7 @@ def test_a_stored_run_keeps_one_collate_for_all_its_data(tmp_path):
 def test_a_stored_run_is_replayed_with_its_test_samples(tmp_path):
     specification = specify("fedavg", test_samples=16, faults=(FAULTS.parse("crash:1@round:1"),))
     run = train(specification, task=TASK, out=tmp_path / "run")
-    RunFolder(run).update_run(source=RunView.read(run).record["source"] | {"revisions": [], "other_revisions": []})
+    RunFolder(run).update_run(source=without_digest(RunView.read(run).record["source"]) | {"revisions": []})
     lab.replay(run, task=TASK, out=tmp_path / "again")
     assert RunView.read(tmp_path / "again").evaluation["loss"] == pooled(run, {"north": (X[:16], Y[:16])})
 

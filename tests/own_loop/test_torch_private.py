@@ -1,6 +1,7 @@
 """Each private name of torch still does what `distribute` needs."""
 
 import re
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -180,3 +181,23 @@ def calls_of_functional_sum():
 @pytest.mark.slow
 def test_functional_collectives_can_be_wrapped(tmp_path):
     assert on_hosts(tmp_path, calls_of_functional_sum)[0].result == (2, [("all_reduce", 2)])
+
+
+def through_another_group():
+    dist.init_process_group("gloo", timeout=timedelta(seconds=77))
+    parallel = nn.parallel.DistributedDataParallel(nn.Linear(1, 1, bias=False))
+    alone = [dist.new_group([rank]) for rank in range(2)][dist.get_rank()]
+    private.give_reducer(parallel, alone)
+    parallel(torch.tensor([1.0 + dist.get_rank()])).backward()
+    private.broadcast_coalesced(dist.group.WORLD, [sent := torch.tensor(dist.get_rank())], 1024, 1)
+    return float(parallel.module.weight.grad), int(sent), private.timeout_of(dist.group.WORLD)
+
+
+@pytest.mark.slow
+def test_the_reducer_takes_another_group(tmp_path):
+    assert [rank.result for rank in on_hosts(tmp_path, through_another_group)] == [(1, 1, 77), (2, 1, 77)]
+
+
+def test_a_future_can_stand_for_work():
+    (future := torch.futures.Future()).set_result([torch.ones(1)])
+    assert private.work_of(future).get_future().wait() == [1]

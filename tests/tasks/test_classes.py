@@ -161,7 +161,7 @@ def test_a_stored_run_keeps_its_class_numbers(train: Any, tmp_path: Path, monkey
         with pytest.raises(KeyboardInterrupt):
             lab.train(SHORT, task=Task(model=model, **data), out=tmp_path / "stored", observer=stop)
     folder = RunFolder(tmp_path / "stored")
-    folder.update_run(source=folder.read_run()["source"] | {"other_revisions": []})  # the release did not know it
+    folder.update_run(source={key: entry for key, entry in folder.read_run()["source"].items() if key != "code"})
     stored = lab.resume(tmp_path / "stored", task=Task(model=model, **data))
     assert stored.history[-1]["test_loss"] == whole.history[-1]["test_loss"]
     assert "matches the classes of datasets by their names" in RunFolder(stored).read_run()["warnings"][-1]

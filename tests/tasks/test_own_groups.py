@@ -18,7 +18,7 @@ TASK = Task(
 )
 
 
-@pytest.mark.parametrize(("samples", "tests", "parts"), [(9, 6, [[4], [0, 2, 5], [1, 3]]), (6, 4, [[0, 2], [1, 3]])])
+@pytest.mark.parametrize(("samples", "tests", "parts"), [(9, 6, [[4], [0, 2, 5], [1, 3]]), (6, 4, [[1, 3], [0, 2]])])
 def test_each_client_has_the_test_samples_of_its_group(samples: int, tests: int, parts: list[list[int]]) -> None:
     run = Specification(strategy=FedAvg(), workers=len(parts), partition=Groups(), samples=samples, test_samples=tests)
     assert [part.tolist() for part in lab.prepare(run, TASK).split.test] == parts

@@ -208,7 +208,7 @@ def test_a_run_finds_its_weights_after_the_earlier_run_has_grown(name: str, tmp_
 def test_a_run_without_a_digest_is_told_where_its_weights_may_be(tmp_path: Path) -> None:
     run = train(tmp_path / "b", pretrained=train(tmp_path / "a"))
     record = RunFolder(run).read_run()
-    del record["pretrained_digest"]
+    del record["pretrained_digest"], record["source"]["code"]
     (run / "run.json").write_text(json.dumps(record))
     with pytest.raises(mh.UserError, match=r"repeat its command with --pretrained \S*a.shorter.3-rounds,"):
         train(run, pretrained=train(tmp_path / "a", rounds=4))
@@ -227,7 +227,7 @@ def test_a_run_of_an_earlier_release_goes_on_as_it_began(tmp_path: Path, monkeyp
         with pytest.raises(KeyboardInterrupt):
             train(tmp_path / "run", pretrained=first, observer=stop)
     record = RunFolder(tmp_path / "run").read_run()
-    del record["generation"], record["earlier_runs"], record["source"]["other_revisions"]
+    del record["generation"], record["earlier_runs"], record["source"]["code"]
     (tmp_path / "run/run.json").write_text(json.dumps(record))
 
     run = mh.resume(tmp_path / "run", task=TASK, quiet=True)

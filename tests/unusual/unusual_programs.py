@@ -35,6 +35,6 @@ def assert_same_weights(run, other):
 def as_of_an_earlier_release(runs):
     """Return the runs, whose records no longer list the revisions that did not concern them."""
     for run in runs:
-        source = {key: value for key, value in run.record["source"].items() if key != "other_revisions"}
+        source = {key: value for key, value in run.record["source"].items() if key != "code"}
         RunFolder(run.folder).update_run(source=source)
     return runs

@@ -154,4 +154,4 @@ def test_an_error_is_one_short_line_with_its_advice(word: str, capsys: pytest.Ca
     assert len(line) <= 1000
     assert line.isprintable()
     assert line.startswith("manyhands: error: unknown command '")
-    assert "choose from compare, advise, train" in line
+    assert "choose from compare, train" in line

@@ -28,7 +28,7 @@ class Launch:
         "manyhands launch --ssh lab1,me@lab2 --strategy auto train.py",
         "manyhands launch --ssh hosts.txt --hosts 6 --restart-with=--resume train.py",
         "manyhands launch --hosts 2 train.py --lr 0.001",
-        "manyhands launch --join 10.0.0.1 --key 5f1c09e7b2d84a6c31e0 train.py --lr 0.001",
+        "manyhands launch --join 10.0.0.1 --key 5f1c09e7b2d84a6c31e0 train.py",
         "manyhands launch --hosts 2 --strategy auto -m tool.train",
         "manyhands launch --hosts 1:4 --store-only",
         "manyhands launch --hosts 2 --emulate 100Mbit/s train.py",

@@ -112,6 +112,11 @@ class StrategyTraits:
         return isinstance(self.strategy, Scaffold)
 
     @property
+    def only_averages(self) -> bool:
+        """Whether a worker does nothing but step with the exact mean gradient, so that it never waits elsewhere."""
+        return type(self.strategy) is AllReduce and self.strategy == AllReduce()
+
+    @property
     def own_step(self) -> Callable[..., Any] | None:
         """The strategy's own local step for `Node.train`, if it defines one."""
         if isinstance(strategy := self.strategy, Federated) and has_local_hook(type(strategy)):

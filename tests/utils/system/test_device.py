@@ -76,9 +76,9 @@ def test_a_gpu_that_fails_is_not_chosen() -> None:
     def seconds(device: torch.device) -> float:
         if device == CPU:
             return 1.0
-        raise RuntimeError("CUDA error: no kernel image is available\nCompile with TORCH_USE_CUDA_DSA")
+        raise RuntimeError("CUDA error: an illegal memory access\nCompile with TORCH_USE_CUDA_DSA")
 
-    assert faster_device(seconds, 1, 1) == (CPU, "auto: the GPU fails with CUDA error: no kernel image is available")
+    assert faster_device(seconds, 1, 1) == (CPU, "auto: the GPU fails with CUDA error: an illegal memory access")
 
 
 def settings() -> dict[str, object]:

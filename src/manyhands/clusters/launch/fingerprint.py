@@ -13,6 +13,7 @@ from zlib import crc32
 
 from manyhands.clusters.launch.addresses import name_some
 from manyhands.clusters.launch.project import Project, lines_of
+from manyhands.utils.config import syntax
 from manyhands.utils.system import shell
 
 SECRET = re.compile(r"[\w.-]*(token|api.?key|password|secret)[ =]", re.IGNORECASE)
@@ -85,7 +86,7 @@ def code_of(name: str, arguments: Sequence[str], *, is_module: bool) -> set[Path
 
 def _imports_of(file: Path, root: Path) -> Iterator[Path]:
     """Yield each file for which an import statement may stand."""
-    for node in ast.walk(ast.parse(file.read_bytes())):
+    for node in ast.walk(syntax.parse(file.read_bytes())):
         if not isinstance(node, ast.Import | ast.ImportFrom):
             continue
         level, package = (node.level, node.module or "") if isinstance(node, ast.ImportFrom) else (0, "")

@@ -29,9 +29,10 @@ from manyhands.own_loop.steps.turns import UNREAD, InlineTurns, ScriptRequest, T
 from manyhands.own_loop.steps.update_timer import UpdateTimer
 from manyhands.own_loop.steps.weights import SharedWeights
 from manyhands.own_loop.suitability import LOCAL_SGD
-from manyhands.strategies import AllReduce, Strategy
+from manyhands.strategies import Strategy
 from manyhands.strategies.capabilities import Capabilities
 from manyhands.tasks.sampler import Batch
+from manyhands.trainer.traits import traits_of
 from manyhands.updates.chunks import Sliced, ranges, within
 from manyhands.updates.compression import MeanOver
 from manyhands.utils.errors import RunError, UserError
@@ -181,7 +182,7 @@ class ScriptNode(ConnectedNode):
     def _launch(self) -> None:
         """Make the strategy ready for the script's next step."""
         strategy, device = self.strategy, self.initial_weights.device
-        if type(strategy) is AllReduce and strategy == AllReduce() and not self.initial_weights.is_mps:
+        if traits_of(strategy).only_averages and not self.initial_weights.is_mps:
             self._turns = InlineTurns(partial(strategy.worker, self))
         else:
             self._turns = ThreadTurns(self._run, strategy.name, device, self._script_thread, self.on_turn)
