@@ -305,8 +305,8 @@ def test_processes_name_what_node_0_has_chosen_and_a_replay_says_it_too(capsys):
     options = {"samples": 200, "test_samples": 50, "epochs": 1, "precision": "bf16", "cluster": Processes()}
     run = lab.train(specify("fedasync", task="mnist-mini/logistic", **options))
     lines = summary(capsys.readouterr().err)
-    assert [topic for topic, _ in lines] == TOPICS
-    assert lines[-1][1] == "cpu, bf16, PyTorch's kernels (the run computes in bf16)"
+    assert [topic for topic, _ in lines] == [*TOPICS, "transport"]
+    assert lines[-2][1] == "cpu, bf16, PyTorch's kernels (the run computes in bf16)"
     lab.replay(run)
     assert topics(capsys) == TOPICS
     lab.replay(run, quiet=True)

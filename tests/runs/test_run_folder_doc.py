@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 DOCS = Path(__file__).parents[2] / "docs"
 DOCUMENT = (DOCS / "reference/run-folder.md").read_text() + (DOCS.parent / "src/manyhands/runs/fields.md").read_text()
 OF_SOME_RUNS = {
-    *("clients", "schema.json", "model.json", "shorter", "recognised.json"),
+    *("clients", "schema.json", "model.json", "shorter", "recognised.json", "inputs.jsonl"),
     *("order.jsonl", "report.html", "report.pdf", "figures", "tables", "events.out.tfevents.manyhands"),
     *("config.json", "adapter_config.json", "sites.json", "releases.json", "step.json"),
 }

@@ -240,22 +240,21 @@ def test_a_loss_can_be_the_target_of_a_run_and_of_a_later_report(train):
 
 
 @pytest.mark.parametrize("case", [SCORED["ignored"][:3], SCORED["outliers"][:3], UNSCORED["rates"]])
-def test_a_stored_study_keeps_its_scores_and_says_so(case, tmp_path, capsys):
-    own, compare = task_with(*case), partial(mh.compare, [specify()], out=tmp_path, jobs=1, quiet=True)
-    (stored,) = as_of_an_earlier_release(compare(task=replace(own, scores_pairs=False)).runs)
-    assert [run.folder for run in compare(task=own).runs] == [stored.folder]
-    assert "choose another folder" in capsys.readouterr().err
+def test_a_stored_study_is_scored_anew_and_its_run_still_opens(case, tmp_path):
+    own, compare = task_with(*case), partial(mh.compare, [specify()], jobs=1, quiet=True)
+    (stored,) = as_of_an_earlier_release(compare(task=replace(own, scores_pairs=False), out=tmp_path / "old").runs)
+    (again,), (fresh,) = (compare(task=own, out=tmp_path / out, unchanged=True).runs for out in ("old", "new"))
+    assert again.folder != stored.folder
+    assert again.history == fresh.history
     assert mh.resume(stored.folder, task=own, quiet=True).history == stored.history
 
 
-def test_a_stored_study_keeps_the_classes_that_its_partition_needs(tmp_path):
+def test_a_partition_by_classes_asks_for_them_if_the_loss_shows_none(tmp_path):
     own = task_with(1, 2 * YES - 1, lambda out, y: (1 - out * y).relu().mean())
-    compare = partial(mh.compare, [specify(partition="dirichlet:1")], jobs=1, quiet=True)
-    (stored,) = compare(task=replace(own, scores_pairs=False), out=tmp_path / "stored").runs
-    assert [run.folder for run in compare(task=own, out=tmp_path / "stored").runs] == [stored.folder]
+    compare = partial(mh.compare, [specify(partition="dirichlet:1")], out=tmp_path, jobs=1, quiet=True)
     with pytest.raises(mh.UserError, match="give the task classes="):
-        compare(task=own, out=tmp_path / "new")
-    assert compare(task=replace(own, classes=2), out=tmp_path / "new").runs[0].headline == ACCURACY
+        compare(task=own)
+    assert compare(task=replace(own, classes=2)).runs[0].headline == ACCURACY
 
 
 def test_a_contrastive_task_can_be_divided_by_its_labels(train):

@@ -134,11 +134,11 @@ def test_a_wrapped_lightning_module_has_its_own_step(train):
     assert_same_weights(train(wrapped), train(task(Module, optimizer=freezing("network."))))
 
 
-def test_a_stored_study_without_the_wrapper_is_kept_and_says_so(tmp_path, capsys):
+def test_a_stored_study_without_the_wrapper_trains_only_your_method_again(tmp_path):
     own = task(parallel_network)
     compare = partial(
         mh.compare, [specify(), specify(strategy=type("Mine", (FedAvg,), {})())], out=tmp_path, quiet=True
     )
     stored = as_of_an_earlier_release(compare(task=replace(own, shows_wrappers=False), jobs=1).runs)
-    assert {run.folder for run in compare(task=own, jobs=1).runs} == {run.folder for run in stored}
-    assert "without its wrapper" in capsys.readouterr().err
+    again = compare(task=own, jobs=1, unchanged=True).runs
+    assert [old.folder == new.folder for old, new in zip(stored, again, strict=True)] == [True, False]

@@ -33,7 +33,7 @@ def assert_same_weights(run, other):
 
 
 def as_of_an_earlier_release(runs):
-    """Return the runs, whose records no longer list the revisions that did not concern them."""
+    """Return the runs, whose records no longer have a digest of their code."""
     for run in runs:
         source = {key: value for key, value in run.record["source"].items() if key != "code"}
         RunFolder(run.folder).update_run(source=source)

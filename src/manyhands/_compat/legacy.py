@@ -114,6 +114,11 @@ class Legacy:
             task = _with_stored_primary_metric(task, self.record)
         return task
 
+    @property
+    def has_guessed_classes(self) -> bool:
+        """Whether the run has a coding of its labels that does not follow from what torch's loss gets."""
+        return not self._began_before(revisions.CODED_LABELS) and self._began_before(revisions.SCORED_PAIRS)
+
     def restore_scores_and_wrappers(self, task: Task) -> Task:
         """Return the task that is scored as the stored run is, and whose model has its wrappers where that has them."""
         task = replace(

@@ -53,6 +53,8 @@ class StoredRun:
 
     def correction(self, today: Fingerprint) -> str:
         """Return the fixes of manyhands since this run that may change its results, in words; or nothing."""
+        if self.legacy.has_guessed_classes and not today.task.classes:
+            return "manyhands no longer takes these targets for classes"
         return self.legacy.correction(today.source, self.folder)
 
     def accept(self, today: Fingerprint, *, is_declared: bool) -> None:
