@@ -42,7 +42,7 @@ def key_of_user() -> str:
             write_private(scratch := scratch_for(file), new_key().encode())
             share_if_possible(scratch, file)
             scratch.unlink()
-        return file.read_text("ascii")
+        return file.read_text("utf-8")
     except OSError as error:
         raise UserError(
             f"cannot keep a key in {file.parent} ({error.strerror}): set {VARIABLE} to the same secret on all hosts"

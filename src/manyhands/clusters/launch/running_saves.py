@@ -17,7 +17,9 @@ QUIET, NAP = 0.1, 0.01
 def note_lasting_files(folder: str) -> None:
     """In a rank, at the end of a step: the files that are open now are logs or databases. ``folder``: the agent's."""
     with suppress(OSError):  # the agent is gone
-        Path(folder, f"lasting.{os.getpid()}").write_text(json.dumps(list(writable_files(os.getpid()))))
+        Path(folder, f"lasting.{os.getpid()}").write_text(
+            json.dumps(list(writable_files(os.getpid()))), encoding="utf-8"
+        )
 
 
 def wait_for_saves(folder: Path, ranks: Iterable[int], seconds: float, say: Callable[[str], None]) -> None:
@@ -25,7 +27,7 @@ def wait_for_saves(folder: Path, ranks: Iterable[int], seconds: float, say: Call
     lasting: dict[int, list[str] | None] = dict.fromkeys(ranks)
     for file in folder.glob("lasting.*"):
         with suppress(ValueError):  # it is just being written
-            lasting[int(file.suffix[1:])] = json.loads(file.read_text())
+            lasting[int(file.suffix[1:])] = json.loads(file.read_bytes())
 
     def is_saving() -> bool:
         return any(_is_saving(pid, paths) for pid, paths in lasting.items())

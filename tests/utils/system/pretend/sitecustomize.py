@@ -40,6 +40,7 @@ def is_ours(names: dict[str, Any] | None) -> bool:
 
 
 # ---- modules
+DIFFERENT["fcntl"] = {"F_FULLFSYNC": lambda _: 51}  # Linux refuses it, as a file server does
 
 
 def stand_in(real: ModuleType) -> Any:
