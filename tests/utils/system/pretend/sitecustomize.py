@@ -40,7 +40,6 @@ def is_ours(names: dict[str, Any] | None) -> bool:
 
 
 # ---- modules
-DIFFERENT["fcntl"] = {"F_FULLFSYNC": lambda _: 51}  # Linux refuses it, as a file server does
 
 
 def stand_in(real: ModuleType) -> Any:
@@ -114,6 +113,7 @@ def fsync(file: int) -> None:
 DIFFERENT: dict[str, dict[str, Any]] = {
     "sys": {"platform": lambda _: SYSTEM},
     "multiprocessing": {"get_context": only_spawn},
+    "fcntl": {"F_FULLFSYNC": lambda _: 51},  # Linux refuses it, as a file server does
 }
 """by module and name: what makes the value on the other system from the real module"""
 if SYSTEM == "win32":
