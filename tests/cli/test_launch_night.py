@@ -97,6 +97,8 @@ def test_a_range_starts_without_a_machine_and_takes_it_in_later(room, start):
 def test_a_job_that_trains_elsewhere_waits_for_its_first_machine_and_fetches_the_results(room, start):
     job = start(f"--ssh lab3,lab1,lab2 --hosts 2 --not-here --copy {PATIENT} train.py --auto")
     job.shows(r"\[lab3\] saved 3")
+    (log,) = room.folder.glob("home0/manyhands-jobs/.manyhands-*/checkpoints.jsonl")
+    assert until(lambda: log.read_text().count('"progress"') >= 2)  # the news of a save comes later than its line
     room.switch_off(3)
     job.shows("waits for lab3, where the checkpoints are")
     room.switch_on(3)

@@ -190,6 +190,7 @@ def test_a_stored_run_selects_in_one_direction(tmp_path, capsys):
     specification = specify(epochs=4, lr=0.5, keep="best")
     with pytest.raises(KeyboardInterrupt):
         train(specification, task=task(higher_is_better=True), out=tmp_path, observer=stop_after(4))
+    RunFolder(tmp_path).update_run(source=without_digest(RunFolder(tmp_path).read_run()["source"]))
     run = RunView.read(train(specification, task=task(), out=tmp_path))
     assert run.evaluation["loss"] == run.history[run.record["kept"]]["test_loss"]
     assert "a higher 'error' is better, which is wrong" in capsys.readouterr().err
@@ -205,6 +206,7 @@ def test_a_stored_run_keeps_one_collate_for_all_its_data(tmp_path):
     given = {"model": mlp, "train": items, "collate": default_collate}
     with pytest.raises(KeyboardInterrupt):
         train(specify(), task=Task(test=items, **given), out=tmp_path, observer=stop_after(2))
+    RunFolder(tmp_path).update_run(source=without_digest(RunFolder(tmp_path).read_run()["source"]))
     run = train(specify(), task=Task(test=DataLoader(items, 8, collate_fn=doubled), **given), out=tmp_path)
     assert RunView.read(run).evaluation["loss"] == pooled(run, {0: (X, Y)})
 

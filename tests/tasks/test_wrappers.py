@@ -73,7 +73,7 @@ def test_a_stored_run_keeps_its_prefixes_and_still_loads(tmp_path: Path) -> None
     )
     (stored,) = compare(task=replace(task, unwraps=False)).runs
     assert all(name.startswith("module.") for name in RunFolder(stored.folder).read_model())
-    assert [run.folder for run in compare(task=task).runs] == [stored.folder]
+    assert [run.folder for run in compare(task=task).runs] != [stored.folder], "a study does not mix both forms"
     loaded = mh.load_model(stored.folder, task=task).module
     assert loaded.module(X).equal(loaded(X))  # type: ignore[operator]
     assert not hasattr(loaded.module, "module")

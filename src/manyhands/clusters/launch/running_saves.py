@@ -17,9 +17,8 @@ QUIET, NAP = 0.1, 0.01
 def note_lasting_files(folder: str) -> None:
     """In a rank, at the end of a step: the files that are open now are logs or databases. ``folder``: the agent's."""
     with suppress(OSError):  # the agent is gone
-        Path(folder, f"lasting.{os.getpid()}").write_text(
-            json.dumps(list(writable_files(os.getpid()))), encoding="utf-8"
-        )
+        paths = json.dumps(list(writable_files(os.getpid())))
+        Path(folder, f"lasting.{os.getpid()}").write_text(paths, encoding="utf-8")
 
 
 def wait_for_saves(folder: Path, ranks: Iterable[int], seconds: float, say: Callable[[str], None]) -> None:
