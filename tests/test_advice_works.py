@@ -27,7 +27,7 @@ USUAL = "--task mnist-mini/logistic --samples 40 --test-samples 10 --workers 2 -
 
 COMMANDS = """
 # the command line
-trian | choose from compare, advise, train | train
+trian | choose from compare, train | train
 train --epoch 1 | perhaps you meant --epochs | --epoch - --epochs 1
 train --strategy gosip | gossip | --strategy gossip
 train --strategy.topology ring | gossip | --strategy gossip
