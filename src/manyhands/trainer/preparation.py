@@ -75,7 +75,7 @@ def prepare_as(
     If it never ``trains``, its batches are not checked. The model of a dry run needs no values.
     """
     backend = backend_of(specification.cluster)
-    _check_machine(specification)
+    check_machine(specification)
     task = task or load_task(specification.task, data_dir, augment=specification.augment)
     if not task.has_data:
         raise UserError(f"{task.name} has no data, which only --cluster sites can do without: give it train= and test=")
@@ -98,7 +98,7 @@ def prepare_as(
     return experiment
 
 
-def _check_machine(specification: Specification) -> None:
+def check_machine(specification: Specification) -> None:
     """Raise UserError if this machine cannot start the processes of a run, or lacks its device."""
     if backend_of(specification.cluster).starts_processes:
         check_processes(specification.nodes)
@@ -144,7 +144,7 @@ class Preparations:
             return with_chosen_strategy(run, partial(self.prepare_as, kind, is_dry_run=is_dry_run))
         if holds_shares(run) or not self.task.has_data or self.task.acting:
             return prepare_as(kind, run, self.task, None, is_dry_run=is_dry_run)
-        _check_machine(run)
+        check_machine(run)
         use_folders_of(run, *parts_with_code(self.task).values())
         equivalence_checks.check_own_update(run, self.task)
         equivalence_checks.check_loss_mean(run)

@@ -19,11 +19,12 @@ from manyhands.trainer.baselines import POOR_RESULT
 from manyhands.trainer.callback import Observer, as_callback, check_observer
 from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.chosen_layers import layer_warnings
+from manyhands.trainer.cluster import Sites
 from manyhands.trainer.display import RunBar, SummaryCallback
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.growth import Growth, complete_growth, length_in_words, refusal, with_stored_length
 from manyhands.trainer.own_strategy import privacy_warnings
-from manyhands.trainer.preparation import Preparations, prepare
+from manyhands.trainer.preparation import Preparations, check_machine, prepare
 from manyhands.trainer.recognition import files
 from manyhands.trainer.recognition.data import forget_readings
 from manyhands.trainer.recognition.fingerprint import Findings, Fingerprint
@@ -114,12 +115,15 @@ class Trainer:
         folder = RunFolder(self._out) if self._out else None
         if not shared:
             forget_readings(task, specification)
+        is_begun = folder is not None and folder.is_begun()  # first, because it refuses a folder with other files
         if not self._given_fingerprint:  # before any code of yours runs
             self._snapshot.of_methods(specification)
             if task is None and file_of(specification.task):
+                if not isinstance(specification.cluster, Sites):  # loading may take long
+                    check_machine(specification)
                 task = load_task(specification.task, data_dir, augment=specification.augment)
             self._findings = Findings(task, self._snapshot) if task else None
-        if folder and folder.is_begun():  # first, because it refuses a folder with other files
+        if folder and is_begun:
             legacy = Legacy(folder.read_run())
             specification = legacy.restore_defaults(specification)
             specification = replace(specification, pretrained=first_weights(specification.pretrained, legacy.record))
