@@ -79,7 +79,7 @@ def sample_of(values: Sequence[object]) -> list[float]:
     """Return a sketch of a few numbers from all over each plain tensor. This waits for a GPU."""
     tensors = [value.detach() for value in values if replicas.is_plain(value)]
     samples = [tensor.flatten()[:: tensor.numel() // SAMPLED | 1].to(tensors[0].device).float() for tensor in tensors]
-    return sketch(torch.cat(samples or [torch.zeros(1, device="cpu")])).tolist()
+    return sketch(torch.cat(samples or [torch.zeros(1, dtype=torch.float32, device="cpu")])).tolist()
 
 
 def have_same_gradient(first: RankStep, other: RankStep) -> bool:

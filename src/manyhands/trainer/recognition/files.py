@@ -29,7 +29,7 @@ from manyhands.runs.folder import INPUTS, RunFolder, disk_errors
 from manyhands.runs.format import Evidence, InputRecord
 from manyhands.utils.config.own_code import is_installed, is_yours
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.system.files import is_of_kernel
+from manyhands.utils.system.files import is_of_system
 
 MOST_BYTES = 2**31
 """of a run's files that get a digest, the smallest first. For the others, a new time counts as a change"""
@@ -92,7 +92,7 @@ def _files_in(top: str) -> Iterator[str]:
 
 
 def _may_be_input(path: str) -> bool:
-    return not (is_of_kernel(path) or path.endswith(".pyc") or is_installed(Path(path).parent))
+    return not (is_of_system(path) or path.endswith(".pyc") or is_installed(Path(path).parent))
 
 
 def _row(path: str, evidence: Evidence) -> InputRecord:

@@ -84,11 +84,6 @@ def scratch_for(file: Path, ending: str = "tmp") -> Path:
     return file.with_name(f".{file.name[:100]}.{secrets.token_hex(6)}.{ending}")
 
 
-def is_of_kernel(path: str) -> bool:
-    """Whether an absolute path only shows the state of Linux, and is on no disk."""
-    return path.startswith(("/proc/", "/sys/"))
-
-
 def flush(file: Path) -> None:
     """Write a file through to its disk, so that it survives a power cut."""
     with file.open("rb+") as opened:  # Windows refuses to flush a file that is only open for reading

@@ -89,7 +89,7 @@ def writable_files(pid: int) -> dict[str, bool]:
         for link in list(Path(f"/proc/{pid}/fd").iterdir()):
             with suppress(OSError):  # it has closed the file
                 mode, path = link.lstat().st_mode, os.readlink(link)
-                is_on_disk = link.is_file() and not path.startswith(("/dev/", "/memfd:"))
+                is_on_disk = link.is_file() and os.path.dirname(path) != "/dev/shm" and not path.startswith("/memfd:")
                 if int(link.name) > 2 and mode & stat.S_IWUSR and is_on_disk:
                     files[path] = bool(mode & stat.S_IRUSR)
     return files
