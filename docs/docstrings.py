@@ -14,9 +14,6 @@ import manyhands
 from manyhands.utils.config.unstated import plain
 from manyhands.utils.config.values import is_value
 
-OLD_PARAMETER = re.compile(r"\s``(\w+)`` is a deprecated name for ``\w+``\.")
-"""how a docstring mentions a parameter that the page leaves out"""
-
 
 def with_entries(page: str) -> str:
     """The text of a page, with a new `entry` between each ``<!-- api PATH MEMBERS -->`` and ``<!-- end -->``."""
@@ -38,7 +35,7 @@ def entry(path: str, members: str = "") -> str:
     if inspect.isfunction(thing):
         call = fill(_call(name, thing), 100, subsequent_indent="    ", break_on_hyphens=False)
         parts.append(f"```python\n{call}\n```")
-    parts.append(_shown(inspect.getdoc(thing) or ""))
+    parts.append(inspect.getdoc(thing) or "")
     if name not in manyhands.__all__:
         parts.append(f"Import it from `{module}`.")
     if inspect.isclass(thing):
@@ -49,13 +46,11 @@ def entry(path: str, members: str = "") -> str:
 
 def _call(name: str, function: Any) -> str:
     """How to call a function: its parameters and their defaults, without types."""
-    function = getattr(function, "current", function)  # without the wrapper that accepts deprecated calls
     signature, words = inspect.signature(function), []
-    hidden = {"self", *OLD_PARAMETER.findall(function.__doc__ or "")}
     for one in signature.parameters.values():
         if one.kind is one.KEYWORD_ONLY and not any(word.startswith("*") for word in words):
             words.append("*")
-        if one.name not in hidden:
+        if one.name != "self":
             bare = str(one.replace(annotation=one.empty, default=one.empty))
             words.append(bare if one.default is one.empty else f"{bare}={_literal(one.default) or '…'}")
     awaited = inspect.iscoroutinefunction(function) or re.search(
@@ -88,13 +83,8 @@ def _text(kind: type, name: str) -> str:
     return ""
 
 
-def _shown(docstring: str) -> str:
-    """The whole docstring, except what it says about deprecated parameters."""
-    return OLD_PARAMETER.sub("", docstring)
-
-
 def _member(kind: type, name: str) -> str:
-    text = _shown(_text(kind, name))
+    text = _text(kind, name)
     assert text, f"{kind.__name__} has no documented member {name}"
     head, member = name, getattr(kind, name, MISSING)
     if field := getattr(kind, "__dataclass_fields__", {}).get(name):

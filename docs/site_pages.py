@@ -25,7 +25,7 @@ ADDRESSES = {
     "src/manyhands/_compat/upgrading_from_0.1.md": "notes/upgrading-from-0-1",
     "src/manyhands/_compat/upgrading_from_0.2.md": "notes/upgrading-from-0-2",
     "src/manyhands/own_loop/README.md": "notes/step",
-    "src/manyhands/plugins/nvflare/README.md": "notes/nvflare",
+    "src/manyhands/nvflare/README.md": "notes/nvflare",
     "src/manyhands/plugins/zoo/datasets/mnist-mini/CARD.md": "notes/mnist-mini",
     "src/manyhands/runs/fields.md": "notes/fields",
     "studies/README.md": "notes/studies",

@@ -155,6 +155,4 @@ def extend(names: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    with suppress(ImportError):  # old names are pinned as their releases had them
-        importlib.import_module("manyhands._compat.names").uninstall()
     extend(sys.argv[1:])

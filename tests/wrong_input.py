@@ -51,7 +51,6 @@ START: dict[str, list[str]] = {
     "bench large-batch": ["--task", "mnist-mini/logistic", "--samples", "60", "--out", "out"],
     "validate": ["--out", "out"],
     "plan": ["--model", "gpt2", "--per-host", "2", "--out", "out"],
-    "layouts": ["--task", "addition/gpt:layers=1", "--workers", "2"],
     "ui": ["--no-browser"],
 }
 """a valid command line for each command, to which one wrong option is added; commands that are not here need none"""
@@ -105,7 +104,7 @@ class Option(NamedTuple):
 
 
 def commands() -> Iterator[str]:
-    for command in (*main.COMMANDS, "layouts"):
+    for command in main.COMMANDS:
         yield from (f"bench {kind}" for kind in bench.KINDS) if command == "bench" else (command,)
 
 

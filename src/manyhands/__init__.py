@@ -4,12 +4,10 @@ import importlib
 import os
 from typing import TYPE_CHECKING, Any
 
-from manyhands._compat import names as _old_names
 from manyhands.utils.config import loaded_source as _loaded_source
 from manyhands.utils.system.launcher import PROTECT_LOADERS
 
 __version__ = "0.6.0"
-_old_names.install()
 _loaded_source.install()
 if os.environ.get(PROTECT_LOADERS) == "1":  # a script may start its loaders before it asks for `grace`
     importlib.import_module("manyhands.utils.system.loaders").protect()
@@ -106,7 +104,7 @@ def __getattr__(name: str) -> Any:
     if name == "strategies":
         return importlib.import_module("manyhands.strategies")
     if name not in _HOMES:
-        return _old_names.submodule(__name__, name)
+        raise AttributeError(f"module '{__name__}' has no attribute '{name}'")
     return getattr(importlib.import_module(_HOMES[name]), name)
 
 

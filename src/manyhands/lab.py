@@ -5,7 +5,6 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands._compat.names.warning import warn
 from manyhands.clusters.simulated import dry_run as dry_runs
 from manyhands.clusters.simulated.backend import SimulatedBackend
 from manyhands.clusters.simulated.outline import Outline
@@ -42,7 +41,6 @@ def train(
     observer: Observer | None = None,
     pool: "ProcessPool | None" = None,
     quiet: bool = False,
-    fleet: "ProcessPool | None" = None,
 ) -> RunPath:
     """Train as the specification says, and return the folder of the run.
 
@@ -50,7 +48,7 @@ def train(
     left as it is. So after an interruption, you can repeat the call. By default, ``out`` is a new folder in ``runs/``.
 
     ``task`` replaces the task that the specification names. If you give a ``pool`` of processes, the run uses these
-    processes instead of starting new ones. ``fleet`` is a deprecated name for ``pool``.
+    processes instead of starting new ones.
 
     The ``observer`` is a `Callback`, or a function that gets each new row of the history. Without an observer, the run
     prints its summary and progress. ``quiet`` hides everything but the warnings.
@@ -59,9 +57,7 @@ def train(
     else. Raises RunError if the run has to stop early.
     """
     check_arguments(specification, task)
-    if fleet:
-        warn("train(fleet=)", "pool=")
-    trainer = Trainer(out, backend=_backend_with(pool or fleet, specification), observer=observer, quiet=quiet)
+    trainer = Trainer(out, backend=_backend_with(pool, specification), observer=observer, quiet=quiet)
     return trainer.run(trainer.prepare(specification, task, data_dir))
 
 

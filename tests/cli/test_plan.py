@@ -159,14 +159,11 @@ def test_only_pipelines_go_through_gloo(layout, gloo, capsys, tmp_path):
 
 
 @pytest.mark.slow
-def test_layouts_gives_the_same_answers(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_small_model_has_a_wide_range(capsys: pytest.CaptureFixture[str]) -> None:
     task = "addition/gpt:layers=2,width=32,heads=2"
     plans = planned(
         capsys, "--model", task, "--hosts", "2", "--per-host", "2", "--network", "2Gbit/s", "--strategy", "zero"
     )
-    assert main(["layouts", "--task", task, "--workers", "4", "--per-host", "2", "--network", "1Gbit/s", "--json"]) == 0
-    rows = json.loads(capsys.readouterr().out)["layouts"]
-    assert [row["step_seconds"] for row in rows] == [row["seconds"] for row in plans["plans"] if row["train"]]
     assert plans["plans"][0]["high"] > 1.4 * plans["plans"][0]["seconds"]  # it mostly waits for the processor
 
 

@@ -32,12 +32,6 @@ def test_a_section_has_the_whole_docstring() -> None:
     assert "Raises UserError" in entry("manyhands.train")
 
 
-def test_a_section_leaves_out_deprecated_parameters() -> None:
-    section = entry("manyhands.train")
-    assert "pool=None" in section
-    assert "fleet" not in section
-
-
 def test_a_member_without_a_description_is_refused() -> None:
     with pytest.raises(AssertionError, match="Node has no documented member nothing"):
         entry("manyhands.Node", "rank nothing")

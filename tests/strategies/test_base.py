@@ -120,24 +120,3 @@ def test_an_ability_can_depend_on_the_options() -> None:
     assert Zero(stage=1).divisible
     assert AllReduce.symmetric
     assert not AllReduce(combine="adasum").symmetric
-
-
-def test_the_flags_of_earlier_releases_still_count() -> None:
-    with pytest.deprecated_call():
-
-        class Eager(Strategy):
-            synchronous = False
-            asynchronous = True
-
-        @dataclass(frozen=True, kw_only=True)
-        class Impatient(FedAvg):
-            hurry: bool = False
-
-            @property
-            def synchronous(self) -> bool:
-                return super().synchronous and not self.hurry
-
-        assert (Eager().order_matters, Eager().evaluates_while_training) == (True, True)
-        strategies = Impatient(), Impatient(hurry=True), Impatient(deadline="1s")
-        assert [one.order_matters for one in strategies] == [False, True, True]
-        assert [FedAvg().synchronous, FedBuff().synchronous, FedBuff().asynchronous] == [True, False, True]

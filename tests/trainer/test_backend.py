@@ -133,13 +133,3 @@ def test_each_strategy_says_which_calls_it_needs(strategy, monkeypatch):
     with suppress(RunError):  # a few need the values of tensors after their first calls
         dry_run(experiment)
     assert made <= experiment.needs.keys()
-
-
-def test_a_strategy_of_a_release_that_polls_needs_poll():
-    with pytest.warns(DeprecationWarning, match="polls"):
-
-        @dataclass(frozen=True, kw_only=True)
-        class Polling(STRATEGIES["elastic-averaging"]):
-            polls = True
-
-    assert Polling().needs == {"poll", "next_number"}

@@ -123,7 +123,7 @@ def test_a_new_run_executes_no_code_for_old_releases_but_its_revisions(tmp_path)
         lab.train(specify(), task=TASK, out=tmp_path / "run", quiet=True)
     finally:
         sys.setprofile(None)
-    assert entered - {"_Finder.find_spec"} == {"revisions_of"}
+    assert entered == {"revisions_of"}
 
 
 @pytest.mark.slow

@@ -100,7 +100,7 @@ class Compared:
     strategy: StrategyTexts = field(default=(), metadata={"members": STRATEGIES})
     cluster: tuple[str, ...] = field(default=(), metadata={"members": CLUSTERS})
     """where the workers run: simulated, processes, or FILE.py:NAME; with several, the report says whether they end
-    with the same weights. The value mixed is deprecated; default: simulated"""
+    with the same weights; default: simulated"""
     workers: tuple[Count, ...] = ()
     """numbers of workers; default: 8 simulated, 2 processes"""
     mesh: tuple[Mesh, ...] = ()

@@ -98,7 +98,6 @@ def _hint_at_examples(words: Sequence[str]) -> str:
     return ""
 
 
-# `_compat` wraps this, to accept earlier commands and options.
 def _run(words: Sequence[str]) -> int:
     if not words or words[0] in ("-h", "--help", "--help-all"):
         print(_usage())

@@ -46,7 +46,7 @@ def run(argv: Sequence[str]) -> int:
     if not options.sites:
         raise UserError("name NVFlare's clients with --sites, e.g. --sites north south")
 
-    from manyhands.plugins.nvflare.job import SubmittedJob
+    from manyhands.nvflare.job import SubmittedJob
     from manyhands.plugins.sites.checks import job_of
     from manyhands.runs.folder import RunFolder
     from manyhands.trainer.run_record import stored_specification

@@ -20,7 +20,6 @@ https://doi.org/10.1177/1094342005051521.
 
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import singledispatch
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from manyhands.nodes.message import Peer
@@ -320,7 +319,6 @@ class ChunkPeer(Protocol):
     def mean_in_chunks(self, vector: "Tensor | Sliced") -> "AsyncIterator[Piece]": ...
 
 
-@singledispatch  # `_compat` registers each subclass of Node that overrides `average_in_place`
 async def average_in_place(node: ChunkPeer, vector: "Tensor | Sliced") -> None:
     """Replace a vector by its `Node.mean`, chunk by chunk."""
     async for place, mean in node.mean_in_chunks(vector):

@@ -66,7 +66,6 @@ Role = Literal["worker", "server"]
 Stateful = TypeVar("Stateful", bound=nn.Module | torch.optim.Optimizer)
 
 
-# `_compat` wraps `__init__`, to accept earlier keywords.
 @copied_to_parts("workers", "seed", "optimizer")
 @dataclass(eq=False, kw_only=True, repr=False)
 class Node(ClusterCalls):
@@ -507,7 +506,6 @@ class Node(ClusterCalls):
         Backends such as Gloo send a message only when the receiver asks for it. With others, this changes nothing.
         """
 
-    # `_compat` wraps this, to accept an earlier signature.
     async def mix(self, mixing: Mapping[int, float]) -> Tensor:
         """Exchange weights with the neighbours, and return a weighted mean of theirs and this node's.
 

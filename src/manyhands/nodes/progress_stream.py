@@ -1,6 +1,5 @@
 """Shared weights that follow the workers' progress, which travels as signs while they go on computing."""
 
-from functools import singledispatch
 from math import inf
 from typing import NamedTuple
 
@@ -158,7 +157,6 @@ class ProgressStream:
                     self._own[place] = own
 
 
-@singledispatch  # `_compat` registers each subclass of Node that overrides `post`
 async def post(node: Node, step: int, part: slice, message: Tensor) -> None:
     """Start to send a message to each worker, and to get one from each."""
     node.storage.posted.append(PendingSwap(step, part, message, await node._start_swap([message])))

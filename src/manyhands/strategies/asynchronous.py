@@ -151,7 +151,6 @@ class Asynchronous(Federated):
         """How many updates the server collects before it changes its weights."""
         raise NotImplementedError
 
-    # `_compat` wraps this, also in subclasses, to accept earlier names of parameters.
     def merge(self, node: "Node", updates: list[ClientUpdate]) -> None:
         """Apply the clients' ``updates`` to the server's weights. The updates are ordered by rank.
 

@@ -246,7 +246,7 @@ STRATEGIES.other_names = {
     "slowmo": "slow-momentum",
 }
 register = STRATEGIES.register
-parse_strategy = STRATEGIES.find  # `_compat` wraps it, to read an earlier option of diloco
+parse_strategy = STRATEGIES.find
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -31,7 +31,6 @@ class OuterNesterov(Periodic):
         nesterov_step(weights, gradient, velocity, lr=self.outer_lr, momentum=self.outer_momentum)
 
 
-# `_compat` wraps this, in its constructor and `outer_step`, to accept earlier arguments.
 @register("diloco")
 @dataclass(frozen=True, kw_only=True)
 class DiLoCo(OuterNesterov):

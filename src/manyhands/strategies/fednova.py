@@ -1,6 +1,5 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import singledispatch
 from typing import TYPE_CHECKING
 
 from manyhands.nodes.message import Tensors
@@ -61,7 +60,6 @@ class FedNova(Federated):
         self.apply(node, change)
 
 
-@singledispatch  # `_compat` registers each subclass of Node that overrides `reach`
 def reach(node: "Node", steps: int, pull: float = 0.0) -> float:
     """Return how far local steps go if every gradient is 1, in learning rates."""
     return node.optimizer.at(node.timeline.tick).reach(steps, node.lr * pull)

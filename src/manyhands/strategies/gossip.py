@@ -1,7 +1,6 @@
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from functools import singledispatch
 from itertools import product
 from typing import TYPE_CHECKING, Literal
 
@@ -143,7 +142,6 @@ class Gossip(Decentralised):
             )
 
 
-@singledispatch  # `_compat` registers each subclass of Node that overrides `statistics_aside`
 @contextmanager
 def statistics_aside(node: "Node") -> Iterator[Callable[[], None]]:
     """Yield a function that undoes the changes of the statistics since the block began; its end adds them again.

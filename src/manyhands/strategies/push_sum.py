@@ -1,6 +1,5 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import singledispatch
 from typing import TYPE_CHECKING
 
 from manyhands.learner.mesh import Ranks
@@ -59,7 +58,6 @@ class PushSum(Decentralised):
             own.pop("mass", None)  # the masses of all must add up to their number
 
 
-@singledispatch  # `_compat` registers each subclass of Node that overrides `number`
 def number(node: "Node", value: float) -> "Tensor":
     """Return a single number as a tensor, float64 [1], that a ``node`` can send or keep."""
     import torch

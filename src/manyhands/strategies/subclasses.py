@@ -83,9 +83,4 @@ _SETTINGS: dict[str, type] = {"servers": Integral, "needs": Collection, "default
 def _hiding_options(kind: type) -> list[str]:
     base = built_in_base(kind)
     members = set(dir(base)) - _FREE_NAMES - {option.name for option in fields(base)}
-    names = [option.name for option in fields(kind) if option.name in members]
-    return [name for name in names if not _is_deprecated(getattr_static(base, name))]
-
-
-def _is_deprecated(member: object) -> bool:
-    return type(member).__module__.startswith("manyhands._compat.")
+    return [option.name for option in fields(kind) if option.name in members]

@@ -8,7 +8,6 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Self, TypeVar
 
-from manyhands._compat.names.values import EXECUTORS, current_executor
 from manyhands.trainer.heterogeneity import Even, Heterogeneity
 from manyhands.trainer.networks import is_shared, link_rate, network_options
 from manyhands.utils.bounds import Bounds, Count, NotNegative, Port, Threads, Whole, WithinOne
@@ -118,8 +117,7 @@ class Simulated(Cluster):
     """how to simulate collective operations: each as a whole (rounds), or message by message (messages)"""
     executor: Literal["auto", "threads", "processes", "cohorts", "ray"] = "auto"
     """how the simulation executes the workers' steps. If steps are short, processes can be faster than threads. Choose
-    ray to use a Ray cluster, or cohorts to compute many workers at once with vmap. The value stacked is a deprecated
-    name for auto"""
+    ray to use a Ray cluster, or cohorts to compute many workers at once with vmap"""
     speeds: OrText[Heterogeneity] = Even()
     """each worker's slowdown factor, relative to --cluster.profile. The factors come from one of these sources"""
     links: OrText[Heterogeneity] = Even()
@@ -136,8 +134,6 @@ class Simulated(Cluster):
     default_workers = 8
 
     def __post_init__(self) -> None:
-        if isinstance(self.executor, str) and self.executor in EXECUTORS:
-            object.__setattr__(self, "executor", current_executor(self.executor))
         super().__post_init__()
         object.__setattr__(self, "slow", slow_nodes(self.slow))
         link_rate(self.bandwidth)

@@ -43,8 +43,6 @@ class Experiment:
     _: KW_ONLY
     membership: Mapping[str, Any] = field(default_factory=dict)
     """who has crashed so far, see `Membership.state`"""
-    one_block: bool = False
-    """the same as `ResumeOverrides.one_block`, for programs that give it here"""
     beginning: ResumeOverrides = field(default_factory=ResumeOverrides)
     """the overrides that `with_overrides` has applied"""
     choice: StrategyChoice | None = None
@@ -97,7 +95,7 @@ class Experiment:
 
     @cached_property
     def architecture(self) -> Architecture:
-        one_block = self.one_block or self.beginning.one_block
+        one_block = self.beginning.one_block
         return Architecture(self.task, self.loss, one_block, pages=holds_shares(self.specification))
 
     @cached_property

@@ -8,7 +8,7 @@ for it, and continue from the last checkpoint.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property, singledispatch
+from functools import cached_property
 from itertools import pairwise
 from math import ceil, inf
 from typing import Any
@@ -296,7 +296,6 @@ def _readmitted(checkpoint: Checkpoint, peers: dict[int, int]) -> Checkpoint:
     return replace(checkpoint, nodes=nodes, tensors=tensors)
 
 
-@singledispatch  # `_compat` registers each subclass of Node that overrides `stay_away`
 async def stay_away(node: Node) -> None:
     """Do nothing, in place of the strategy. A worker runs this from its crash until its return."""
     async for _ in node.incoming(node.coordinators[0]):

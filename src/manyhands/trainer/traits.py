@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 @singledispatch
 def traits_of(strategy: Strategy) -> "StrategyTraits":
     """Return the answers for a ``strategy``. For other ones, call ``traits_of.register(MyStrategy, MyTraits)``."""
-    return StrategyTraits(strategy)  # `_compat` registers other traits for classes that answer with their own members
+    return StrategyTraits(strategy)
 
 
 @dataclass(frozen=True)

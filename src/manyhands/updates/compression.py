@@ -173,12 +173,10 @@ class Compression(Value):
         """The δ of `quality` for normally distributed numbers instead of the worst vector."""
         return self.quality(shapes)
 
-    # `_compat` wraps this, also in subclasses, to accept earlier names of parameters.
     def encode(self, vector: "Tensor", stream: Stream) -> "Tensor":
         """The message for a vector."""
         raise NotImplementedError
 
-    # `_compat` wraps this, also in subclasses, to accept earlier names of parameters.
     def decode(self, payload: "Tensor", stream: Stream) -> "Tensor":
         """The vector in a message, float32 [n]. This needs no state of the sender."""
         raise NotImplementedError
@@ -187,7 +185,6 @@ class Compression(Value):
         """Add the vector in a message to a total, float32 [n]."""
         total += self.decode(payload, stream)
 
-    # `_compat` wraps this, also in subclasses, to accept earlier names of parameters.
     async def mean(
         self, vector: "Tensor", stream: Stream, all_reduce: AllReduce, all_combine: AllCombine
     ) -> "tuple[Tensor, Tensor]":

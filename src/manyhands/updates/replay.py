@@ -3,7 +3,6 @@
 This is the prioritised replay of Schaul et al. 2016, https://arxiv.org/abs/1511.05952.
 """
 
-from functools import singledispatch
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from manyhands.utils import seeds
@@ -37,7 +36,6 @@ class Keeper(Protocol):
     def seed(self) -> int: ...
 
 
-@singledispatch  # `_compat` registers each subclass of Node that overrides `draw`
 def draw_places(node: Keeper, size: int, shares: "Tensor", *purpose: int | str) -> "Tensor":
     """Draw ``size`` places with replacement, each in proportion to its share [n]."""
     import torch

@@ -114,7 +114,6 @@ class RankedOptions:
     options: Sequence[RankedCandidate]
     predictions: RunPredictions
 
-    # `_compat` wraps this, to add an earlier field.
     def to_json(self) -> dict[str, Any]:
         reference, (low, high) = self.reference, self.reference.noise_interval()
         common = self.predictions.to_json()

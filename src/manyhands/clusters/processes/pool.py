@@ -88,7 +88,6 @@ class ProcessPool:
 
     hosts: Hosts | None = None
 
-    # `_compat` wraps this, to accept an earlier argument.
     def __init__(self, nodes: int, options: Processes) -> None:
         options.check(nodes)
         if why := why_no_gloo():

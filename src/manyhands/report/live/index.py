@@ -273,7 +273,6 @@ def _described(record: Json) -> Json:
     }
 
 
-# `_compat` wraps this, to add an earlier field.
 def _progress(path: Path, record: Json, touched: float) -> Json:
     """How far a run is, from its last evaluation. Quantities are pairs of a number and its text."""
     row, headline = last_row(path) or {}, primary_metric_of(record)

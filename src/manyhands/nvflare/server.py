@@ -17,9 +17,9 @@ from nvflare.apis.impl.controller import Controller
 from nvflare.apis.shareable import Shareable
 from nvflare.apis.signal import Signal
 
-from manyhands.plugins.nvflare.background import TICK, run_unless
-from manyhands.plugins.nvflare.job import SERVER, TASK, Settings, SubmittedJob
-from manyhands.plugins.nvflare.pipe import PATIENCE, TOPIC, Pipe, ended
+from manyhands.nvflare.background import TICK, run_unless
+from manyhands.nvflare.job import SERVER, TASK, Settings, SubmittedJob
+from manyhands.nvflare.pipe import PATIENCE, TOPIC, Pipe, ended
 from manyhands.plugins.sites.backend import SitesBackend
 from manyhands.plugins.sites.transport import Connection
 from manyhands.trainer.trainer import Trainer

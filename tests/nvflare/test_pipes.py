@@ -11,9 +11,9 @@ import pytest
 
 pytest.importorskip("nvflare")
 
-from manyhands.plugins.nvflare import pipe
-from manyhands.plugins.nvflare.server import Pipes
-from manyhands.plugins.nvflare.site import Dialler
+from manyhands.nvflare import pipe
+from manyhands.nvflare.server import Pipes
+from manyhands.nvflare.site import Dialler
 from manyhands.plugins.sites.transport import PART, LostError, RefusedError
 from waiting import PATIENCE
 

@@ -7,7 +7,7 @@ import pytest
 
 pytest.importorskip("nvflare")
 
-from manyhands.plugins.nvflare.private_output import run_privately
+from manyhands.nvflare.private_output import run_privately
 from manyhands.utils.errors import RunError, UserError
 
 pytestmark = pytest.mark.slow

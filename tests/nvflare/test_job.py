@@ -10,7 +10,7 @@ import pytest
 
 from manyhands import RunView
 from manyhands.cli.main import main
-from manyhands.plugins.nvflare.job import JOB, SETTINGS, Settings, SubmittedJob
+from manyhands.nvflare.job import JOB, SETTINGS, Settings, SubmittedJob
 from manyhands.runs.folder import RunFolder
 from manyhands.utils.errors import UserError
 from waiting import PATIENCE

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any, TextIO
 
 import nvflare
-
 from manyhands.runs.folder import disk_errors
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system.files import keep_private

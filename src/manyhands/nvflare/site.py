@@ -11,10 +11,10 @@ from nvflare.apis.fl_context import FLContext
 from nvflare.apis.shareable import Shareable, make_reply
 from nvflare.apis.signal import Signal
 
-from manyhands.plugins.nvflare.background import run_unless
-from manyhands.plugins.nvflare.job import SERVER, TASK, Settings, SubmittedJob
-from manyhands.plugins.nvflare.pipe import TOPIC, Pipe, ended
-from manyhands.plugins.nvflare.private_output import OUTPUT, run_privately
+from manyhands.nvflare.background import run_unless
+from manyhands.nvflare.job import SERVER, TASK, Settings, SubmittedJob
+from manyhands.nvflare.pipe import TOPIC, Pipe, ended
+from manyhands.nvflare.private_output import OUTPUT, run_privately
 from manyhands.plugins.sites.joining import take_part
 from manyhands.utils.errors import RunError, UserError
 
