@@ -31,6 +31,7 @@ from manyhands.trainer.placement import Architecture, Placement, holds_shares, p
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.split import DataSplit, divides_batches, split_data
 from manyhands.trainer.traits import traits_of
+from manyhands.updates.dp_sgd import StatedSize
 from manyhands.utils import seeds
 
 
@@ -56,6 +57,10 @@ class Experiment:
     def has_secret_noise(self) -> bool:
         """Whether differential privacy draws from the system's generator. With the seed, anybody could undo it."""
         return isinstance(self.specification.cluster, Sites) or not self.task.has_public_data
+
+    def stated_size(self, rank: int) -> StatedSize:
+        """The number of training samples from which the steps of a worker with DP-SGD follow."""
+        return StatedSize(len(self.split.train[rank]), noise=0.0)
 
     def records_of(self, rank: int) -> np.ndarray:
         """The positions of the training samples from which a worker with DP-SGD draws."""

@@ -42,22 +42,17 @@ def check_record_privacy(experiment: Experiment) -> None:
 
 
 def planned_steps(experiment: Experiment, rank: int) -> NoisySteps:
-    """The noisy steps of a client that takes part in every round."""
-    return steps_on(len(experiment.split.train[rank]), experiment.specification)
-
-
-def steps_on(samples: int, specification: Specification) -> NoisySteps:
-    """The noisy steps of a client with so many samples, if it takes part in every round.
+    """The noisy steps of a client that takes part in every round.
 
     As in Opacus, the sampling rate is 1 / the batches of a pass.
     """
+    specification, size = experiment.specification, experiment.stated_size(rank)
     strategy, privacy = specification.strategy, record_privacy(specification)
     assert privacy
     assert isinstance(strategy, Federated)
-    batches = ceil(samples / specification.samples_per_step) if traits_of(strategy).steps_locally else 1
-    return privacy.calibrated(
-        1 / batches, specification.total * (strategy.local_steps or strategy.local_epochs * batches)
-    )
+    batches = ceil(size.samples / specification.samples_per_step) if traits_of(strategy).steps_locally else 1
+    steps = specification.total * (strategy.local_steps or strategy.local_epochs * batches)
+    return privacy.calibrated(1 / batches, steps, size)
 
 
 def mechanism_of(experiment: Experiment, rank: int) -> Mechanism:

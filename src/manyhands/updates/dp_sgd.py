@@ -28,6 +28,19 @@ class NoisySteps(NamedTuple):
     steps: int
 
 
+class StatedSize(NamedTuple):
+    """The number of records that others know of a client."""
+
+    samples: int
+    noise: float
+    """the standard deviation of the Gaussian noise in it; 0 if it is exact"""
+
+    @property
+    def cost(self) -> NoisySteps:
+        """Its cost in an account: one record changes a count by one, and is always counted."""
+        return NoisySteps(self.noise, rate=1.0, steps=1 if self.noise else 0)
+
+
 @PRIVACIES.register("dp-sgd")
 @dataclass(frozen=True)
 class RecordPrivacy(Privacy):
@@ -35,9 +48,10 @@ class RecordPrivacy(Privacy):
 
     In each local step, a client takes each record with the same probability, clips the gradient of each, and adds
     Gaussian noise to their sum. It chooses the least noise with which all rounds together stay within ε. Neighbouring
-    datasets differ by one record, and the number of records counts as public.
+    datasets differ by one record.
 
-    Only with ``--cluster sites`` does this protect real data. Elsewhere, samples and noise come from the run's seed.
+    A site states its number of records with noise, which ε covers too. On one machine, that number counts as public.
+    The samples and the noise are secret, unless a run on one machine has public data.
     """
 
     epsilon: Annotated[float, Bounds(least=0.05, most=1000)]
@@ -58,9 +72,22 @@ class RecordPrivacy(Privacy):
     def facts(self, rate: float, rounds: int) -> dict[str, float | str]:
         return {"epsilon": self.epsilon, "delta": self.delta, "privacy_unit": "record"}
 
-    def calibrated(self, rate: float, steps: int) -> NoisySteps:
-        """So many steps, with the noise that spends at least 99.7 % of ε."""
-        return NoisySteps(_noise(self.epsilon, self.delta, rate, steps), rate, steps)
+    @property
+    def noise_of_size(self) -> float:
+        """The noise in a site's number of records. It takes 1/25 of the budget, so the steps need about 2 % more."""
+        return 5 * _noise(self.epsilon, self.delta, rate=1.0, steps=1)
+
+    def calibrated(self, rate: float, steps: int, size: StatedSize) -> NoisySteps:
+        """So many steps, with about the least noise that keeps them and the stated ``size`` within ε."""
+        return _calibrated(self.epsilon, self.delta, rate, steps, size.cost)
+
+
+@cache
+def _calibrated(epsilon: float, delta: float, rate: float, steps: int, before: NoisySteps) -> NoisySteps:
+    planned = NoisySteps(_noise(epsilon, delta, rate, steps), rate, steps)
+    while before.steps and epsilon_of([before, planned], delta) > epsilon:
+        planned = planned._replace(noise=1.01 * planned.noise)
+    return planned
 
 
 @cache

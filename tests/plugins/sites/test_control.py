@@ -30,7 +30,8 @@ from manyhands.nodes.faults import Fault
 from manyhands.plugins.sites import delivery, hub, site
 from manyhands.runs.folder import RunFolder
 from manyhands.trainer.record_privacy import ACCOUNTED
-from manyhands.updates.privacy import epsilon
+from manyhands.updates import secret_noise
+from manyhands.updates.privacy import NoisyRounds, epsilon_of_rounds
 from manyhands.utils.errors import UserError
 from waiting import PATIENCE, until
 
@@ -165,25 +166,34 @@ def test_a_quorum_that_cannot_be_kept_is_refused(strategy, why):
 # ---- DP-SGD
 
 
-def test_a_site_draws_secret_noise_and_adds_up_its_jobs(alone):
+@pytest.fixture
+def states_20(monkeypatch):
+    """The noise turns the 22 samples of the site into 20."""
+    draw = secret_noise.with_noise
+    monkeypatch.setattr(secret_noise, "with_noise", lambda x, noise: x - 2 if len(x) == 1 else draw(x, noise))
+
+
+def test_a_site_draws_secret_noise_and_adds_up_its_jobs(alone, states_20):
     finish(start(alone, PRIVATE), alone.join("north", NORTH, max_epsilon=3))
     first, (entry,) = weights(alone.out), account(alone)
-    assert (entry["rate"], entry["steps"]) == (1 / 5, 15)  # for 20 samples, to which it rounds its 22
-    assert epsilon(entry["noise"], 1 / 5, 15, 1e-5) == pytest.approx(3, rel=0.01)
+    assert (entry["rate"], entry["steps"]) == (1 / 5, 15)
+    (size,) = json.loads((alone.folder / "north/privacy/account.json").read_text())["sizes"]
+    spent = epsilon_of_rounds([NoisyRounds(size["noise"], 1, 1), NoisyRounds(entry["noise"], 1 / 5, 15)], 1e-5)
+    assert 2.94 < spent < 3.01
     assert {(head["loss_sum"], head["samples"]) for head in last_sent(alone) if head["kind"] == "done"} == {(0, 20)}
     assert not RunView.read(alone.out).problems
     with pytest.raises(UserError, match="cannot be replayed"):
         lab.replay(alone.out, task=NORTH)
 
     server = start(alone, PRIVATE)
-    with pytest.raises(UserError, match=r"with its earlier jobs, ε would reach 4\.\d"):
+    with pytest.raises(UserError, match=r"with its earlier jobs, ε would reach (3\.9|4)"):
         alone.take_part("north", NORTH, max_epsilon=3)
     finish(alone.join("north", NORTH, max_epsilon=5), server)
     assert account(alone) == [entry, entry]
     assert weights(alone.out) != first
 
 
-def test_a_repeated_round_counts_again_and_the_site_stays_within_epsilon(alone):
+def test_a_repeated_round_counts_again_and_the_site_stays_within_epsilon(alone, states_20):
     server = start(alone, PRIVATE)
     with pytest.raises(Killed):
         alone.take_part("north", NORTH, tamper=at_answer(2, die))
@@ -201,7 +211,7 @@ def test_a_repeated_round_counts_again_and_the_site_stays_within_epsilon(alone):
 
 
 @pytest.mark.parametrize("name", ACCOUNTED)
-def test_each_strategy_takes_the_steps_that_were_planned(name, alone):
+def test_each_strategy_takes_the_steps_that_were_planned(name, alone, states_20):
     def model():
         return nn.Sequential(nn.Linear(6, 4), nn.LayerNorm(4), nn.Linear(4, 3))
 

@@ -84,11 +84,12 @@ def write(rows):
 
 
 def test_one_row_changes_only_the_noised_updates(trial):
+    """The noisy size is the other noised message. With one account, the site states the same one in each job."""
     recordings = []
-    for first in ([ROWS[0]], ["P-77,9999999,Anna Weber,well"], ["P-0,5,east,"], []):
+    for first in ([ROWS[0]], ["P-77,9999999,Anna Weber,well"], ["P-0,5,east,"], [], ROWS[:5]):
         write([*first, *ROWS[1:]])
         server = trial.serve(PRIVATE, "table/logistic:schema=schema.json")
-        trial.join("north.csv/logistic", max_epsilon=3)
+        trial.join("north.csv/logistic", account=Path("account"))
         finish(server)
         sent = list(split(trial.sent))
         assert sum(map(len, sent)) == len(trial.sent)
@@ -96,7 +97,7 @@ def test_one_row_changes_only_the_noised_updates(trial):
         of_server = re.compile(rb'"(order|file)":\d+')  # it numbers its orders at random
         recordings.append([(of_server.sub(b"", head), list(map(len, tensors))) for head, *tensors in sent])
     assert len(recordings[0]) > 5
-    assert recordings[1:] == 3 * recordings[:1]
+    assert recordings[1:] == 4 * recordings[:1]
 
 
 def test_a_private_site_shares_results_only_if_it_says_so(trial):

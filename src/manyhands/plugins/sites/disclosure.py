@@ -6,7 +6,6 @@ from typing import cast
 from manyhands.plugins.sites import checks
 from manyhands.plugins.sites.account import Account
 from manyhands.plugins.sites.consent import code_of
-from manyhands.plugins.sites.experiments import SitesExperiment
 from manyhands.plugins.sites.messages import Offer, Terms
 from manyhands.plugins.sites.options import Shared
 from manyhands.plugins.tabular.summary import TableSummary, summary_lines
@@ -75,8 +74,9 @@ def what_leaves(experiment: Experiment, rank: int, shared: Shared, *, classifies
     parts = [f"updates of a model with {layout.parameters:,} parameters"]
     if statistics:
         parts.append(f"{statistics:,} statistics that it collects from the data, as batch norm does")
-    rounded = ", rounded" if record_privacy(specification) and isinstance(experiment, SitesExperiment) else ""
-    parts.append(f"the number of samples{rounded} ({len(split.train[rank]):,})")
+    size = experiment.stated_size(rank)
+    noise = f", with noise of ± {size.noise:.0f}" if size.noise else ""
+    parts.append(f"the number of samples ({len(experiment.records_of(rank)):,}){noise}")
     if classifies:
         parts.append("the names of the classes")
     if task.schema:

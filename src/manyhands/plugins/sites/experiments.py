@@ -9,6 +9,7 @@ import numpy as np
 
 from manyhands.learner.learner import Learner
 from manyhands.learner.state import mark, marks_of
+from manyhands.plugins.sites.account import Account
 from manyhands.runs.format import SitesModelRecord
 from manyhands.tasks.classes import are_names
 from manyhands.tasks.labels import LabelCoding, label_metrics
@@ -18,6 +19,7 @@ from manyhands.tasks.task import Guess, Task
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.record_privacy import record_privacy
 from manyhands.trainer.split import DataSplit
+from manyhands.updates.dp_sgd import StatedSize
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import ACCURACY, LOSS
 
@@ -47,11 +49,6 @@ class _KnownSizes(DataSplit):
         return self.task if self.rank is None else super().changed_task
 
 
-def rounded_size(samples: int) -> int:
-    """Return the number of samples that a site with DP-SGD states: a multiple of ten, with two significant digits."""
-    return max(10, round(samples, -max(1, len(str(samples)) - 2)))
-
-
 def _only_at(rank: int | None, samples: int, workers: int) -> list[np.ndarray]:
     return [np.arange(samples if other == rank else 0) for other in range(workers)]
 
@@ -66,17 +63,24 @@ class SitesExperiment(Experiment):
     """that of the site; None at the server"""
     clients: Sequence[str] = ()
     """at the server: the names of the clients of its task, if that has had data"""
+    account: Account | None = None
+    """at a site with DP-SGD"""
 
     @cached_property
     def split(self) -> DataSplit:
         parts = _only_at(self.rank, len(self.task.train), self.specification.size)
-        if self.rank is not None and record_privacy(self.specification):  # its batches only stand for steps
-            parts[self.rank] = np.resize(parts[self.rank], rounded_size(len(self.task.train)))
+        if self.rank is not None and self.account:  # its batches only stand for steps
+            parts[self.rank] = np.resize(parts[self.rank], self.stated_size(self.rank).samples)
         return _KnownSizes(self.specification, self.task, parts, self.sizes or list(map(len, parts)), self.rank)
 
     @property
     def samples(self) -> int:
         return sum(self.split.sizes)
+
+    def stated_size(self, rank: int) -> StatedSize:
+        if not (self.account and (privacy := record_privacy(self.specification))):
+            return super().stated_size(rank)
+        return self.account.stated_size(len(self.task.train), privacy.noise_of_size)
 
     def records_of(self, rank: int) -> np.ndarray:
         return _only_at(self.rank, len(self.task.train), self.specification.size)[rank]

@@ -1,7 +1,7 @@
 """The only way out of a site. It knows what each field of a message reveals, and lets pass only what may leave.
 
 A field that `FIELDS` lacks cannot be sent. In a job with DP-SGD, every field that passes is covered by ε, follows from
-the job and the site's rounded size, or is a result that the site has chosen to share.
+the job and the site's noisy size, or is a result that the site has chosen to share.
 """
 
 from collections.abc import Mapping
@@ -28,7 +28,7 @@ class Reveals(Enum):
     NOTHING = auto()
     """the job, the model, or a schema that was given"""
     SIZE = auto()
-    """the number of training samples. With DP-SGD, the site trains as if it had the `rounded_size`"""
+    """the number of training samples. With DP-SGD, it has noise, and the site trains as if it had so many"""
     UPDATE = auto()
     """the training, which has noise with DP-SGD"""
     TIME = auto()

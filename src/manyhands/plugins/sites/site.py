@@ -44,7 +44,7 @@ from manyhands.tasks.sources import digest_of
 from manyhands.trainer.checks import check_batches
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.hardware import choose_hardware
-from manyhands.trainer.record_privacy import record_privacy, steps_on
+from manyhands.trainer.record_privacy import planned_steps, record_privacy
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.understood import understood
@@ -197,20 +197,22 @@ class Site:
         """Check the job, and show it; None if that is all that the site should do."""
         specification = self._consent_to(job)
         shared = shared_results(self._options, specification)
-        experiment = self._task.experiment(replace(specification, device=self._options.device), job, shared)
+        account = self._open_account(job["run"]) if record_privacy(specification) else None
+        experiment = self._task.experiment(replace(specification, device=self._options.device), job, shared, account)
         runtime = Runtime(experiment, choose_hardware(experiment, threads=self._options.threads))
         learner = runtime.make_learner()
         differences = self._compare(job, experiment, learner)
         terminal.warn(experiment.task.notes)
         RunSummary().tell({"understood": understood(experiment, job["rank"]), **runtime.hardware.to_json()})
         _tell(disclosure.what_leaves(experiment, job["rank"], shared, classifies=learner.traits.classifies))
-        account = None
-        if record_privacy(specification):
-            account = self._open_account(job["run"], len(experiment.split.train[job["rank"]]), experiment.specification)
+        if account:
+            account.plan(planned_steps(experiment, job["rank"]), experiment.specification.total)
             _tell(*disclosure.what_is_spent(account, self._options.delta))
             self._consent.check_account(account)
         if self._options.show:
             return None
+        if account:
+            account.save()
         folder = SiteFolder(self._folder, job["run"])
         _tell(f"{folder.path / SENT} lists every message")
         return _Accepted(
@@ -229,11 +231,11 @@ class Site:
             terminal.tell("the code of the task takes no made-up samples, so only its layers and settings are compared")
         return differences
 
-    def _open_account(self, run: str, samples: int, specification: Specification) -> Account:
+    def _open_account(self, run: str) -> Account:
         folder = self._options.account or self._folder / "privacy"
         self._account_lock.close()
         self._account_lock.enter_context(RunFolder(folder).locked())  # two jobs at once could both spend what is left
-        return Account(folder, run, steps_on(samples, specification), specification.total)
+        return Account(folder, run)
 
     def _ready(self, accepted: _Accepted) -> Packet:
         split, rank = accepted.runtime.experiment.split, accepted.job["rank"]

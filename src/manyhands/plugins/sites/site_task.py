@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from manyhands.plugins.sites.account import Account
 from manyhands.plugins.sites.checks import SAME_CLASSES
 from manyhands.plugins.sites.consent import Objection
 from manyhands.plugins.sites.experiments import SitesExperiment, of_client, with_names
@@ -102,7 +103,7 @@ class SiteTask:
             raise UserError(f"a site needs data, but {task.name} has none: give it train= and test=")
         return task if self._part else of_client(task, self._site)
 
-    def experiment(self, specification: Specification, job: Job, shared: Shared) -> Experiment:
+    def experiment(self, specification: Specification, job: Job, shared: Shared, account: Account | None) -> Experiment:
         """Raises UserError, which may quote data, if the task does not suit the job."""
         is_private = bool(record_privacy(specification))
         if is_private and job["before_schemas"]:
@@ -114,7 +115,8 @@ class SiteTask:
             _check_derives_nothing(task)
         if specification.augment and isinstance(self._given, str):
             task = replace(task, augmentation=load_task(self._given, self._data_dir, augment=True).augmentation)
-        kind: Callable[..., Experiment] = Experiment if self._part else partial(SitesExperiment, rank=rank)
+        of_site = partial(SitesExperiment, rank=rank, account=account)
+        kind: Callable[..., Experiment] = Experiment if self._part else of_site
         experiment = prepare_as(kind, specification, task, self._data_dir, trains=False)
         overrides = ResumeOverrides(eager_evaluation=job["eager_evaluation"], generation=job.get("generation", 0))
         experiment = experiment.with_overrides(overrides)
