@@ -168,6 +168,45 @@ def test_the_loss_decides_and_not_a_layer(make):
         prepare(contrastive)
 
 
+def test_a_small_norm_of_the_outputs_is_noticed():
+    def mean_and_norm(model, batch):
+        return F.cross_entropy(outputs := model(batch[0]), batch[1]) + 0.01 * outputs.norm()
+
+    with pytest.raises(UserError, match="neither a mean nor a sum"):
+        lab.prepare(Specification(**TOTAL_BATCH), task_of(mean_and_norm))
+
+
+class Noisy(torch.utils.data.Dataset):
+    def __len__(self):
+        return len(X)
+
+    def __getitem__(self, place):
+        return X[place] + 0.3 * torch.randn(8), Y[place]
+
+
+def stacked(items):
+    return tuple(map(torch.stack, zip(*items, strict=True)))
+
+
+def batch_last(items):
+    inputs, targets = stacked(items)
+    return inputs.T, targets
+
+
+@pytest.mark.parametrize("collate", [stacked, batch_last])
+@pytest.mark.parametrize(
+    ("loss", "kind"),
+    [(mean_and_penalty, None), (summed, None), (sum_and_weak_penalty, "mixed"), (contrastive, "coupled")],
+)
+def test_the_loss_decides_and_not_how_items_are_read(collate, loss, kind):
+    def step(model, batch):
+        return loss(model, (batch[0].T if collate is batch_last else batch[0], batch[1]))
+
+    task = Task(model=NET, train=Noisy(), test=Noisy(), step=step, collate=collate)
+    traits = lab.prepare(Specification(strategy="single"), task).task.traits
+    assert (traits.indivisible, traits.sums) == (kind, loss in (summed, sum_and_weak_penalty))
+
+
 def test_a_right_distillation_has_helped(tmp_path, capsys, judged):
     targets = (X[:, :3] + torch.tensor([3.0, 0, 0])).softmax(1)
     model, loss = nn.Sequential(nn.Linear(8, 3), nn.LogSoftmax(1)), nn.KLDivLoss(reduction="batchmean")

@@ -25,7 +25,7 @@ from manyhands.tasks.batches import (
     target_key,
     targets_of,
 )
-from manyhands.tasks.profile import EXAMPLES
+from manyhands.tasks.profile import EXAMPLES, FEW
 from manyhands.utils import seeds
 from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.errors import UserError
@@ -77,7 +77,7 @@ class Source(ABC):
         """All samples as tensors; raises UserError unless they are inputs and targets of one shape each."""
 
     def trial_batch(self, places: Indices) -> Any:
-        """A batch with as many samples as there are ``places``, which may lie beyond the end."""
+        """A batch of the samples at ``places``, which may repeat. Beyond the first few, any sample can stand in."""
         return self.read(places % len(self), 0)
 
     def first(self, count: int) -> "Source":
@@ -373,10 +373,14 @@ class Items(Source):
 
     def trial_batch(self, places: Indices) -> Any:
         """Reuses the examples of the profiling if it can, because reading may advance a generator of the dataset."""
-        batch = self.example(EXAMPLES)
-        if self.collate or not all(isinstance(leaf, Tensor) for _, leaf in leaves(batch)):
-            return self.example(len(places))  # its samples need not be rows
-        return map_tensors(itemgetter(torch.from_numpy(places % EXAMPLES)), batch)
+        places = places % EXAMPLES
+        if all(_has_rows(self.example(count), count) for count in ((FEW, EXAMPLES) if self.collate else (EXAMPLES,))):
+            return map_tensors(itemgetter(torch.from_numpy(places)), self.example(EXAMPLES))
+        rows = self.places[np.arange(EXAMPLES) % len(self)]
+        with seeds.seeded(0):  # each item is read once, so that its copies have the same random changes
+            items = self._items(rows.tolist())
+            batch = self._batch([map_leaves(_copied, items[place]) for place in places], rows[places].tolist())
+        return self.convert(batch) if self.convert else batch
 
     def labels(self, *, read: bool = False) -> Indices | None:
         if read and self._labels is None:
@@ -493,6 +497,11 @@ class Items(Source):
 def is_read_lazily(source: Source) -> bool:
     """Whether reading a batch runs code of a Dataset or a ``collate``, instead of only indexing tensors."""
     return isinstance(source, Items) and bool(source.collate or not isinstance(source.dataset, Columns))
+
+
+def _has_rows(batch: Any, count: int) -> bool:
+    """Whether a batch consists of tensors with one row for each of ``count`` samples."""
+    return all(isinstance(leaf, Tensor) and leaf.shape[:1] == (count,) for _, leaf in leaves(batch))
 
 
 def _copied(value: Any) -> Any:

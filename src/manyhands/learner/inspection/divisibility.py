@@ -28,7 +28,7 @@ _KEPT = 1000
 _ROUNDING, _HALF_ROUNDING = 2e-5, 2e-2
 """the relative error of a result in float32, and in 16 bits"""
 _NOTICEABLE = 0.02
-"""the relative difference from which the gradients of the halves of a batch do not give that of the batch"""
+"""the relative difference from which the gradients of the parts of a batch do not give that of the batch"""
 _WITH_BATCH_EFFECTS = (
     nn.modules.batchnorm._NormBase | nn.modules.dropout._DropoutNd | nn.MultiheadAttention | nn.RNNBase | Dropout
 )
@@ -120,7 +120,7 @@ def is_noisy_sum(step: TaskStep, module: nn.Module, places: list[int]) -> bool:
 
 
 def why_indivisible(step: TaskStep, module: nn.Module, samples: int) -> Literal["mixed", "coupled"] | None:
-    """Return `Traits.indivisible` for a model in training mode. No batch has more than four times ``samples``.
+    """Return `Traits.indivisible` for a model in training mode. No batch has more than eight times ``samples``.
 
     If chance or a state leaves the answer open, as with the dropout inside an attention, all layers evaluate.
     """
@@ -135,7 +135,7 @@ def why_indivisible(step: TaskStep, module: nn.Module, samples: int) -> Literal[
             if trial.is_random:
                 continue
             tests = (trial.loss, trial.rounding), (trial.gradient, max(_NOTICEABLE, 5 * trial.rounding))
-            return "coupled" if all(_is_coupled(measure, 2 * samples, most) for measure, most in tests) else None
+            return "coupled" if all(_is_coupled(measure, samples, most) for measure, most in tests) else None
     return None
 
 
@@ -161,9 +161,13 @@ def _is_mixed(measure: Callable[[Sequence[int]], _Result], places: list[int], ro
 
 
 def _is_coupled(measure: Callable[[Sequence[int]], _Result], samples: int, tolerance: float) -> bool:
-    """Whether the result of a batch is neither the weighted mean nor the sum of the results of its halves."""
-    whole = measure(range(samples)).values
-    first, second = measure(range(samples // 2)), measure(range(samples // 2, samples))
+    """Whether the result of a batch is neither the weighted mean nor the sum of the results of its parts.
+
+    Each part has ``samples``. The batch repeats two parts, because a term such as a norm only shows in a larger one.
+    """
+    copies = 4 if samples > 1 else 2
+    whole = measure([*range(2 * samples)] * copies).values
+    first, second = measure(range(samples)), measure(range(samples, 2 * samples))
     mean = (first.weight * first.values + second.weight * second.values) / (first.weight + second.weight)
-    errors = [(joined - whole).norm() for joined in (mean, first.values + second.values)]
+    errors = [(joined - whole).norm() for joined in (mean, copies * (first.values + second.values))]
     return bool(min(errors) > tolerance * whole.norm())
