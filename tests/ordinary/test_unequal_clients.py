@@ -219,8 +219,12 @@ def test_a_stored_run_is_replayed_with_its_test_samples(tmp_path):
     assert RunView.read(tmp_path / "again").evaluation["loss"] == pooled(run, {"north": (X[:16], Y[:16])})
 
 
-@pytest.mark.parametrize(("second", "warns"), [(default_collate, False), (doubled, True)])
-def test_a_client_whose_collate_is_replaced_gets_a_warning(second, warns):
-    items, collates = list(zip(X, Y, strict=True)), {"north": partial(default_collate), "south": partial(second)}
-    loaders = {name: DataLoader(items, 8, collate_fn=own) for name, own in collates.items()}
-    assert any("'south'" in note for note in Task(model=mlp, train=WARDS, test=loaders).notes) == warns
+def test_a_client_whose_collate_would_be_replaced_is_refused():
+    def loaders(second):
+        collates = {"north": partial(default_collate), "south": partial(second)}
+        return {name: DataLoader(list(zip(X, Y, strict=True)), 8, collate_fn=own) for name, own in collates.items()}
+
+    assert not Task(model=mlp, train=WARDS, test=loaders(default_collate)).notes
+    assert not Task(model=mlp, train=WARDS, test=loaders(doubled), collate=default_collate).notes
+    with pytest.raises(UserError, match="that of 'south' gives other batches"):
+        Task(model=mlp, train=WARDS, test=loaders(doubled))

@@ -263,11 +263,10 @@ class Conversion:
         collate = self.collate if differ else next(iter(collates), None)
         keeps = not differ and getattr(first.source, "keeps_collate", False)
         if other := next((client for client, own in sources.items() if _collates_unlike(own, collate)), None):
-            note = (
+            raise UserError(
                 f"all clients in {name}= share one collate_fn, but that of '{other}' gives other batches: move what "
-                "differs into its Dataset"
+                "differs into its Dataset, or give the task one collate= for all"
             )
-            first = replace(first, notes=(*first.notes, note))
         joined = ClientDatasets(clients)
         return replace(first, source=Items(joined, np.arange(len(joined)), collate, f"{name}=", keeps), clients=sizes)
 
