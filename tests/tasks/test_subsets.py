@@ -1,17 +1,20 @@
 """``--samples`` and ``--test-samples`` stand for all samples, however these are sorted."""
 
 from dataclasses import replace
+from itertools import cycle, repeat
 
 import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import Dataset
+from torch.utils.data import Dataset, IterableDataset
 
 from manyhands import Specification, Task, lab, load_task
 from manyhands._compat import revisions
 from manyhands._compat.legacy import Legacy
 from manyhands.runs.folder import RunFolder
+from manyhands.tasks import subsets
+from manyhands.utils.errors import UserError
 
 INPUTS = torch.randn(400, 5, generator=torch.Generator().manual_seed(0))
 SORTED = torch.arange(4).repeat_interleave(100)
@@ -29,6 +32,16 @@ class Unlisted(Dataset):
 
     def __getitem__(self, place):
         return INPUTS[place], self._classes[place]
+
+
+class Stream(IterableDataset):
+    def __init__(self, targets):
+        self.targets, self.items_read = targets, 0
+
+    def __iter__(self):
+        for item in zip(cycle(INPUTS), self.targets()):
+            self.items_read += 1
+            yield item
 
 
 def task_of(data, **options):
@@ -66,6 +79,38 @@ def test_sorted_amounts_and_inputs_are_drawn_from_all_over(count):
 
 def test_a_dataset_need_not_list_its_labels():
     assert set(task_of(Unlisted(SORTED)).subset(40).train.targets.tolist()) == {0, 1, 2, 3}
+
+
+def test_a_class_that_was_appended_to_such_a_dataset_is_drawn():
+    labels = torch.where(torch.arange(400) < 360, SHUFFLED % 3, 3)
+    assert 3 in task_of(Unlisted(labels)).subset(100).train.targets
+
+
+def subset_of_stream(stream, count, **options):
+    task = Task(model=nn.Linear(5, 4), train=stream, test=Stream(stream.targets), **options)
+    return task.without_streams(count, 2).subset(count).train
+
+
+def test_a_sorted_stream_is_read_to_its_end():
+    assert subset_of_stream(Stream(lambda: SORTED), 40).targets.bincount().tolist() == [10] * 4
+
+
+def test_a_stream_that_drifts_is_read_further():
+    amounts = torch.linspace(0, 1, 400)[:, None].expand(-1, 4)
+    assert subset_of_stream(Stream(lambda: amounts), 40, loss=nn.MSELoss()).targets.max() > 0.8
+
+
+def test_a_shuffled_stream_is_read_no_further_than_needed():
+    stream = Stream(lambda: cycle(SHUFFLED))
+    assert subset_of_stream(stream, 40).inputs.equal(INPUTS[:40])
+    assert stream.items_read == 40
+
+
+def test_an_endless_stream_is_refused_only_if_it_is_sorted(monkeypatch):
+    monkeypatch.setattr(subsets, "_FURTHEST", 300)
+    assert len(subset_of_stream(Stream(lambda: repeat(0)), 40)) == 40
+    with pytest.raises(UserError, match="sorted by class, so 40 of them do not stand for it: shuffle it"):
+        subset_of_stream(Stream(lambda: cycle(SORTED)), 40)
 
 
 def test_sorted_groups_are_all_kept():

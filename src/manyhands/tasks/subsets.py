@@ -12,11 +12,14 @@ from numpy.typing import NDArray
 from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.sources import Indices, Source
 from manyhands.utils import seeds
+from manyhands.utils.errors import UserError
 
 COMPARED = 64
-"""samples that are read from the beginning of the data, and from the rest"""
+"""samples that are read from the beginning of the data, from the rest, and from the end"""
 _NUMBERS = 256
 """of each tensor of a sample that are compared"""
+_FURTHER, _FURTHEST = 16, 50_000
+"""how far a stream is read: times the subset if it drifts, and items if it has one class after the other"""
 _DEVIATIONS = 4.5
 """standard deviations that chance does not explain, even among hundreds of numbers"""
 
@@ -33,16 +36,41 @@ def look_shuffled(samples: Source, count: int, clients: Indices, kinds: Sequence
 
     ``clients`` has the number of each sample's client. ``kinds`` has what else is known of each, such as its class.
     """
-    if count >= len(samples):
+    if not 0 < count < len(samples):
         return True
     if any(_come_in_runs(kind, clients) or _come_early_or_late(kind, clients) for kind in kinds):
         return False
     first = first_of_each(clients, max(count, min(COMPARED, len(samples) // 2)))
     rest = np.setdiff1d(np.arange(len(samples)), first)
-    beginning, others = ([_numbers_of(samples, place) for place in _spread(part)] for part in (first, rest))
-    width = min(map(len, beginning + others))
-    rows = np.array([numbers[:width] for numbers in beginning + others])
-    return width > 0 and not _differ(rows, len(beginning))
+    beginning = [_numbers_of(samples, place) for place in _spread(first)]
+    for places in (_spread(rest), rest[-COMPARED:]):  # a few appended samples show only at the end
+        others = [_numbers_of(samples, place) for place in places]
+        width = min(map(len, beginning + others))
+        if not width or _differ(np.array([numbers[:width] for numbers in beginning + others]), len(beginning)):
+            return False
+    return True
+
+
+def read_for_subset(stream: Source, count: int, name: str) -> Source:
+    """Read enough of a stream for ``count`` samples that stand for it. It may never end, so there are limits.
+
+    Raises UserError if it is sorted by class, and has not ended by then.
+    """
+    wanted = count
+    while len(read := stream.first(wanted)) == wanted:
+        labels = read.labels()
+        if labels is not None and _is_class_by_class(labels):
+            if wanted >= _FURTHEST:
+                if labels[0] == labels[-1]:
+                    break
+                raise UserError(
+                    f"the first {wanted:,} items of the stream {name}= are sorted by class, so {count:,} of them do "
+                    "not stand for it: shuffle it, or use all its samples"
+                )
+        elif wanted >= _FURTHER * count or look_shuffled(read, wanted // 2, np.zeros(wanted, np.int64), ()):
+            break
+        wanted *= 2
+    return read
 
 
 def fixed_draw(count: int, clients: Indices, kinds: Sequence[Indices]) -> Indices:
@@ -61,6 +89,12 @@ def fixed_draw(count: int, clients: Indices, kinds: Sequence[Indices]) -> Indice
         by_progress = np.argsort(progress, kind="stable")
         progress[by_progress[np.unique(kind[order][by_progress], return_index=True)[1]]] -= 1
     return np.sort(order[np.argsort(progress, kind="stable")[:count]])
+
+
+def _is_class_by_class(labels: Indices) -> bool:
+    """Whether no class returns after another has begun, although classes repeat."""
+    classes = len(np.unique(labels))
+    return bool(np.count_nonzero(np.diff(labels)) < classes < len(labels))
 
 
 def _come_in_runs(kind: Indices, clients: Indices) -> bool:

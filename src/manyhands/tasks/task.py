@@ -30,7 +30,7 @@ from manyhands.tasks.rollouts import Acting
 from manyhands.tasks.schema import Encoding, Schema
 from manyhands.tasks.shapes import copy_of, takes_inputs, without_weights
 from manyhands.tasks.sources import NO_DATA, Indices, Items, NoData, Samples, Source
-from manyhands.tasks.subsets import first_of_each, fixed_draw, look_shuffled
+from manyhands.tasks.subsets import first_of_each, fixed_draw, look_shuffled, read_for_subset
 from manyhands.tasks.wrappers import inner_model
 from manyhands.utils import seeds
 from manyhands.utils.config.keywords import explaining_keywords
@@ -530,10 +530,13 @@ class Task:
         return replace(self, test=self.test.first(count), test_groups=groups)
 
     def without_streams(self, samples: int | None, test_samples: int | None) -> "Task":
-        """A copy of the task whose IterableDatasets have been read, to their end or to these numbers of samples."""
+        """A copy of the task whose IterableDatasets have been read: to their end, or enough for these subsets."""
         limits = {"train": samples, "validation": test_samples, "test": test_samples}
         streams = {name: part for name, part in self._parts.items() if isinstance(part, ItemStream)}
-        read: dict[str, Any] = {name: part.first(limits[name] or len(part)) for name, part in streams.items()}
+        read: dict[str, Any] = {
+            name: read_for_subset(stream, limit, name) if (limit := limits[name]) else stream.first(len(stream))
+            for name, stream in streams.items()
+        }
         notes = [
             f"the IterableDataset of {name}= was read once: its {len(part):,} samples stay the same in every epoch"
             for name, part in read.items()
