@@ -225,6 +225,5 @@ def test_a_client_whose_collate_would_be_replaced_is_refused():
         return {name: DataLoader(list(zip(X, Y, strict=True)), 8, collate_fn=own) for name, own in collates.items()}
 
     assert not Task(model=mlp, train=WARDS, test=loaders(default_collate)).notes
-    assert not Task(model=mlp, train=WARDS, test=loaders(doubled), collate=default_collate).notes
     with pytest.raises(UserError, match="that of 'south' gives other batches"):
         Task(model=mlp, train=WARDS, test=loaders(doubled))

@@ -265,7 +265,7 @@ class Conversion:
         if other := next((client for client, own in sources.items() if _collates_unlike(own, collate)), None):
             raise UserError(
                 f"all clients in {name}= share one collate_fn, but that of '{other}' gives other batches: move what "
-                "differs into its Dataset, or give the task one collate= for all"
+                "differs into its Dataset"
             )
         joined = ClientDatasets(clients)
         return replace(first, source=Items(joined, np.arange(len(joined)), collate, f"{name}=", keeps), clients=sizes)

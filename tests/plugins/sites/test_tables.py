@@ -222,7 +222,8 @@ def test_a_site_with_a_part_keeps_the_split_of_the_first_format(federation):
     job = {"schema": schema, "before_schemas": False, "table": {}, "rank": 0, "task": {"classes": []}}
     job["eager_evaluation"] = False
     site = SiteTask("north", name, part=True, data_dir=None)
-    assert site.experiment(specified("fedavg", 2, task=name), job, "summary").task.train.digest == begun.train.digest
+    experiment = site.experiment(specified("fedavg", 2, task=name), job, "summary", account=None)
+    assert experiment.task.train.digest == begun.train.digest
 
 
 def test_a_late_site_gets_the_schema_of_the_others(federation):
