@@ -394,11 +394,11 @@ def test_a_damaged_run_json(argv: list[str], content: str, stopped: RunFolder, r
     ("key", "value", "message"),
     [
         ("lr", "high", "lr in the specification must be a number, not 'high'"),
-        ("workers", [2], "its 'specification.workers' must be a whole number, not [2]"),
-        ("partition", 3, "its 'specification.partition' must be text, not 3"),
+        ("workers", [2], "expected `int`, got `array` - at `$.specification.workers`"),
+        ("partition", 3, "expected `str`, got `int` - at `$.specification.partition`"),
         ("partition", "thirds", "unknown partition 'thirds'"),
         ("strategy", {"name": "magic"}, "unknown strategy 'magic': choose from ad-psgd"),
-        ("strategy", "gossip", "its 'specification.strategy' must be an object, not 'gossip'"),
+        ("strategy", "gossip", "expected `object`, got `str` - at `$.specification.strategy`"),
         ("colour", "red", "unknown field 'colour'"),
         ("batch_size", -1, "--batch-size must be at least 1"),
         ("precision", "fp8", "precision in the specification must be"),
@@ -521,10 +521,10 @@ def test_a_run_without_its_history(stopped: RunFolder, refused: Refused) -> None
 def test_values_of_the_wrong_type(stopped: RunFolder, refused: Refused) -> None:
     edit(stopped, specification=stopped.read_run()["specification"] | {"cluster": None})
     for argv in (*USES[:2], ["report", "out"]):
-        refused(argv, "its 'specification.cluster' must be an object, not None")
+        refused(argv, "expected `object`, got `null` - at `$.specification.cluster`")
     Path("study").mkdir()
     Path("study/study.json").write_text(json.dumps({"format": 1, "runs": [], "factors": 3}))
-    refused(["report", "study"], "its 'factors' must be a list, not 3")
+    refused(["report", "study"], "expected `array`, got `int` - at `$.factors`")
 
 
 @pytest.mark.slow

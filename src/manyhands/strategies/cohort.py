@@ -16,7 +16,7 @@ from manyhands.tasks.suffixes import SUFFIXES
 from manyhands.updates.effects import note_effect
 from manyhands.utils import seeds
 from manyhands.utils.bounds import NotNegative, Positive, Share
-from manyhands.utils.config.json_files import read_json
+from manyhands.utils.config.json_files import check_type, read_json
 from manyhands.utils.config.text_files import read_text
 from manyhands.utils.config.values import Family, Value
 from manyhands.utils.errors import RunError, UserError
@@ -287,9 +287,10 @@ def _is_json(file: Path) -> bool:
 
 def _read_json(file: Path) -> tuple[list[OnlineInterval], set[int]]:
     """The intervals, and all clients."""
-    content: dict[str, list[list[float]]] = read_json(file, dict[int, list[list[float]]])
+    content: dict[str, list[list[float]]] = read_json(file)
     for client, own in content.items():
-        if len(client) > 15 or any(len(interval) != 2 for interval in own):
+        check_type(list[list[float]], own, f"{file} is damaged: client {client:.20}")
+        if not client.isdecimal() or len(client) > 15 or any(len(interval) != 2 for interval in own):
             raise UserError(
                 f"{file} is damaged at client {client:.20}: each client needs a number and a list of intervals, such "
                 'as "0": [[0, 3600]]'

@@ -28,7 +28,7 @@ from manyhands.trainer.cluster import CLUSTERS, Cluster, Simulated, without_netw
 from manyhands.trainer.traits import traits_of
 from manyhands.utils import limits
 from manyhands.utils.bounds import LARGEST, Bounds, Count, Finite, NotNegative, Positive, Whole
-from manyhands.utils.config.json_files import check_type, make
+from manyhands.utils.config.json_files import check_field, make
 from manyhands.utils.config.keywords import OrText, advice_on_keyword, translating
 from manyhands.utils.config.options import options_of
 from manyhands.utils.config.own_code import file_of
@@ -600,12 +600,12 @@ def _from_json(kind: Any, data: Any, where: str) -> Any:
     if data is not None and NoneType in get_args(kind) and is_dataclass(get_args(kind)[0]):
         kind = get_args(kind)[0]
     if is_value(kind, Component):
-        name = check_type(dict, data, where).get("name", kind.family.usual)
+        name = check_field(dict, data, where).get("name", kind.family.usual)
         kind, data = kind.family.member(str(name), kind.family.title), {key: data[key] for key in data if key != "name"}
     elif is_value(kind):
-        return kind.family.parse(check_type(str, data, where))
+        return kind.family.parse(check_field(str, data, where))
     elif is_list(kind) and is_value(member := get_args(kind)[0]):
-        return tuple([_from_json(member, text, where) for text in check_type(list, data, where)])
+        return tuple([_from_json(member, text, where) for text in check_field(list, data, where)])
     elif not is_dataclass(kind):
-        return tuple(data) if isinstance(check_type(kind, data, where), list) else data
+        return tuple(data) if isinstance(check_field(kind, data, where), list) else data
     return make(kind, data, where, _from_json)

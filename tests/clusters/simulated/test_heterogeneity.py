@@ -73,9 +73,9 @@ def test_slow_nodes_and_heterogeneity_multiply() -> None:
         ("{}", "is damaged"),
         ('[1, "2", 3]', "is damaged"),
         ("[1, true, 3]", "is damaged"),
-        ("[1, 0, 3]", "its '1' must be above 0, not 0"),
-        ("[1, -2, 3]", "not -2"),
-        ("[1, NaN, 3]", "not nan"),
+        ("[1, 0, 3]", r"> 0.0 - at `\$\[1\]`"),
+        ("[1, -2, 3]", "expected `float` > 0"),
+        ("[1, NaN, 3]", "expected `float` > 0"),
         ("[1, 2]", "has 2 factors for 3 clients"),
     ],
 )

@@ -71,7 +71,12 @@ WRONG: dict[str, tuple[str, Tamper, Any, str]] = {
     "packed": ("fedavg:compression=top-k:0.1", tensors(lambda one: one[:1]), Done, "the wrong shape"),
     "positions": ("fedavg:compression=top-k:0.1", tensors(lambda one: one * 0 + 100), Done, "not an update that top-k"),
     "tag": ("fedavg", head(messages=[{"tag": 7, "tensors": 1}]), Done, "not sent exactly one reply"),
-    "loss": ("fedavg", head(loss_sum=torch.nan), Done, "a message is damaged: its 'loss_sum' must be"),
+    "loss": (
+        "fedavg",
+        head(loss_sum=torch.nan),
+        Done,
+        "a message is damaged: expected `float` >= -1e+60 - at `$.loss_sum`",
+    ),
     "kind": ("fedavg", lambda packet: [packet._replace(kind=Hello)], Done, "the kind 'hello' was not expected"),
     "scores": ("fedavg", head(test=IMPOSSIBLE), messages.Tested, "contradict each other"),
 }
@@ -124,7 +129,7 @@ def test_sites_that_do_not_fit_are_refused_before_they_join(tmp_path: Path, caps
         federation.take_part("south", own("south", model=wider))
     with pytest.raises(RunError, match="its classes differ"):
         federation.take_part("south", own("south", classes=("a", "b", "c")))
-    with pytest.raises(RunError, match="'samples' must be from 1"):
+    with pytest.raises(RunError, match=r"expected `int` >= 1 .*samples"):
         federation.take_part("south", tamper=at_answer(1, head(samples=-4), Ready))
     with pytest.raises(RunError, match="it was invited after this run began"):
         federation.take_part("west")
@@ -132,7 +137,7 @@ def test_sites_that_do_not_fit_are_refused_before_they_join(tmp_path: Path, caps
     finish(federation.join("south"), *running)
     told = "\n".join(events(federation.out))
     assert all(
-        text in told for text in ("manyhands 0.0.1", "the models differ", "its classes", "'samples'", "after this")
+        text in told for text in ("manyhands 0.0.1", "the models differ", "its classes", "$.samples", "after this")
     )
     assert "the server asks south for 1 round of fedavg with 2 sites" in capsys.readouterr().err
 

@@ -299,7 +299,7 @@ def test_an_edited_schema_is_followed(tmp_path):
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        ({"std": 0}, "inputs.0.std"),
+        ({"std": 0}, "inputs.0..std"),
         ({"type": "category"}, "list of its categories"),
         ({"fil": 1}, "unknown entry 'fil'"),
         ({"name": "y"}, "twice"),
@@ -313,7 +313,7 @@ def test_mistakes_in_a_schema_are_named(change, words):
 
 
 @pytest.mark.parametrize(
-    ("stated", "words"), [("1", "its format must be"), (0, "its format must be"), (99, "later version")]
+    ("stated", "words"), [("1", "its format is wrong"), (0, "its format is wrong"), (99, "later version")]
 )
 def test_a_wrong_format_of_a_schema_is_named(stated, words):
     with pytest.raises(UserError, match=words):

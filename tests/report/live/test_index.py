@@ -113,7 +113,7 @@ def test_deleted_runs_are_reported(index: Index, root: Path) -> None:
         ('{"format": 99}', "run.json has format 99"),
         (
             '{"format": 1, "specification": {"task": "a"}}',
-            "run.json is damaged: its 'specification.strategy' must be",
+            "run.json is damaged: object missing required field `strategy`",
         ),
         ("\udcff", "run.json is damaged"),
     ],

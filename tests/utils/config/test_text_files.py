@@ -1,7 +1,9 @@
 """Text, JSON and Python files give the same result however they were saved, or a message with the line."""
 
 import json
+from math import inf, nan
 from pathlib import Path
+from typing import NotRequired, TypedDict
 
 import pytest
 
@@ -11,7 +13,8 @@ from manyhands.plugins.tabular.readers import read_rows
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies.cohort import AvailabilityTrace
 from manyhands.tasks.partition.features import read_groups
-from manyhands.utils.config.json_files import read_json
+from manyhands.utils.bounds import Count, Finite, Positive, Share
+from manyhands.utils.config.json_files import check_field, parse_json, read_json
 from manyhands.utils.config.own_files import run_file
 from manyhands.utils.config.text_files import read_text
 from manyhands.utils.errors import UserError
@@ -68,13 +71,48 @@ def test_json_can_have_comments_and_last_commas(tmp_path: Path) -> None:
         ('{"a": [,]}', "line 1, column 8"),
         ("{\n“a”: 1}", "line 2, column 1 has '“a”"),
         ('{"a":\n[1\n\n', "ends too early, in line 2"),
-        ('{"a": {"a": "{"},\n"b": {"a": 1,\n"a": 2}}', "line 3 has 'a' a second time"),
     ],
 )
 def test_mistakes_in_json_have_a_line(text: str, words: str, tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text(text, encoding="utf-8")
     with pytest.raises(UserError, match=f"a.json is damaged: .*{words}"):
         read_json(tmp_path / "a.json")
+
+
+def test_a_repeated_key_is_named(tmp_path: Path) -> None:
+    (tmp_path / "a.json").write_text('{"a": 1, "b": {"c": 1, "c": 2}}', encoding="utf-8")
+    with pytest.raises(UserError, match="has 'c' a second time"):
+        read_json(tmp_path / "a.json")
+
+
+class Part(TypedDict):
+    size: Count
+    share: NotRequired[Share | None]
+    mean: NotRequired[Finite]
+    sent: NotRequired[dict[int, tuple[Positive, ...]]]
+
+
+@pytest.mark.parametrize(
+    ("key", "wrong"),
+    [
+        *(("size", wrong) for wrong in (0, 2**63, 1.0, True, None)),
+        *(("share", wrong) for wrong in (0, 1.5, nan, "1")),
+        *(("mean", wrong) for wrong in (nan, inf, -inf)),
+        *(("sent", wrong) for wrong in ({"-1": []}, {"a": []}, {"0": [1, 0]}, {"0": [inf]})),
+    ],
+)
+def test_bounds_hold_at_any_depth(key: str, wrong: object) -> None:
+    right = {"size": 1, "share": None, "mean": -3, "sent": {"07": [0.5, 2]}, "of a later release": 1}
+    assert parse_json(json.dumps([right]), list[Part]) == [right]
+    with pytest.raises(UserError, match=rf"expected .*\$\[1\]\.{key}"):
+        parse_json(json.dumps([right, right | {key: wrong}]), list[Part])
+
+
+def test_a_field_can_have_any_union() -> None:
+    assert check_field(Path | str, "a", "file") == "a"
+    assert check_field(list[str] | tuple[int, ...], [1], "sizes") == [1]
+    with pytest.raises(UserError, match="file must be a path or text, not 3"):
+        check_field(Path | str, 3, "file")
 
 
 def test_the_name_of_a_profile_can_be_in_capitals(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from manyhands.plugins.sites.hub import Hub, Member
 from manyhands.plugins.tabular.summary import TableSummary, merge
 from manyhands.tasks.registry import outline_task
 from manyhands.tasks.schema import Schema
-from manyhands.utils.config.json_files import check_type
+from manyhands.utils.config.json_files import converted
 from manyhands.utils.errors import UserError
 
 
@@ -51,7 +51,7 @@ def _checked(content: object) -> TableSummary:
             "it sends no statistics, because it has a schema or a task of its own: give the server's task the same "
             "schema=FILE, or join with --task FILE.csv/MODEL"
         )
-    summary: TableSummary = check_type(TableSummary, content, "its summary")
+    summary: TableSummary = converted(TableSummary, content, "its summary")
     return summary
 
 

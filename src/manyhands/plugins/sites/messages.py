@@ -21,9 +21,6 @@ from typing import (
     NotRequired,
     TypeAlias,
     TypedDict,
-    get_args,
-    get_origin,
-    is_typeddict,
 )
 
 import numpy as np
@@ -36,9 +33,8 @@ from manyhands.plugins.sites.transport import PART, Connection
 from manyhands.runs.format import SitesModelRecord, TaskPart
 from manyhands.runs.tensor_file import TYPES, content_of
 from manyhands.utils.bounds import Bounds, Whole, WithinOne
-from manyhands.utils.config.json_files import Json, check_type, parse_json
+from manyhands.utils.config.json_files import Json, converted, parse_json
 from manyhands.utils.config.units import format_size
-from manyhands.utils.config.values import field_types
 from manyhands.utils.errors import UserError
 
 DIVERGED = "its loss or its update is not finite"
@@ -295,19 +291,9 @@ def _read_head(part: bytes, kinds: Mapping[str, Any]) -> tuple[Any, Json]:
         if head["kind"] not in kinds:
             raise BadMessageError(f"a message of the kind {head['kind']!r:.20} was not expected")
         kind = kinds[head["kind"]]
-        return kind, _known(kind, check_type(kind, head)) | {"tensors": head["tensors"]}
+        return kind, converted(kind, head) | {"tensors": head["tensors"]}
     except UserError as error:
         raise BadMessageError(f"a message is damaged: {error}") from None
-
-
-def _known(kind: Any, value: Any) -> Any:
-    """A value without the entries that its type does not have, since parts of it are stored."""
-    if get_origin(kind) is dict and isinstance(value, dict):
-        return {key: _known(get_args(kind)[1], part) for key, part in value.items()}
-    for choice in (kind, *get_args(kind)):
-        if is_typeddict(choice) and isinstance(value, dict):
-            return {key: _known(part, value[key]) for key, part in field_types(choice).items() if key in value}
-    return value
 
 
 def _check_tensors(tensors: Sequence[_Listed], most: int) -> None:

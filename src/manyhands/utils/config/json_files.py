@@ -1,14 +1,17 @@
 """Reads JSON. A type says what must be there: ``read_json(file, dict[str, list[Positive]])``.
 
 The type may have bounds (`manyhands.utils.bounds`), and a ``TypedDict`` stands for an object with known entries.
-Whatever is wrong ends in a `UserError` of one line that names the place. Files can have comments, and a comma after a
-last entry.
+msgspec checks it, and whatever is wrong ends in a `UserError` of one line that names the place. Python's parser reads
+the text, because stored runs can have NaN, and because msgspec's would silently keep the last of two equal keys. Files
+can have comments, and a comma after a last entry.
 """
 
 import json
 import re
+import sys
 from collections import Counter
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
 from functools import cache
 from importlib.resources.abc import Traversable
@@ -17,8 +20,9 @@ from types import UnionType
 from typing import (
     Annotated,
     Any,
-    Literal,
     NotRequired,
+    Required,
+    TypedDict,
     TypeVar,
     Union,
     get_args,
@@ -27,7 +31,9 @@ from typing import (
     is_typeddict,
 )
 
-from manyhands.utils.bounds import Bounds
+import msgspec
+
+from manyhands.utils.bounds import LARGEST, Bounds
 from manyhands.utils.config.text_files import line_at, read_bytes, read_text
 from manyhands.utils.config.values import field_types, kind_name
 from manyhands.utils.errors import UserError
@@ -36,9 +42,6 @@ T = TypeVar("T")
 Json = dict[str, Any]
 MOST_DIGITS = 100
 """of whole numbers; those of over 308 cannot become floating-point numbers"""
-Problem = tuple[str, str] | None
-"""the place in a value, such as ``nodes.0.rank``, and what must be there"""
-Check = Callable[[Any], Problem]
 _UNPRINTABLE = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 """characters that JSON can have, but XML cannot, so that no figure could show them: most control characters, and each
 half of those that JSON writes in two halves, if it is alone"""
@@ -48,6 +51,8 @@ _STRING = r'"(?:[^"\\\n]|\\.)*+"?'
 _COMMENT = re.compile(rf"{_STRING}|(//.*|#.*|/\*[\s\S]*?(?:\*/|\Z))")
 _LAST_COMMA = re.compile(rf"{_STRING}|[\[{{,]\s*+,|(,)(?=\s*+[\]}}])")
 """these two also match strings, so that what is in them stays"""
+_WholeKey = Annotated[str, msgspec.Meta(pattern=r"^\d+$")]
+"""a key of ``dict[int, …]``: JSON writes it as text"""
 
 
 def read_json(file: Path | Traversable, kind: Any = Json, *, missing: str = "") -> Any:
@@ -86,8 +91,7 @@ def parse_json(text: str | bytes, kind: Any = Json) -> Any:
     except json.JSONDecodeError as error:
         raise _NotJsonError(f"{demand}, but {_mistake(error)}") from None
     except KeyError as error:
-        line = f"line {_line_of_repeated_key(text)} has" if isinstance(text, str) else "it has"
-        raise UserError(f"{line} {error.args[0]!r:.40} a second time in one object: write it once") from None
+        raise UserError(f"it has {error.args[0]!r:.40} a second time in one object: write it once") from None
     except (ValueError, RecursionError):  # not UTF-8, a number of too many digits, or nested too deeply
         content = None
     if type(content) is not wanted:
@@ -126,20 +130,6 @@ def _mistake(error: json.JSONDecodeError) -> str:
     return f"line {error.lineno}, column {error.colno} has {found!r} ({cause[0].lower()}{cause[1:]})"
 
 
-def _line_of_repeated_key(text: str) -> int:
-    """The line of the repeated key in the first object that ends with one, as the parser finds it."""
-    objects: list[list[tuple[str, int]]] = []
-    for token in re.finditer(rf"({_STRING})(\s*:)?|[{{}}]", text):
-        if token[0] == "{":
-            objects.append([])
-        elif token[2]:
-            objects[-1].append((json.loads(token[1]), token.start()))
-        elif token[0] == "}" and len(dict(keys := objects.pop())) < len(keys):
-            repeated = Counter(key for key, _ in keys).most_common(1)[0][0]
-            return line_at(text, [place for key, place in keys if key == repeated][1])
-    raise AssertionError("no key is repeated")
-
-
 def _printable(value: Any) -> Any:
     """A copy of a JSON value with question marks for the characters that cannot be printed."""
     if isinstance(value, dict):
@@ -156,12 +146,26 @@ def _whole(digits: str) -> int:
 
 
 def check_type(kind: Any, value: Any, where: str = "") -> Any:
-    """Return a value from JSON if it fits the type; ``where`` is its name in errors."""
-    if problem := _check(kind)(value):
-        place, requirement = problem
-        name = " in ".join(filter(None, [place, where])) if where else f"its '{place}'"
-        raise UserError(f"{name} must be {requirement}")
+    """Return a value from JSON as it is, if it fits the type; ``where`` is its name in errors."""
+    converted(kind, value, where)
     return value
+
+
+def converted(kind: Any, value: Any, where: str = "") -> Any:
+    """Like `check_type`, but return a copy that has only the entries of the type, and floats where it says so."""
+    try:
+        return msgspec.convert(value, _for_msgspec(kind))
+    except msgspec.ValidationError as error:
+        problem = f"{str(error)[0].lower()}{str(error)[1:]:.300}"
+    raise UserError(f"{where} is wrong: {problem}" if where else problem)
+
+
+def check_field(kind: Any, value: Any, where: str) -> Any:
+    """Like `check_type` for the field of a dataclass. As for an option, the error says what the field takes."""
+    for choice in get_args(kind) if _is_union(kind) else [kind]:  # msgspec refuses unions such as str | Path
+        with suppress(UserError):
+            return check_type(choice, value)
+    raise UserError(f"{where} must be {kind_name(kind)}, not {value!r:.50}")
 
 
 def make(kind: type[T], data: Any, where: str, convert: Callable[[Any, Any, str], Any] | None = None) -> T:
@@ -170,9 +174,9 @@ def make(kind: type[T], data: Any, where: str, convert: Callable[[Any, Any, str]
     ``convert`` takes the type, the value and the name of each field; by default, it makes the dataclasses inside and
     checks the other values.
     """
-    convert = convert or (lambda part, value, name: (make if is_dataclass(part) else check_type)(part, value, name))
+    convert = convert or (lambda part, value, name: (make if is_dataclass(part) else check_field)(part, value, name))
     hints, known = field_types(kind), {field.name: field for field in fields(kind)}  # type: ignore[arg-type]
-    check_type(dict, data, where)
+    check_field(dict, data, where)
     if unknown := data.keys() - known.keys():
         raise UserError(f"{where} has the unknown field '{min(unknown)}': it takes {', '.join(sorted(known))}")
     for name, field in known.items():
@@ -192,81 +196,33 @@ def flatten(options: Json, prefix: str = "") -> Json:
     return flat
 
 
+def _is_union(kind: Any) -> bool:
+    return get_origin(kind) in (Union, UnionType)
+
+
 @cache
-def _check(kind: Any) -> Check:
-    """A function that finds the first problem in a value; made once for each type, because some files are long."""
+def _for_msgspec(kind: Any) -> Any:
+    """Return the same type with msgspec's constraints in place of `Bounds`, and with the containers of JSON."""
     origin, inside = get_origin(kind), get_args(kind)
-    if kind is Any:
-        return lambda value: None
-    if origin is NotRequired:
-        return _check(inside[0])
     if origin is Annotated:
-        return _check_bounds(_check(inside[0]), next(part for part in inside if isinstance(part, Bounds)))
+        return Annotated[inside[0], _constraints(*inside)]
+    if origin in (Required, NotRequired):
+        return origin[_for_msgspec(inside[0])]
     if is_typeddict(kind):
-        return _check_entries(kind)
+        entries = {key: _for_msgspec(part) for key, part in get_type_hints(kind, include_extras=True).items()}
+        return TypedDict(kind.__name__, entries, total=kind.__total__)  # type: ignore[operator]
+    if _is_union(kind):
+        return Union[tuple(map(_for_msgspec, inside))]  # noqa: UP007
     if origin in (dict, Mapping):
-        return _check_dict(_check(inside[1]), whole_keys=inside[0] is int)
-    if origin in (list, tuple):  # JSON has no tuples
-        return _check_list(_check(inside[0]))
-    if origin in (Union, UnionType):
-        checks = [_check(part) for part in inside]
-        return lambda value: None if any(check(value) is None for check in checks) else _wrong(kind, value)
-    if origin is Literal:
-        return lambda value: None if value in inside else _wrong(kind, value)
-    types = (int, float) if kind is float else (kind,)
-    return lambda value: None if type(value) in types else _wrong(kind, value)
+        return dict[_WholeKey if inside[0] is int else str, _for_msgspec(inside[1])]  # type: ignore[misc]
+    if origin in (list, tuple):
+        return list[_for_msgspec(inside[0])]  # type: ignore[misc]
+    return kind
 
 
-def _wrong(kind: Any, value: Any) -> Problem:
-    return "", f"{kind_name(kind)}, not {value!r:.50}"
-
-
-def _check_bounds(check: Check, bounds: Bounds) -> Check:
-    return lambda value: check(value) or (None if value in bounds else ("", f"{bounds}, not {value!r:.30}"))
-
-
-def _check_list(check: Check) -> Check:
-    def find(values: Any) -> Problem:
-        if type(values) is not list:
-            return _wrong(list, values)
-        for place, value in enumerate(values):
-            if problem := check(value):
-                return _inside(place, problem)
-        return None
-
-    return find
-
-
-def _check_dict(check: Check, whole_keys: bool) -> Check:
-    def find(values: Any) -> Problem:
-        if type(values) is not dict:
-            return _wrong(dict, values)
-        for key, value in values.items():
-            if whole_keys and not key.isdecimal():
-                return key, "a whole number"
-            if problem := check(value):
-                return _inside(key, problem)
-        return None
-
-    return find
-
-
-def _check_entries(kind: Any) -> Check:
-    checks = {key: _check(part) for key, part in get_type_hints(kind, include_extras=True).items()}
-
-    def find(value: Any) -> Problem:
-        if type(value) is not dict:
-            return _wrong(dict, value)
-        for key, check in checks.items():
-            if key not in value and key in kind.__required_keys__:
-                return key, "there"
-            if problem := key in value and check(value[key]):
-                return _inside(key, problem)
-        return None
-
-    return find
-
-
-def _inside(key: object, problem: tuple[str, str]) -> Problem:
-    place, requirement = problem
-    return f"{key}.{place}" if place else str(key), requirement
+def _constraints(number: type, bounds: Bounds) -> msgspec.Meta:
+    """Return the same limits for msgspec. An open end gets one too, because the number must be finite."""
+    end = LARGEST if number is int else sys.float_info.max
+    least = -end if bounds.above is None and bounds.least is None else bounds.least
+    most = end if bounds.below is None and bounds.most is None else bounds.most
+    return msgspec.Meta(gt=bounds.above, ge=least, lt=bounds.below, le=most)

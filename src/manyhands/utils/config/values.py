@@ -369,6 +369,7 @@ _NAMES = {
     str: "text",
     list: "a list",
     dict: "an object",
+    Mapping: "an object",
     Path: "a path",
 }
 
@@ -392,7 +393,7 @@ def kind_name(kind: Any) -> str:
     """What a field takes, in words."""
     if is_list(kind):
         return f"a list, each {kind_name(get_args(kind)[0])}"
-    return " or ".join(_NAMES.get(choice, str(choice)) for choice in _alternatives(kind))
+    return " or ".join(_NAMES.get(get_origin(choice) or choice, str(choice)) for choice in _alternatives(kind))
 
 
 # ---- options from Python
