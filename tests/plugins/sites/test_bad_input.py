@@ -75,7 +75,7 @@ WRONG: dict[str, tuple[str, Tamper, Any, str]] = {
         "fedavg",
         head(loss_sum=torch.nan),
         Done,
-        "a message is damaged: expected `float` >= -1e+60 - at `$.loss_sum`",
+        "expected `float` >= -1e+60 - at `$.loss_sum`",
     ),
     "kind": ("fedavg", lambda packet: [packet._replace(kind=Hello)], Done, "the kind 'hello' was not expected"),
     "scores": ("fedavg", head(test=IMPOSSIBLE), messages.Tested, "contradict each other"),
