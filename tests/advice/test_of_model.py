@@ -10,22 +10,45 @@ from documents import facts, lines_to_copy
 from manyhands import UserError, advise
 from manyhands.cli.main import main
 from manyhands.report.builders.advice import advice_sheet
+from manyhands.report.builders.plan import plan_sheet
 from manyhands.report.views import advice_text
 from manyhands.strategies import parse_strategy
 from manyhands.trainer.traits import traits_of
-from this_system import words_of
 
 pytestmark = pytest.mark.slow
 GPT2: dict[str, Any] = {"model": "gpt2", "gpu": "rtx4090", "hosts": 2, "per_host": 1, "batch": 32}
 
 
-@pytest.mark.parametrize("network", ["100Mbit/s", "10Gbit/s"])
-def test_plan_recommends_the_same(network: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    options = GPT2 | {"network": network}
-    words = [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
-    assert main(["plan", *words, "--json"]) == 0
-    best = json.loads(capsys.readouterr().out)["ways"]["best"]
-    assert advise(**options, out=tmp_path, quiet=True).content["recommendation"]["kind"] == best
+@pytest.mark.parametrize(
+    "question",
+    [
+        "--model gpt2 --gpu rtx4090 --hosts 2 --per-host 2 --network 300Mbit/s --batch 64 --tokens 1e9",
+        "--model gpt2 --gpu rtx4090 --hosts 2 --per-host 1 --network 1G --strategy all-reduce",
+        "--model gpt2 --gpu rtx3090,rtx3060 --per-host 1 --network 100Gbit/s --strategy local-sgd:period=5",
+        "--model llama-3.2-1b --gpu a100 --hosts 1 --per-host 4 --network 1G --kernels eager",
+        "--model llama-2-7b --gpu a100-40gb --hosts 4 --per-host 1 --network 10G",
+        "--model llama-3.1-70b --gpu rtx3090 --hosts 1 --per-host 2 --network 1G --lora rank=16 --weights nf4",
+        "--model gpt2 --gpu t4 --hosts 1 --per-host 1 --network 1G",
+    ],
+)
+def test_plan_gives_the_same_layouts_times_and_commands(
+    question: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    answers = []
+    for command in ("advise", "plan"):
+        assert main([command, *question.split(), "--json", "--out", str(tmp_path / command)]) == 0
+        answers.append(json.loads(capsys.readouterr().out))
+    advice, plan = answers
+    for key in ("sentence", "details", "ways", "recommendation", "by_bandwidth"):
+        assert plan["advice"][key] == advice[key]
+    assert plan["ways"]["best"] == advice["recommendation"]["kind"]
+    for way in advice["ways"]:
+        row = plan["ways"][way["kind"]]
+        assert (row["layout"], row["memory"]) == (way["layout"], way["memory"])
+        assert row["seconds"] == way["step_seconds"]["value"]
+    lines = lines_to_copy(advice_sheet(advice, trusted=True))
+    assert lines
+    assert lines == lines_to_copy(plan_sheet(plan, trusted=True)) == lines_to_copy(plan_sheet(plan))
 
 
 def test_the_chart_has_the_answer_for_a_slower_link(tmp_path: Path) -> None:
@@ -106,11 +129,12 @@ def test_adapters_of_a_huge_model_get_settings_and_a_warning(tmp_path: Path) -> 
     assert "rank=16" in facts(advice_sheet(advice.content))["trained"]
 
 
-def test_the_command_for_the_settings_plans_the_same_step(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_divided_model_gets_the_settings_of_its_layout(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     exact = advise(model="llama-3.1-8b", weights="bf16", hosts=2, steps=3, out=tmp_path, quiet=True).ways[1]
-    assert main([*words_of(exact["plan"])[1:], "--json"]) == 0
+    job = "--model llama-3.1-8b --weights bf16 --hosts 2 --per-host 1 --network 1G"
+    assert main(["plan", *job.split(), "--layout", exact["layout"], "--json"]) == 0
     plan = json.loads(capsys.readouterr().out)["advised"]
-    assert plan["torchtitan"]
+    assert "pipeline_parallel_degree 2" in exact["torchtitan"] == plan["torchtitan"]
     assert plan["seconds"] == pytest.approx(exact["step_seconds"]["value"])
 
 

@@ -7,6 +7,8 @@ from typing import Any
 import pytest
 
 from manyhands.cli.main import main
+from manyhands.report.builders.plan import plan_sheet, read_plan
+from manyhands.report.document import Sentence
 from manyhands.tasks import registry
 from manyhands.trainer import preparation
 from this_system import words_of
@@ -32,13 +34,13 @@ def test_the_answer(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert best["mfu"] == pytest.approx(
         best["tokens_per_second"] * (6 * 6.607e9 + 12 * 32 * 4096 * 2048) / 4 / 989e12, 1e-3
     )
-    assert shown.startswith(f"With NVLink in one host, use {best['name']} ")
+    assert shown.startswith(f"Use {content['advised']['name']} on 4 GPUs")
     assert "\nDDP " in shown
     assert "H200 was not checked against measurements" in " ".join(shown.split())
     assert max(len(line) for line in shown.splitlines()[:-1] if not line.startswith("  ")) <= 80
     assert planned(capsys, *words, "--layout", best["layout"])["plans"] == [best]
     assert main(["report", str(tmp_path / "plan"), "--out", str(tmp_path / "again.html")]) == 0
-    assert "The best plan by bandwidth" in (tmp_path / "again.html").read_text(encoding="utf-8")
+    assert "Plan for llama-2-7b" in (tmp_path / "again.html").read_text(encoding="utf-8")
 
 
 def test_a_layout_that_is_too_large_is_an_answer(capsys: pytest.CaptureFixture[str]) -> None:
@@ -53,7 +55,7 @@ def test_the_answer_says_what_was_planned(capsys: pytest.CaptureFixture[str], tm
     words = ["--hosts", "2", "--per-host", "2", "--slow", "1:1.5", "--layout", layout, "--out", str(tmp_path / "plan")]
     assert main(["plan", *words]) == 0
     shown = " ".join(capsys.readouterr().out.split())
-    assert shown.startswith("At 100 Gbit/s between hosts, ZeRO-1×2 + PP×2, interleaved, with ")
+    assert shown.startswith("This layout, ZeRO-1×2 + PP×2, takes ")
     for part in ("PP×2 I*", "I: interleaved pipeline", "GPU 1 taking 1.5 times as long", "had faster networks"):
         assert part in shown
 
@@ -64,7 +66,9 @@ def test_nearly_full_memory_gets_a_warning(capsys: pytest.CaptureFixture[str], t
     (best,), other = content["plans"], content["with_room"]
     assert (best["tight"], other["tight"]) == (True, False)
     assert other["seconds"] > best["seconds"]
-    assert f"may run out. Safer: --layout {other['layout']}" in " ".join(capsys.readouterr().out.split())
+    shown = " ".join(capsys.readouterr().out.split())
+    assert "may run out" in shown
+    assert f"Safer: --layout {other['layout']}" in shown
     assert content["advised"] == best
 
 
@@ -85,11 +89,11 @@ def test_a_search_advises_a_plan_with_room(capsys, tmp_path):
 
 
 @pytest.mark.slow
-def test_ddp_is_offered_if_it_is_about_as_fast(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_ddp_is_advised_if_it_is_about_as_fast(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert main(["plan", "--model", "gpt2", "--per-host", "2", "--out", str(tmp_path / "plan")]) == 0
     shown = " ".join(capsys.readouterr().out.split())
-    assert "plain DDP is simpler" in shown
-    assert "For the commands of DDP, add --layout data=2." in shown
+    assert shown.startswith("Use DDP on 2 GPUs")
+    assert "but it is less simple, and hardly faster" in shown
 
 
 def test_several_small_losses_are_a_limit(capsys: pytest.CaptureFixture[str]) -> None:
@@ -113,7 +117,8 @@ def test_the_first_sentence_says_that_fewer_gpus_are_faster(per_host, unit, caps
     alone = planned(capsys, *words)["advised"]
     assert main(["plan", *words, "--hosts", "2", "--network", "100Mbit/s", "--out", str(tmp_path / "plan")]) == 0
     shown = " ".join(capsys.readouterr().out.split())
-    assert shown.startswith(f"At 100 Mbit/s between hosts, one {unit} is ")
+    assert shown.startswith("Do not distribute")
+    assert f"times as long as one {unit}." in shown
     assert alone["train"] in shown
     assert json.loads((tmp_path / "plan" / "plan.json").read_text())["fewer"][0]["seconds"] == alone["seconds"]
 
@@ -219,12 +224,47 @@ def test_the_choice_of_auto_gets_a_verdict_a_command_and_a_line_in_the_chart(cap
         json.loads((tmp_path / "plan" / "plan.json").read_text()),
     )
     alone, local = content["ways"]["alone"], content["ways"]["local"]
-    assert shown.startswith(f"At 300 Mbit/s between hosts, use {local['strategy']} with each host as a worker")
+    assert shown.startswith("Try streaming SGD on 2 hosts: at 300 Mbit/s")
     assert f"faster unless it needs {alone['seconds'] / local['seconds']:.1f} times the steps" in shown
     assert 'distribute(model, optimizer, strategy="auto", intervals=500, ranks_per_worker=2)' in shown
-    (own,) = [row for row in content["by_bandwidth"] if row["own"]]
-    assert (own["use"]["way"], own["recommended"], own["alone"]) == ("local", local["seconds"], alone["seconds"])
-    assert content["by_bandwidth"][-1]["use"]["way"] == "exact"
+    winners = content["advice"]["by_bandwidth"]["winners"]
+    assert (winners[0], winners[-1]) == ("one host", "DDP on 4 GPUs")
+
+
+def test_the_network_between_sites_decides(capsys):
+    content = planned(
+        capsys,
+        *[
+            "--model",
+            "gpt2",
+            "--hosts",
+            "4",
+            "--per-host",
+            "1",
+            "--sites",
+            "2",
+            "--uplink",
+            "10Mbit/s",
+            "--strategy",
+            "zero",
+        ],
+    )
+    assert content["advice"]["sentence"].startswith("Do not distribute beyond one site: at 10")
+    assert content["ways"]["alone"]["cluster"]["hosts"] == 2
+
+
+def test_a_plan_of_an_earlier_release_has_its_answer_and_its_chart(capsys, tmp_path):
+    content = planned(capsys, *["--model", "gpt2", "--hosts", "2", "--per-host", "1", "--layout", "data=2"])
+    del content["advice"]
+    content["by_bandwidth"] = [
+        {"bits_per_second": rate, "own": rate == 10**11, "name": "DDP", "layout": "data=2", "best": seconds}
+        for rate, seconds in ((10**9, 2.5), (10**11, 0.125))
+    ]
+    (tmp_path / "plan.json").write_text(json.dumps(content))
+    sheet = plan_sheet(read_plan(tmp_path))
+    assert next(sheet.find(Sentence)).text.startswith("Use DDP: ")
+    (figure,) = sheet.figures
+    assert all(seconds in str(figure.chart.rows) for seconds in ("2.5", "125"))
 
 
 @pytest.mark.slow
@@ -271,7 +311,7 @@ def test_train_accepts_what_plan_advises(
         ("--optimizer torch", "llama-3.2-1b has none"),
         ("--memory 1GB", "or a larger --memory"),
         ("--hosts 3 --sites 2 --uplink 1G", "--hosts 3 cannot be divided equally among --sites 2"),
-        ("--slow 8:2", "--slow names GPU 8, but the GPUs are 0 to 7"),
+        ("--slow 8:2", "--slow names worker 8, but the workers are 0 … 7"),
         ("--network 1Gbit/s,50ms,window=0B", "unknown network"),
         ("--model addition/llama:layers=501", "500 blocks"),
         ("--price 2", "--price needs the length of the training"),

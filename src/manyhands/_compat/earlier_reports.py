@@ -25,19 +25,6 @@ def _with_legend(line: Json) -> Json:
     return line | {"legend": legend}
 
 
-def completed_plan(content: Json) -> Json:
-    """A ``plan.json`` that says what to ``use`` at each bandwidth. Earlier ones know only the best plan on all GPUs."""
-    return content | {"by_bandwidth": [_with_use(row, content["cluster"]["gpus"]) for row in content["by_bandwidth"]]}
-
-
-def _with_use(row: Json, gpus: int) -> Json:
-    if "use" in row:
-        return row
-    use = {"name": row["name"], "gpus": gpus, "options": f"--layout {row['layout']}"}
-    at_least = [key.replace("best", "recommended") for key in row["at_least"]]
-    return row | {"use": use, "recommended": row["best"], "at_least": at_least}
-
-
 def completed_benchmark(record: Json) -> Json:
     """A ``result.json`` with its ``clock``, and the name of its ``profile``."""
     conditions = record["conditions"]

@@ -2,7 +2,7 @@
 
 `advisor` is the entrance. Each source of knowledge fills a `comparison.Comparison`, which recommends one way:
 
-- `of_model` asks the planner.
+- `of_model` asks the planner. ``manyhands plan`` gives the same answer, with a `plan.listing` of the layouts.
 - `of_script` predicts from the steps that a `script` has timed.
   Both ask `between_hosts` what ``auto`` chooses, and what a strategy costs in a script.
 - `of_estimate` reads the quick estimate.

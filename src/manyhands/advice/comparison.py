@@ -56,6 +56,8 @@ class Comparison:
     """at most one of each kind, in the order of the kinds"""
     network: NetworkKind
     per_host: int = 1
+    per_site: int | None = None
+    """the devices of each site, if the ``network`` connects sites"""
     at: Callable[[float], Sequence[Alternative]] | None = None
     """the same alternatives with so many bytes per second; None if that is unknown"""
     work: str = WHOLE_TRAINING
@@ -92,7 +94,15 @@ class Comparison:
 
     @property
     def _uses_network(self) -> bool:
-        return any(alternative.setting.workers > self.per_host for alternative in self.alternatives)
+        return any(alternative.setting.workers > self._per_link for alternative in self.alternatives)
+
+    @property
+    def _per_link(self) -> int:
+        return self.per_site or self.per_host
+
+    @property
+    def _machine(self) -> str:
+        return "site" if self.per_site else "host"
 
     @property
     def sentence(self) -> str:
@@ -113,7 +123,7 @@ class Comparison:
         if first.kind != "alone":
             way = f"{first.phrase} {self._where}".rstrip(", ")
             return f"Use {way}: {self.why_missing}."
-        title = "Do not distribute" if first.setting.workers == 1 else "Do not distribute beyond one host"
+        title = "Do not distribute" if first.setting.workers == 1 else f"Do not distribute beyond one {self._machine}"
         return f"{title}: {self._against_distributing()}."
 
     @property
@@ -157,7 +167,7 @@ class Comparison:
             yield f'To find out, train with strategy="{fastest.setting.strategy}"{ranks}.'
         elif self.choice not in (fastest, first):
             yield f"The lead of {fastest.phrase} is within the uncertainty, so a simpler setup is advised."
-        if self._uses_network and (warning := window_warning(self.network, self.per_host)):
+        if self._uses_network and (warning := window_warning(self.network, self._per_link)):
             yield f"{warning}."
 
     def _break_even(self, alternative: Alternative) -> str:
@@ -182,7 +192,7 @@ class Comparison:
     @cached_property
     def _by_bandwidth(self) -> dict[float, Sequence[Alternative]]:
         """In ascending order; empty if there are no times for other networks."""
-        if not (self.at and self._uses_network) or len(self.alternatives) == 1:
+        if not (self.at and self._uses_network):
             return {}
         own = self.network.rate
         return {rate: self.alternatives if rate == own else self.at(rate) for rate in sorted({own, *BANDWIDTHS})}
@@ -224,7 +234,9 @@ class Comparison:
         return {
             "bandwidths": [8 * rate for rate in self._by_bandwidth],
             "choices": [column.index(self._choose(column)) for column in columns],
+            "winners": [self._choose(column).phrase for column in columns],
             "settings": settings,
+            "machine": self._machine,
         }
 
     # ---- in advice.json

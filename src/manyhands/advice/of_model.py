@@ -1,11 +1,13 @@
-"""Advice for a model that is not trained here: the planner knows the step."""
+"""The answer of ``advise --model`` and ``plan``, for a model that is not trained here: the planner knows the step."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any
 
 from manyhands.advice.between_hosts import TOO_SHORT, about_offloading
-from manyhands.advice.commands import option_words, training_arguments
+from manyhands.advice.commands import training_arguments
 from manyhands.advice.comparison import WHOLE_TRAINING, Alternative, Comparison, Kind
 from manyhands.advice.options import USUAL_INTERVALS, AdviceOptions
 from manyhands.advice.plan import commands
@@ -14,25 +16,26 @@ from manyhands.advice.plan.job import TrainingJob
 from manyhands.advice.plan.machines import Machines, memory_for_tensors
 from manyhands.advice.plan.methods import choices_of_auto
 from manyhands.advice.plan.model import PlannedModel
-from manyhands.advice.plan.search import TIGHT, PredictedPlan, advisable, plain_ddp
+from manyhands.advice.plan.search import TIGHT, PredictedPlan, SearchResult, advisable, plain_ddp
 from manyhands.advice.plan.unlike import balanced, on_gpus
-from manyhands.advice.plan.ways import Way, Ways, ways_of
+from manyhands.advice.plan.ways import Way, Ways, is_long, ways_of
 from manyhands.advice.resources import Resources, blank_content
 from manyhands.advice.settings import Setting
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.optim.optimizers import AdamW
+from manyhands.optim.optimizers import AdamW, Optimizer
 from manyhands.own_loop.checks import read_strategy
 from manyhands.report import numbers
 from manyhands.strategies import AllReduce, Single, Strategy
 from manyhands.studies.networks import link_inside
+from manyhands.trainer.networks import NetworkKind
 from manyhands.updates.quantisation import E3M0
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import shell
 
 USUAL_GPU = "a100"
 SAMPLES = 8
-"""for each GPU in a step, by default, as in ``manyhands plan``"""
+"""for each GPU in a step, by default"""
+GLOO = "through Gloo and the host's memory, so the predicted time holds only for frameworks that use NCCL"
 NOTICEABLE = 1.1
 """how many times as long DDP must take with gradients in float32, so that a hook for 16 bits is worth it"""
 
@@ -43,85 +46,149 @@ def advise_model(
     """The content of ``advice.json``. Raises UserError if nothing fits, or if a strategy cannot run in a script."""
     for strategy in strategies:
         read_strategy(strategy, "steps")
-    job = _job(model, options, resources)
-    steps = options.tokens / job.tokens_per_step if options.tokens else options.steps
-    inexact = [strategy for strategy in strategies if strategy not in (Single(), AllReduce())]
-    ways = _usable_ways(job, inexact, steps and steps * job.tokens_per_step)
-    variants = [ways, *_with_shares(ways)]
-    comparison = Comparison(
-        alternatives=_alternatives(variants, job),
-        network=resources.network,
-        per_host=resources.in_host,
-        at=lambda bandwidth: _alternatives([variant.at(round(8 * bandwidth)) for variant in variants], job),
-        work=WHOLE_TRAINING if steps else "per step",
-        length=steps,
-        why_missing=_why_missing(ways.job.machines),
-    )
-    details = [] if resources.device else [f"These times are for the {USUAL_GPU}: name your GPU with --gpu."]
-    warnings = list(_about_memory(comparison.choice.usage, resources.in_host))
-    if ways.job.machines.size < job.machines.size:
-        comparison = replace(comparison, why_missing=f"the model fits only on the {ways.job.machines.profile.name}")
-    elif job.machines.hosts > 1:
-        details += _about_local(ways)
-    if not comparison.choice.usage["weights"]:
-        details[:0] = _about_shares(comparison.alternatives, job.machines)
-    content = blank_content(model.name, "model", resources.network, job.machines.profile)
-    content |= comparison.to_json(details, warnings)
-    gpus = numbers.listed([host.profile.name for host in job.machines.unlike_hosts or [job.machines]])
-    batch = numbers.count(job.batch, "sample") + (f" of {model.tokens:,} tokens" if model.tokens else "")
-    content["steps"] = steps
-    content["conditions"] = {
-        "GPUs": f"{gpus}, {resources.in_host} in each of {numbers.count(resources.hosts, 'host')}",
-        "total batch": batch,
-        "trained": f"LoRA, {model.lora}" if model.lora else f"{model.trained:,.0f} weights",
-        "software": f"{job.software.weights} weights, {job.software.kernels} kernels",
-    }
-    content["basis"] = f"Times are predicted for {gpus} and a total batch of {batch}."
-    content["notes"] = [
-        "The predicted cost of 4-bit compression is unchecked."
-        if isinstance(comparison.choice.setting.strategy.compression, E3M0)
-        else "manyhands plan shows all layouts, with their memory.",
-    ]
-    if job.software.kernels == "fused":
-        content["notes"].insert(0, "If your script has no fused kernels, ask again with --kernels eager.")
+    software = {"weights": options.weights, "kernels": "eager" if options.is_eager else None}
+    batch = options.batch or max(options.batch_size, default=0) * resources.size
+    job = job_on(model, resources, batch=batch, optimizer=options.optimizer, software=software)
+    job = replace(job, intervals=options.intervals or USUAL_INTERVALS)
+    tokens = options.steps * job.tokens_per_step if options.steps else options.tokens
+    content = ModelAnswer.search(job, strategies, tokens).to_json()
+    if not resources.device:
+        content["details"].append(f"These times are for the {USUAL_GPU}: name your GPU with --gpu.")
+    content["notes"].append("manyhands plan shows all layouts, with their memory.")
     return content
 
 
-def _job(model: PlannedModel, options: AdviceOptions, resources: Resources) -> TrainingJob:
+def job_on(
+    model: PlannedModel,
+    resources: Resources,
+    *,
+    batch: int | None,
+    optimizer: Optimizer | None,
+    software: Mapping[str, Any],
+    memory: str = "",
+    inside: str = "",
+    sites: int = 1,
+    uplink: NetworkKind | None = None,
+) -> TrainingJob:
+    """The job that the user's options describe. Those that are empty get their defaults."""
     profile = resources.device.profile if resources.device else DeviceProfile.load(USUAL_GPU)
     machines = Machines(
         profile=profile,
-        memory=memory_for_tensors(profile, ""),
+        memory=memory_for_tensors(profile, memory),
         size=resources.size,
         per_host=resources.in_host,
-        inside=link_inside(profile, ""),
+        inside=link_inside(profile, inside),
         network=resources.network,
+        sites=sites,
+        uplink=uplink,
         slow=resources.slow_factors(),
     )
-    batch = options.batch or max(options.batch_size, default=SAMPLES) * machines.size
-    software = {"weights": options.weights, "kernels": "eager" if options.is_eager else None}
     stated = {name: value for name, value in software.items() if value}
-    optimizer, intervals = options.optimizer or model.optimizer or AdamW(), options.intervals or USUAL_INTERVALS
-    return on_gpus(TrainingJob(model, machines, batch, optimizer, stated, intervals=intervals), resources.profiles)
+    job = TrainingJob(
+        model, machines, batch or SAMPLES * machines.size, optimizer or model.optimizer or AdamW(), stated
+    )
+    return on_gpus(job, resources.profiles, memory)
 
 
-def _usable_ways(job: TrainingJob, strategies: Sequence[Strategy], tokens: float | None) -> Ways:
-    """The ways for which there are settings. There are none for tensor or pipeline parallelism with adapters."""
-    usable = replace(job, may_divide=job.model.is_task or not job.model.has_adapters)
+@dataclass(frozen=True)
+class ModelAnswer:
+    """The ways to train a job, and the one to recommend."""
+
+    job: TrainingJob
+    variants: Sequence[Ways]
+    """The first has equal shares of the batch. A second one balances unlike machines."""
+
+    @classmethod
+    def search(
+        cls, job: TrainingJob, strategies: Sequence[Strategy], tokens: float | None, ranking: SearchResult | None = None
+    ) -> "ModelAnswer":
+        """``strategies``: in place of ``auto``. ``ranking``: of the job's layouts. Raises UserError if nothing fits."""
+        inexact = [strategy for strategy in strategies if strategy not in (Single(), AllReduce())]
+        ways = replace(
+            _usable_ways(job, ranking),
+            strategies=inexact,
+            tokens=tokens,
+            is_only_exact=bool(strategies) and not inexact,
+        )
+        return cls(job, [ways, *_with_shares(ways)])
+
+    @classmethod
+    def of_plan(cls, job: TrainingJob, plan: PredictedPlan, tokens: float | None) -> "ModelAnswer":
+        """The answer for a layout that the user has chosen, even if it does not fit."""
+        return cls(job, [Ways(job, [plan], tokens=tokens, is_only_exact=True, is_fixed=True)])
+
+    @cached_property
+    def ways(self) -> dict[Kind, Way]:
+        return _fastest_of_kinds(self.variants)
+
+    def to_json(self, *, has_chart: bool = True) -> Json:
+        """The content of ``advice.json``. The chart by bandwidth takes most of the time."""
+        job, machines, first = self.job, self.job.machines, self.variants[0]
+        network, fits = machines.uplink or machines.network, first.plans[0].fits
+        comparison = Comparison(
+            alternatives=self._alternatives(self.ways),
+            network=network,
+            per_host=machines.per_host,
+            per_site=machines.per_machine if machines.uplink else None,
+            at=self._at if has_chart and fits else None,
+            work=WHOLE_TRAINING if first.steps else "per step",
+            length=first.steps,
+            why_missing=_why_missing(machines, first.job.machines),
+        )
+        choice = comparison.choice
+        details = [] if choice.usage["weights"] else _about_shares(comparison.alternatives, machines)
+        warnings = list(_about_memory(choice.usage, machines.per_host)) if fits else []
+        content = blank_content(job.model.name, "model", network, machines.profile)
+        content |= comparison.to_json([*details, *_about_local(first)], warnings)
+        if first.is_fixed:
+            content["sentence"] = content["recommendation"]["sentence"] = _about_plan(first.exact)
+        gpus = numbers.listed([host.profile.name for host in machines.unlike_hosts or [machines]])
+        batch = numbers.count(job.batch, "sample") + (f" of {job.model.tokens:,} tokens" if job.model.tokens else "")
+        return content | {
+            "steps": first.steps,
+            "conditions": {
+                "GPUs": f"{gpus}, {machines.per_host} in each of {numbers.count(machines.hosts, 'host')}",
+                "total batch": batch,
+                "trained": f"LoRA, {job.model.lora}" if job.model.lora else f"{job.model.trained:,.0f} weights",
+                "software": f"{job.software.weights} weights, {job.software.kernels} kernels",
+            },
+            "basis": f"Times are predicted for {gpus} and a total batch of {batch}.",
+            "notes": list(self._notes(choice, has_chart=bool(content["by_bandwidth"]))),
+        }
+
+    def _at(self, bandwidth: float) -> list[Alternative]:
+        return self._alternatives(_fastest_of_kinds([ways.at(round(8 * bandwidth)) for ways in self.variants]))
+
+    def _alternatives(self, ways: Mapping[Kind, Way]) -> list[Alternative]:
+        return [_alternative(kind, way, self.job.machines, self.variants[0].steps) for kind, way in ways.items()]
+
+    def _notes(self, choice: Alternative, *, has_chart: bool) -> Iterator[str]:
+        if self.job.software.kernels == "fused":
+            yield "If your script has no fused kernels, ask again with --kernels eager."
+        if isinstance(choice.setting.strategy.compression, E3M0):
+            yield "The predicted cost of 4-bit compression is unchecked."
+        if has_chart and any(is_long(plan.layout) for plan in self.variants[0].plans):
+            yield "At other bandwidths than yours, the time of a long pipeline is a lower bound."
+
+
+def _usable_ways(job: TrainingJob, ranking: SearchResult | None) -> Ways:
+    """The ways for which there are settings, if any fits. There are none for a divided model with adapters."""
+    may_divide = job.model.is_task or not job.model.has_adapters
     try:
-        return ways_of(usable, strategies=strategies, tokens=tokens)
+        return ways_of(job, ranking) if may_divide else ways_of(replace(job, may_divide=False))
     except UserError:
         if hosts := job.machines.unlike_hosts:
-            return _usable_ways(replace(job, machines=max(hosts, key=lambda host: host.memory)), strategies, tokens)
-        could_split = not usable.may_divide and job.machines.hosts == 1 and job.batch % job.machines.size == 0
-        if could_split and (plan := in_turns(job)).fits:
-            return Ways(job, [plan], tokens=tokens)
-        raise
+            return _usable_ways(replace(job, machines=max(hosts, key=lambda host: host.memory)), None)
+        if may_divide:
+            raise
+    if job.machines.hosts == 1 and job.batch % job.machines.size == 0 and (plan := in_turns(job)).fits:
+        return Ways(job, [plan])
+    return ways_of(job, ranking)
 
 
 def _with_shares(ways: Ways) -> Iterator[Ways]:
     """DDP and the strategies with shares that balance unlike machines, if a GPU can hold the whole model."""
-    if (job := balanced(ways.job)) and (ddp := plain_ddp(job, {})) and ddp.fits:
+    if (job := balanced(ways.job)) and (ddp := plain_ddp(job)) and ddp.fits:
         yield replace(ways, job=job, plans=[advisable(job, [ddp])], parts=())
 
 
@@ -147,29 +214,44 @@ def _about_memory(usage: Json, per_host: int) -> Iterator[str]:
         yield about_offloading(usage["offload"] * per_host)
 
 
-def _why_missing(machines: Machines) -> str:
-    if machines.size == 1:
+def _about_plan(way: Way) -> str:
+    """The sentence about a layout that the user has chosen."""
+    plan, machines = way.plan, way.job.machines
+    seconds, low, high = map(numbers.duration, way.timing.step)
+    step = f"{seconds} per step ({low} to {high})"
+    if not plan.fits:
+        sizes = f"{numbers.size(plan.needs)} of {numbers.size(machines.memory)}"
+        return f"This layout, {way.name}, does not fit: it needs {sizes}, and would take {step}."
+    return f"This layout, {way.name}, takes {step}."
+
+
+def _why_missing(asked: Machines, used: Machines) -> str:
+    if used.size < asked.size:
+        return f"the model fits only on the {used.profile.name}"
+    if used.size == 1:
         return "there is only one GPU"
-    return f"the model does not fit on one {'host' if machines.hosts > 1 and machines.per_host > 1 else 'GPU'}"
+    return f"the model does not fit on one {used.machine if used.per_machine > 1 else 'GPU'}"
 
 
 def _about_local(ways: Ways) -> list[str]:
     """Why there is no way with little communication, or what it assumes."""
+    if ways.is_only_exact or ways.job.machines.hosts == 1:
+        return []
     if not ways.local and ways.strategies:
-        return [f"{numbers.listed(list(map(str, ways.strategies)))} cannot run here: manyhands plan says more."]
+        return [f"{numbers.listed(list(map(str, ways.strategies)))} cannot run here."]
     if not ways.local:
         with suppress(UserError):
             if not choices_of_auto(ways.job, ways.steps):
                 return [TOO_SHORT]
-        return ["Neither streaming SGD nor DiLoCo fits here: manyhands plan says more."]
+        return ["Neither streaming SGD nor DiLoCo fits here."]
     if ways.local.choice and not ways.tokens:
-        return ["Give --steps or --tokens, so that the period suits your training."]
+        return ["Give your training's --tokens, so that the period suits its length."]
     if ways.local.steps and not (ways.local.steps.outside or ways.tokens):
-        return ["This assumes pretraining. If you fine-tune, give --steps or --tokens."]
+        return ["This assumes pretraining. If you fine-tune, give your training's --tokens."]
     return []
 
 
-def _alternatives(variants: Sequence[Ways], asked: TrainingJob) -> list[Alternative]:
+def _fastest_of_kinds(variants: Sequence[Ways]) -> dict[Kind, Way]:
     """The fastest way of each kind. The variants differ in the shares of the machines."""
     first = variants[0]
     by_kind: dict[Kind, list[Way | None]] = {
@@ -179,14 +261,13 @@ def _alternatives(variants: Sequence[Ways], asked: TrainingJob) -> list[Alternat
     }
     if first.exact.job.machines.size == 1:
         by_kind = {"alone": [first.exact]}
-    return [
-        _alternative(kind, min(filter(None, ways), key=lambda way: way.seconds).simplified, asked, first.steps)
-        for kind, ways in by_kind.items()
-        if any(ways)
-    ]
+    fastest = {
+        kind: min(filter(None, ways), key=lambda way: way.seconds) for kind, ways in by_kind.items() if any(ways)
+    }
+    return {kind: way if first.is_fixed else way.simplified for kind, way in fastest.items()}
 
 
-def _alternative(kind: Kind, way: Way, asked: TrainingJob, steps: float | None) -> Alternative:
+def _alternative(kind: Kind, way: Way, asked: Machines, steps: float | None) -> Alternative:
     machines, layout = way.job.machines, way.plan.layout
     noun = "GPU" if machines.profile.gpu else "worker"
     strategy = way.strategy or commands.strategy_of(layout)
@@ -194,14 +275,14 @@ def _alternative(kind: Kind, way: Way, asked: TrainingJob, steps: float | None) 
     if machines.size == 1:
         setting, label, phrase = replace(setting, strategy=Single()), f"one {noun}", f"one {noun}"
     elif kind == "alone":
-        label, phrase = f"one host, {layout.name}", "one host"
+        label, phrase = f"one {asked.machine}, {layout.name}", f"one {asked.machine}"
     elif way.plan.takes_turns:
-        label, phrase = "layers in turn", f'device_map="auto" on {machines.size:,} {noun}s'
+        label, phrase = way.name, f'device_map="auto" on {machines.size:,} {noun}s'
     elif kind == "exact":
         label, phrase = layout.name, f"{layout.name} on {machines.size:,} {noun}s"
     else:
-        label, phrase = setting.label, f"{setting.method} on {machines.hosts:,} hosts"
-    if kind == "alone" and asked.machines.unlike_hosts:
+        label, phrase = setting.label, f"{setting.method} on {way.workers:,} {asked.machine}s"
+    if kind == "alone" and asked.unlike_hosts:
         phrase = f"one {machines.profile.name}" if machines.size == 1 else f"one host with {machines.profile.name}"
     return Alternative(
         kind=kind,
@@ -228,6 +309,10 @@ def _usage(way: Way, steps: float | None) -> Json:
         "distribute": None,
         "trainer": None,
     }
+    if not way.plan.fits:
+        return usage
+    if not (way.strategy or job.shares or way.plan.takes_turns):
+        usage |= _in_train(way)
     if job.machines.size == 1:
         return usage | _script_settings(way, steps)
     if way.plan.takes_turns:
@@ -243,9 +328,29 @@ def _usage(way: Way, steps: float | None) -> Json:
         flags = [flag for flag in commands.trainer_flags(job, layout) if flag != in_launch]
         arguments = training_arguments(layout.micro_batch, layout.accumulate(job.batch), steps, flags)
         return usage | arguments | {"setup": launch.remarks, "launch": launch.words}
-    if commands.torchtitan_settings(job, layout) or commands.train_command(job, layout):
-        return usage | {"setup": ["use torchtitan or manyhands train"], "plan": _plan_command(way)}
+    if torchtitan := commands.torchtitan_settings(job, layout):
+        return usage | {"torchtitan": torchtitan.words, "torchtitan_remarks": torchtitan.remarks}
+    if usage["train"]:
+        return usage
     return usage | {"setup": [f"divide the model yourself, because manyhands has no settings for {layout.name} here"]}
+
+
+def _in_train(way: Way) -> Json:
+    """The command of ``manyhands train``, and where that differs from the plan."""
+    job, layout = way.job, way.plan.layout
+    if not (command := commands.train_command(job, layout)):
+        return {"train": None}
+    own, remarks = PredictedPlan.of(job.in_train, layout), []
+    if not job.model.is_task:
+        remarks.append("give it your data")
+    if commands.uses_gloo(job, layout):
+        remarks.append(f"it sends a pipeline's messages {GLOO}")
+    elif own.seconds != way.seconds:
+        remarks.append(f"it takes {numbers.duration(own.seconds)} per step")
+    if own.needs != way.plan.needs:
+        risk = ", and may run out of memory" if own.needs > TIGHT * job.machines.memory else ""
+        remarks.append(f"it needs {numbers.size(own.needs)}{risk}")
+    return {"train": command, "train_remarks": remarks}
 
 
 def _script_settings(way: Way, steps: float | None) -> Json:
@@ -262,25 +367,6 @@ def _shares(job: TrainingJob) -> list[str]:
         return []
     weights = _as_weights(job.shares)
     return [f"give the {'hosts' if job.machines.hosts > 1 else 'ranks'} {weights}, which are their samples per GPU"]
-
-
-def _plan_command(way: Way) -> str:
-    """The command that prints the settings of a layout."""
-    job, machines = way.job, way.job.machines
-    options = {
-        "model": job.model.name,
-        "gpu": machines.profile.name if machines.profile.gpu else "nominal",
-        "hosts": machines.hosts,
-        "per-host": machines.per_host,
-        "network": machines.network.name,
-        "batch": job.batch,
-        "context": None if job.model.is_task else job.model.tokens,
-        "lora": job.model.lora,
-        "optimizer": None if job.optimizer in (job.model.optimizer, AdamW()) else job.optimizer,
-        **job.stated,
-        "layout": way.plan.layout,
-    }
-    return shell.join(["manyhands", "plan", *option_words(options)])
 
 
 def _is_plain_ddp(way: Way) -> bool:

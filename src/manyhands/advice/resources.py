@@ -76,7 +76,10 @@ class Resources:
             raise UserError(
                 f"{self.size:,} workers do not fill hosts of {self.per_host:,}: give --hosts and --per-host"
             )
-        factors = Simulated(slow=self.slow).slow_factors()
+        try:
+            factors = Simulated(slow=self.slow).slow_factors()
+        except UserError as error:
+            raise UserError(error.describe(lambda _: "--slow")) from None
         if (rank := max(factors, default=0)) >= self.size:
             raise UserError(f"--slow names worker {rank}, but the workers are 0 … {self.size - 1}")
         return factors

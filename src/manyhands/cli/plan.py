@@ -10,25 +10,22 @@ from manyhands.advice.plan.software import Kernels, Loss, MemoryFormat, Software
 from manyhands.cli.clusters import slow_nodes
 from manyhands.cli.flags import AsJson, parse
 from manyhands.learner.lora import Lora
-from manyhands.optim.optimizers import AdamW, Optimizer
+from manyhands.optim.optimizers import Optimizer
 from manyhands.utils.bounds import Bounds, Count, NotNegative
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal
 
 if TYPE_CHECKING:
-    from manyhands.advice.plan.answer import PlanAnswer
     from manyhands.advice.plan.job import TrainingJob
+    from manyhands.advice.plan.listing import PlanListing
 
 DESCRIPTION = """Find the fastest way to train a model on some GPUs, with its time, memory and cost.
 
 This searches DDP, ZeRO and FSDP, tensor and pipeline parallelism, micro-batches, recomputation, precision,
 and fewer GPUs. Between hosts, it also tries what strategy="auto" would choose, and counts its extra steps.
-It needs no GPU, weights or data.
+It needs no GPU, weights or data. The answer is that of manyhands advise --model, with a table of the layouts.
 
 Models by name: gpt2, gpt3-175b, llama-2-7b, llama-3.2-1b, llama-3.1-8b, llama-3.1-70b, mistral-7b and others."""
-
-SAMPLES = 8
-"""for each GPU in a step, by default"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -111,13 +108,12 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.runs.folder import RunFolder, new_run_path
     from manyhands.runs.migrations import stamped
 
-    answer = _answer(options, job_of(options))
-    content = answer.to_json()
-    if options.json and not options.out:
+    listing, needs_page = _listing(options, job_of(options)), bool(options.out) or not options.json
+    with terminal.bar("planning", None, ""):
+        content = listing.to_json(has_chart=needs_page)
+    if not needs_page:
         print(json.dumps(stamped(content)))
         return 0
-    with terminal.bar("trying other bandwidths", None, ""):
-        content["by_bandwidth"] = answer.by_bandwidth()
     folder = RunFolder.create(options.out or new_run_path(Path("runs"), "plan"), {PLAN: content})
     write_sheet(plan_sheet(content, trusted=True), page := folder.path / "report.html")
     if options.json:
@@ -131,70 +127,46 @@ def run(argv: Sequence[str]) -> int:
 
 def job_of(options: PlanOptions) -> "TrainingJob":
     """The model and the cluster that the options name. Raises UserError if there are none like that."""
-    from manyhands.advice.devices import count_hosts, read_devices
+    from manyhands.advice.of_model import job_on
+    from manyhands.advice.options import AdviceOptions
     from manyhands.advice.plan.catalogue import find_model
-    from manyhands.advice.plan.job import TrainingJob
-    from manyhands.advice.plan.machines import Machines, memory_for_tensors
-    from manyhands.advice.plan.unlike import on_gpus
-    from manyhands.studies.networks import link_inside, parse_network
+    from manyhands.advice.resources import Resources
+    from manyhands.studies.networks import parse_network
 
-    profiles = read_devices(options.gpu)
-    profile, hosts = profiles[0], count_hosts(profiles, options.hosts, has_slow=bool(options.slow)) or 1
-    machines = Machines(
-        profile=profile,
-        memory=memory_for_tensors(profile, options.memory),
-        size=hosts * options.per_host,
+    cluster = AdviceOptions(
+        gpu=options.gpu,
+        hosts=options.hosts or len(options.gpu.split(",")),
         per_host=options.per_host,
-        inside=link_inside(profile, options.inside),
-        network=parse_network(options.network),
+        network=options.network,
+        slow=slow_nodes(options.slow),
+    )
+    return job_on(
+        find_model(options.model, options.context, options.lora),
+        Resources.of(cluster),
+        batch=options.batch,
+        optimizer=options.optimizer,
+        software={field.name: getattr(options, field.name) for field in fields(Software)},
+        memory=options.memory,
+        inside=options.inside,
         sites=options.sites,
         uplink=parse_network(options.uplink) if options.uplink else None,
-        slow=_slow_gpus(options.slow),
     )
-    model = find_model(options.model, options.context, options.lora)
-    stated = {one.name: value for one in fields(Software) if (value := getattr(options, one.name))}
-    optimizer = options.optimizer or model.optimizer or AdamW()
-    job = TrainingJob(model, machines, options.batch or SAMPLES * machines.size, optimizer, stated)
-    return on_gpus(job, profiles, options.memory)
 
 
-def _slow_gpus(words: Sequence[str]) -> dict[int, float]:
-    from manyhands.trainer.cluster import Simulated
-
-    try:
-        return Simulated(slow=slow_nodes(words)).slow_factors()
-    except UserError as error:
-        raise UserError(error.describe(lambda _: "--slow")) from None
-
-
-def _answer(options: PlanOptions, job: "TrainingJob") -> "PlanAnswer":
+def _listing(options: PlanOptions, job: "TrainingJob") -> "PlanListing":
     from manyhands.advice.between_hosts import without_auto
-    from manyhands.advice.plan.alternatives import what_would_fit
-    from manyhands.advice.plan.answer import PlanAnswer
+    from manyhands.advice.of_model import ModelAnswer
     from manyhands.advice.plan.layout import read_layout
-    from manyhands.advice.plan.methods import USUAL, predict_methods
-    from manyhands.advice.plan.search import SearchResult, best_with, plain_ddp, search
+    from manyhands.advice.plan.listing import PlanListing
+    from manyhands.advice.plan.search import SearchResult, best_with, search
     from manyhands.strategies import parse_strategy
 
-    usual = () if options.layout or job.machines.hosts == 1 else USUAL
-    named = without_auto([parse_strategy(text) for text in options.strategy])
-    strategies = named or [parse_strategy(text) for text in usual]
-    with terminal.bar("searching", 1, "") as line:
-        if options.layout:
-            ranking = SearchResult([best_with(job, job.complete(read_layout(options.layout)))], [])
-        else:
-            ranking = search(job, {}, line.move)
-            if not ranking.plans[0].fits:
-                raise UserError(what_would_fit(job, ranking.plans))
-        methods, not_predicted = predict_methods(job, ranking.plans, strategies)
-    return PlanAnswer(
-        job=job,
-        ranking=ranking,
-        ddp=plain_ddp(job, {}),
-        methods=methods,
-        not_predicted=not_predicted,
-        tokens=options.tokens,
-        price=options.price,
-        searched=not options.layout,
-        strategies=named,
-    )
+    strategies = without_auto([parse_strategy(text) for text in options.strategy])
+    if options.layout:
+        plan = best_with(job, job.complete(read_layout(options.layout)))
+        ranking, answer = SearchResult([plan], []), ModelAnswer.of_plan(job, plan, options.tokens)
+    else:
+        with terminal.bar("searching", 1, "") as line:
+            ranking = search(job, line.move)
+            answer = ModelAnswer.search(job, strategies, options.tokens, ranking)
+    return PlanListing(answer=answer, ranking=ranking, strategies=strategies, price=options.price)

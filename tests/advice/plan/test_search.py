@@ -7,14 +7,12 @@ from unittest.mock import Mock
 import pytest
 from tests.advice.plan.jobs import LLAMA, SLOW_RATE, job_of
 
-from manyhands.advice.plan.answer import RATES, PlanAnswer
 from manyhands.advice.plan.layout import ParallelLayout, read_layout
 from manyhands.advice.plan.methods import predict_methods
 from manyhands.advice.plan.pipeline import StageChain
 from manyhands.advice.plan.search import (
     TIGHT,
     PredictedPlan,
-    SearchResult,
     best_with,
     divisors,
     search,
@@ -22,6 +20,7 @@ from manyhands.advice.plan.search import (
     with_room,
 )
 from manyhands.advice.plan.transformer import SHAPES
+from manyhands.advice.plan.ways import Ways
 from manyhands.strategies import parse_strategy
 
 
@@ -37,8 +36,9 @@ def test_bounds_skip_nothing_better(network: str) -> None:
         for t, p in [(1, 1), (2, 1), (4, 1), (1, 2), (2, 2), (1, 4)]
         for zero, size, recompute in product((0, 1, 2, 3), divisors(8 * t * p), ("none", "full"))
     ]
-    found = search(job, {"chunks": 1, "outer": "data"}).plans[0]
-    assert found.seconds == min(plan.seconds for plan in every if plan.fits)
+    least = min((plan for plan in every if plan.fits), key=lambda plan: plan.seconds)
+    mesh = {axis: getattr(least.layout, axis) for axis in ("data", "tensor", "pipeline", "zero", "chunks", "outer")}
+    assert search(job).plans[0].seconds <= best_with(job, mesh).seconds == least.seconds
 
 
 @pytest.fixture
@@ -58,25 +58,25 @@ def test_the_chart_has_the_best_plan_of_each_rate_without_simulating_all(simulat
         ParallelLayout(pipeline=4, chunks=2),
         ParallelLayout(tensor=2, pipeline=2),
     ]
-    ranking = SearchResult([PredictedPlan.of(job, layout) for layout in layouts], [])
+    ways = Ways(job, [PredictedPlan.of(job, layout) for layout in layouts])
+    rates = (0.1, 0.3, 1, 3, 30, 100, 400, 3200)
     simulate.reset_mock()
-    rows = PlanAnswer(job=job, ranking=ranking, ddp=None).by_bandwidth()
-    assert simulate.call_count < 2 * len(RATES)
-    for rate, row in zip(RATES, rows, strict=True):
+    found = [ways.at(round(rate * 1e9)).exact.seconds for rate in rates]
+    assert simulate.call_count < 2 * len(rates)
+    for rate, best in zip(rates, found, strict=True):
         other = job_of(hosts=4, per_host=1, batch=8, network=f"{rate}Gbit/s,{job.machines.network.latency}")
         seconds = [PredictedPlan.of(other, layout).seconds for layout in layouts]
-        assert row["advised"] == seconds[0]
-        assert row["best"] == (seconds[0] if row["own"] else min(*seconds, tuned(other, layouts[0]).seconds))
+        is_own = other.machines.outer_rate == job.machines.outer_rate
+        assert best == (seconds[0] if is_own else min(*seconds, tuned(other, layouts[0]).seconds))
 
 
 def test_the_chart_chooses_micro_batches_again() -> None:
     """On a slow link, ZeRO 2 hides its traffic behind one large pass with recomputation. A fast link needs neither."""
     job = job_of(network="7Gbit/s")
     slow = best_with(job, job.complete({"zero": 2}))
-    rows = PlanAnswer(job=job, ranking=SearchResult([slow], []), ddp=None).by_bandwidth()
-    assert [(row["bits_per_second"], row["best"]) for row in rows if row["own"]] == [(7e9, slow.seconds)]
     assert slow.layout.recompute == "full"
-    assert "recompute=none" in rows[-1]["layout"]
+    assert Ways(job, [slow]).at(10**12).exact.plan.layout.recompute == "none"
+    assert Ways(job, [slow], is_fixed=True).at(10**12).exact.plan.layout == slow.layout
 
 
 @pytest.mark.slow
@@ -84,12 +84,10 @@ def test_the_chart_does_not_simulate_a_long_pipeline_again(simulate: Mock) -> No
     job = job_of(SHAPES["llama-2-7b"].model("llama", 2048), hosts=8, network="100Gbit/s", batch=32)
     plan = PredictedPlan.of(job, ParallelLayout(pipeline=32))
     simulate.reset_mock()
-    rows = PlanAnswer(job=job, ranking=SearchResult([plan], []), ddp=None).by_bandwidth()
+    bound = Ways(job, [plan]).at(10**9).exact.seconds
     simulate.assert_not_called()
-    for row in rows:
-        assert row["at_least"] == ([] if row["own"] else ["best", "advised", "recommended"])
     exact = PredictedPlan.of(replace(job, machines=job_of(hosts=8, network="1Gbit/s").machines), plan.layout).seconds
-    assert 0.75 * exact < rows[RATES.index(1)]["best"] <= exact
+    assert 0.75 * exact < bound <= exact
 
 
 def test_the_same_pipeline_on_the_same_links_is_simulated_once(simulate: Mock) -> None:
@@ -103,16 +101,16 @@ def test_the_same_pipeline_on_the_same_links_is_simulated_once(simulate: Mock) -
 
 @pytest.mark.slow
 def test_the_plan_with_room_is_what_a_search_with_less_memory_finds() -> None:
-    job, given = job_of(SHAPES["llama-3.1-8b"].model("llama", 2048), hosts=1, per_host=8, batch=64), {"chunks": 1}
-    plans = search(job, given).plans
+    job = job_of(SHAPES["llama-3.1-8b"].model("llama", 2048), hosts=1, per_host=8, batch=64)
+    plans = search(job).plans
     smaller = replace(job, machines=replace(job.machines, memory=TIGHT * job.machines.memory))
     assert plans[0].needs > smaller.machines.memory
-    assert with_room(job, plans) == search(smaller, given).plans[0]
+    assert with_room(job, plans) == search(smaller).plans[0]
 
 
 @pytest.mark.slow
 def test_every_mesh_is_ranked_or_refused() -> None:
-    plans, refused = search(job_of(SHAPES["gpt2"].model("gpt2", 128), hosts=2, per_host=8, batch=16), {})
+    plans, refused = search(job_of(SHAPES["gpt2"].model("gpt2", 128), hosts=2, per_host=8, batch=16))
     meshes = {(one.tensor, one.pipeline) for one in (*(plan.layout for plan in plans), *dict(refused))}
     assert meshes == {(t, p) for t in divisors(16) for p in divisors(16 // t)}
     assert dict(refused)[ParallelLayout(data=2, tensor=8)] == "12 heads cannot be divided among 8 GPUs"

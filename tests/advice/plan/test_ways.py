@@ -1,4 +1,4 @@
-"""One machine, an exact plan or DiLoCo between machines: their times, and which one is recommended."""
+"""One machine, an exact plan or DiLoCo between machines: their times."""
 
 import pytest
 from tests.advice.plan.jobs import SLOW_RATE, job_of
@@ -41,10 +41,11 @@ def test_a_slow_gpu_holds_up_the_other_machine():
 
 
 @pytest.mark.slow
-def test_the_recommendation_follows_the_bandwidth():
+def test_the_times_follow_the_bandwidth():
     ways = ways_of(job_of(GPT2, per_host=2, network="1Gbit/s", batch=256))
     slow, fast = ways.at(100_000), ways.at(10**12)
-    assert (slow.best, ways.best, fast.best) == (slow.alone, ways.local, fast.exact)
+    assert slow.alone.seconds < slow.local.seconds
+    assert max(fast.exact.seconds, ways.local.seconds) < ways.alone.seconds < ways.exact.seconds
     assert (ways.local.workers, ways.local.ranks_per_worker, ways.alone.job.machines.size) == (2, 2, 2)
     searched = ways_of(job_of(GPT2, per_host=2, network="1000Gbit/s", batch=256))
     assert fast.exact.seconds == pytest.approx(searched.exact.seconds)

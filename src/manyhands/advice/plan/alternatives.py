@@ -41,7 +41,7 @@ def on_fewer_gpus(job: TrainingJob, seconds: float) -> list[SmallerCluster]:
         is_of_interest = size in (1, job.machines.per_machine) or computing / size < seconds
         if is_of_interest and _least_memory(part) <= part.machines.memory:
             with suppress(UserError):  # so many GPUs cannot share the batch
-                plans = search(part, {}).plans
+                plans = search(part).plans
                 if (plan := advisable(part, plans)).fits:
                     found.append(SmallerCluster(part, plan))
                     seconds = min(seconds, plan.seconds)

@@ -11,8 +11,7 @@ from manyhands.clusters.simulated.gpus import USABLE
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.studies.networks import INSIDE, NetworkKind, in_hosts
 from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.networks import SHARED, is_shared, window_warning
-from manyhands.utils import limits
+from manyhands.trainer.networks import SHARED, is_shared
 from manyhands.utils.config.units import bytes_of, bytes_per_second, nanoseconds
 from manyhands.utils.errors import UserError
 
@@ -40,7 +39,6 @@ class Machines:
     """if the hosts have different GPUs: a cluster of one host for each kind"""
 
     def __post_init__(self) -> None:
-        limits.WORKERS.check(self.size, f"the cluster has {self.size:,} GPUs", "use fewer")
         bytes_per_second(self.inside)
         for network in filter(None, (self.network, self.uplink)):
             if is_shared(network.bandwidth):
@@ -49,8 +47,6 @@ class Machines:
             raise UserError(f"--hosts {self.hosts} cannot be divided equally among --sites {self.sites}")
         if (self.sites > 1) != bool(self.uplink):
             raise UserError("--uplink connects sites: give both, as in --sites 2 --uplink 1Gbit/s,20ms")
-        if beyond := [rank for rank in self.slow if rank >= self.size]:
-            raise UserError(f"--slow names GPU {beyond[0]}, but the GPUs are 0 to {self.size - 1}")
 
     @property
     def hosts(self) -> int:
@@ -64,24 +60,21 @@ class Machines:
         return self.per_host if self.hosts > 1 else 1
 
     @property
-    def outer_rate(self) -> int:
-        """Bits/s of the outermost links."""
-        between = self.uplink or (self.network if self.hosts > 1 else None)
-        return round(8 * bytes_per_second(between.bandwidth if between else self.inside))
+    def machine(self) -> str:
+        """What the network connects."""
+        return "site" if self.uplink else "host"
 
     @property
-    def window_warning(self) -> str:
-        """What to do if TCP's window limits the outermost links; empty if it does not."""
-        return window_warning(self.uplink or self.network, self.per_machine) if self.hosts > 1 else ""
+    def outer_rate(self) -> int:
+        """Bits/s of the links between the sites, or else between the hosts."""
+        return round(8 * bytes_per_second((self.uplink or self.network).bandwidth))
 
     def at_rate(self, bits_per_second: int) -> "Machines":
         """A copy with another rate of the outermost links."""
         rate = f"{bits_per_second}bit/s"
         if self.uplink:
             return replace(self, uplink=replace(self.uplink, name=rate, bandwidth=rate))
-        if self.hosts > 1:
-            return replace(self, network=replace(self.network, name=rate, bandwidth=rate))
-        return replace(self, inside=rate)
+        return replace(self, network=replace(self.network, name=rate, bandwidth=rate))
 
     @cached_property
     def factors(self) -> list[float]:

@@ -70,8 +70,8 @@ class SearchResult(NamedTuple):
     """the meshes that are impossible, with the reason"""
 
 
-def search(job: TrainingJob, given: Fields, show: Callable[[float], object] = lambda share: None) -> SearchResult:
-    """All layouts with the given fields. ``show`` gets the share that is done. Raises UserError if there is none."""
+def search(job: TrainingJob, show: Callable[[float], object] = lambda share: None) -> SearchResult:
+    """The best plan of each mesh. ``show`` gets the share that is done. Raises UserError if there is none."""
     (meshes, refused), size = meshes_of(job), job.machines.size
     if not meshes or (job.batch % size and size % job.batch):
         near = " or ".join(f"{count * size:,}" for count in (job.batch // size, job.batch // size + 1) if count)
@@ -82,7 +82,7 @@ def search(job: TrainingJob, given: Fields, show: Callable[[float], object] = la
         show(number / len(meshes))
         hopeless = HOPELESS * min((plan.seconds for plan in plans if plan.fits), default=inf)
         for zero in _stages_of_zero(mesh):
-            plans += _plans(job, _fields(mesh) | {"zero": zero} | dict(given), hopeless)
+            plans += _plans(job, _fields(mesh) | {"zero": zero}, hopeless)
     return SearchResult(sorted(plans, key=lambda plan: (not plan.fits, plan.seconds)), refused)
 
 
@@ -131,10 +131,10 @@ def simplest(job: TrainingJob, plan: PredictedPlan) -> PredictedPlan:
     return plan
 
 
-def plain_ddp(job: TrainingJob, given: Fields) -> PredictedPlan | None:
+def plain_ddp(job: TrainingJob) -> PredictedPlan | None:
     """A whole copy at each GPU; None if the batch cannot be divided among them."""
     size = job.machines.size
-    return None if job.batch % size else best_with(job, _fields(ParallelLayout(data=size)) | {"zero": 0} | dict(given))
+    return None if job.batch % size else best_with(job, _fields(ParallelLayout(data=size)) | {"zero": 0})
 
 
 def fastest(job: TrainingJob, layouts: Iterable[ParallelLayout], hopeless: float = inf) -> PredictedPlan:

@@ -1,4 +1,4 @@
-"""Three ways to train a job, and which to recommend: on one machine, exactly on several, or with few exchanges."""
+"""Three ways to train a job: on one machine, exactly on several, or with few exchanges."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -16,7 +16,7 @@ from manyhands.advice.plan.methods import among_machines, choices_of_auto
 from manyhands.advice.plan.search import TIGHT, PredictedPlan, SearchResult, advisable, fastest, search, simplest, tuned
 from manyhands.advice.plan.step import StepModel, StepTime
 from manyhands.advice.plan.uncertainty import range_of
-from manyhands.advice.timing import Range, Timing, most_promising, recommended
+from manyhands.advice.timing import Range, Timing, most_promising
 from manyhands.strategies import Strategy
 from manyhands.strategies.auto import AUTO
 from manyhands.utils.config.json_files import Json
@@ -64,6 +64,8 @@ class Way:
     @property
     def name(self) -> str:
         """In the field's words, such as ``DDP`` or ``diloco×2 + FSDP×4``."""
+        if self.plan.takes_turns:
+            return "layers in turn"
         if not self.strategy:
             return self.plan.layout.name
         if self.choice and self.strategy.name == "all-reduce":
@@ -99,6 +101,8 @@ class Ways:
     tokens: float | None = None
     """of the whole training, if known"""
     is_only_exact: bool = False
+    is_fixed: bool = False
+    """whether the user has chosen the one plan, so that nothing may replace it"""
 
     @property
     def steps(self) -> float | None:
@@ -121,16 +125,6 @@ class Ways:
         """The strategy that is fastest with its likely extra steps; None on one host, or if a host is too small."""
         return most_promising({way: way.timing for way in self._with_strategies()})
 
-    @cached_property
-    def best_exact(self) -> Way:
-        """One machine, unless several are clearly faster, at both ends of the range."""
-        return _recommended(self.alone, self.exact)
-
-    @cached_property
-    def best(self) -> Way:
-        """The way to recommend."""
-        return _recommended(self.alone, self.exact, self.local)
-
     def at(self, bits_per_second: int) -> "Ways":
         """The ways with another rate of the outermost links. There, the time of a long pipeline is a lower bound."""
         if bits_per_second == self.job.machines.outer_rate:
@@ -143,7 +137,8 @@ class Ways:
             else:
                 parts.append(part)
         job = replace(self.job, machines=self.job.machines.at_rate(bits_per_second))
-        return replace(self, job=job, plans=[_fastest_like(job, self.plans)], parts=parts)
+        plan = _quick_plan(job, self.plans[0]) if self.is_fixed else _fastest_like(job, self.plans)
+        return replace(self, job=job, plans=[plan], parts=parts)
 
     def _spans_machines(self, part: SmallerCluster) -> bool:
         return part.job.machines.size > self.job.machines.per_machine
@@ -184,26 +179,17 @@ class Ways:
         )
 
 
-def _recommended(*ways: Way | None) -> Way:
-    return recommended({way: way.timing for way in ways if way})
-
-
-def ways_of(
-    job: TrainingJob,
-    ranking: SearchResult | None = None,
-    strategies: Sequence[Strategy] = (),
-    tokens: float | None = None,
-) -> Ways:
+def ways_of(job: TrainingJob, ranking: SearchResult | None = None) -> Ways:
     """Search the ways to train a job. Raises UserError if the model fits into no layout.
 
-    ``ranking``: of the job's layouts, if they have been searched. ``strategies``: in place of ``auto``.
+    ``ranking``: of the job's layouts, if they have been searched.
     """
-    plans = (ranking or search(job, {})).plans
+    plans = (ranking or search(job)).plans
     if not plans[0].fits:
         raise UserError(what_would_fit(job, plans))
     advised = advisable(job, plans)
     fitting = [advised, *(plan for plan in plans if plan.fits)]
-    return Ways(job, fitting, on_fewer_gpus(job, advised.seconds), strategies, tokens)
+    return Ways(job, fitting, on_fewer_gpus(job, advised.seconds))
 
 
 def is_long(layout: ParallelLayout) -> bool:
@@ -211,7 +197,7 @@ def is_long(layout: ParallelLayout) -> bool:
     return layout.pipeline > (SHORT_INTERLEAVED if layout.chunks > 1 else SHORT)
 
 
-def quick_plan(job: TrainingJob, plan: PredictedPlan) -> PredictedPlan:
+def _quick_plan(job: TrainingJob, plan: PredictedPlan) -> PredictedPlan:
     """A plan of a job with other links, for this job. The time of a long pipeline is a lower bound."""
     if not is_long(plan.layout):
         return PredictedPlan.of(job, plan.layout)
@@ -230,7 +216,7 @@ def _fastest_like(job: TrainingJob, plans: Sequence[PredictedPlan]) -> Predicted
     flat = dict.fromkeys(plan.layout for plan in plans if plan.layout.pipeline == 1)
     pipelines = [plan for plan in plans if plan.layout.pipeline > 1 and plan.needs <= job.machines.memory]
     found = [plan for plan in (tuned(job, layout) for layout in flat) if plan.fits]
-    found += [quick_plan(job, plan) for plan in pipelines if is_long(plan.layout)]
+    found += [_quick_plan(job, plan) for plan in pipelines if is_long(plan.layout)]
     if short := [layout for plan in pipelines if not is_long(plan.layout) for layout in _orders(plan.layout)]:
         found.append(fastest(job, short, min((plan.seconds for plan in found), default=inf)))
     return min(found, key=lambda plan: plan.seconds)

@@ -1,11 +1,12 @@
 """The builder of an advice's sheet, from its ``advice.json``."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from itertools import groupby, pairwise
+from itertools import groupby, islice, pairwise
 from math import sqrt
 from pathlib import Path
+from typing import TypeVar
 
 from manyhands._compat.earlier_reports import completed_advice
 from manyhands.report import numbers
@@ -37,6 +38,8 @@ from manyhands.utils.config.json_files import Json, check_type
 from manyhands.utils.config.units import format_rate
 from manyhands.utils.measures import Measure
 
+Choice = TypeVar("Choice")
+
 ADVICE = "advice.json"
 HOURS = Axis(title="hours", write=numbers.plain)
 _STRATEGY = r'strategy="(?!.*\.py)[\w:=,.-]+"(, \w+=(\d+|True|WEIGHT))*'
@@ -44,6 +47,7 @@ _HARMLESS = re.compile(
     rf"run = manyhands\.distribute\(model, optimizer, {_STRATEGY}(, steps_per_epoch=len\(loader\))?\)"
     rf"|trainer = Trainer\(model, args, train_dataset=data, {_STRATEGY}\)"
     r'|args = TrainingArguments\("out"(, \w+=(\d+|True))*\)'
+    r"|--parallelism\.[\w .-]+"
     r"|manyhands plan (?!.*\.py)[\w ,./:=-]+"
     r"|manyhands launch --hosts \d+ --strategy auto SCRIPT\.py"
     r"|accelerate launch [\w -]+ SCRIPT\.py"
@@ -70,23 +74,31 @@ def advice_sheet(content: Json, *, trusted: bool = False) -> Section:
     if "status" not in content:  # a quick estimate of an earlier release
         return estimate_sheet(content)
     content = completed_advice(content)
-    tables, lines = list(_tables(content)), _lines(content, trusted=trusted)
-    blocks: list[Block] = [Sentence(content["sentence"], "headline", Priority.ESSENTIAL)]
-    if basis := content.get("basis"):  # the terminal must never show a prediction without it
-        blocks.append(Sentence(str(basis), "point", Priority.ESSENTIAL))
-    blocks += tables[:1]
-    blocks += each_as("point", content["details"], Priority.SCREEN)
-    blocks += each_as("note", content["notes"], Priority.SCREEN)
-    steps: list[Block] = [*each_as("point", _setup(content), Priority.ESSENTIAL), *lines]
-    if len(lines) < len(_lines(content, trusted=True)):
-        steps.append(Sentence(f"The commands run code from a file, so only {ADVICE} has them.", "note"))
-    if content["by_bandwidth"]:
-        blocks.append(Figures([_figure(content)]))
-    blocks.append(Section(title="Apply it", blocks=steps))
-    blocks += tables[1:]
+    blocks = [*answer_blocks(content), usage_section(content, ADVICE, trusted=trusted), *list(_tables(content))[1:]]
     if "reference" in content:
         blocks += estimate_blocks(content)
     return sheet(title=f"Advice for {content['task']}", kind="", blocks=blocks, facts=_facts(content))
+
+
+def answer_blocks(content: Json) -> list[Block]:
+    """The recommendation, the table of the ways, what qualifies them, and the chart."""
+    return [
+        Sentence(content["sentence"], "headline", Priority.ESSENTIAL),
+        *each_as("point", [str(content.get("basis") or "")], Priority.ESSENTIAL),  # no prediction is shown without it
+        *islice(_tables(content), 1),
+        *each_as("point", content["details"], Priority.SCREEN),
+        *each_as("note", content["notes"], Priority.SCREEN),
+        *([Figures([_figure(content)])] if content["by_bandwidth"] else []),
+    ]
+
+
+def usage_section(content: Json, file: str, *, trusted: bool) -> Section:
+    """What to change in a script, and the lines to copy. ``file`` has the content."""
+    lines = _lines(content, trusted=trusted)
+    steps: list[Block] = [*each_as("point", _setup(content), Priority.ESSENTIAL), *lines]
+    if len(lines) < len(_lines(content, trusted=True)):
+        steps.append(Sentence(f"The commands run code from a file, so only {file} has them.", "note"))
+    return Section(title="Apply it", blocks=steps)
 
 
 def _facts(content: Json) -> list[tuple[str, str]]:
@@ -108,7 +120,7 @@ def _tables(content: Json) -> Iterator[Table]:
     if content.get("ways"):
         yield _ways(content)
     elif content["by_bandwidth"]:
-        yield _choices(content["by_bandwidth"])
+        yield winners_table(content["by_bandwidth"])
     if content["options"] and "reference" not in content:
         yield _trained(content, content["options"])
     if content["predictions"]:
@@ -153,14 +165,14 @@ def _chosen(content: Json) -> Json:
 def _lines(content: Json, *, trusted: bool) -> list[Command]:
     """The lines that apply the advice, each after what it is for."""
     chosen = _chosen(content)
-    keys = ["unchanged", "training_arguments", "launch", "plan"]
+    keys = ["unchanged", "training_arguments", "launch", "torchtitan", "plan"]
     if chosen.get("workers", 1) > 1:
         keys += ["distribute", "trainer"]
     shown = {key: line for key in keys if (line := chosen.get(key)) and (trusted or _HARMLESS.fullmatch(line))}
     train = content.get("train") or chosen
-    simulated, real = chosen.get("command"), train.get("real_command")
+    simulated, real, planned = chosen.get("command"), train.get("real_command"), chosen.get("train")
     if not trusted:
-        simulated, real = (quoted({"command": command}) for command in (simulated, real))
+        simulated, real, planned = (quoted({"command": command}) for command in (simulated, real, planned))
     start = "Start your DDP script like this"
     if chosen.get("name") != "all-reduce":
         start += ", or change it as below, which may gain more"
@@ -170,11 +182,19 @@ def _lines(content: Json, *, trusted: bool) -> list[Command]:
         (f"{start}:", shown.get("unchanged")),
         *_calls(shown, chosen, is_of_run=content.get("source") == "run"),
         ("For your loop with Accelerate, or for Trainer:", shown.get("launch")),
+        (_with_remarks("For torchtitan 0.2", chosen.get("torchtitan_remarks")), shown.get("torchtitan")),
         ("For the settings:", shown.get("plan")),
         (_in_train(content.get("train")), real),
     ]
     lines = [Command(line, words, Priority.ESSENTIAL, is_shell=False) for words, line in found if line]
+    if planned:
+        words = _with_remarks("With manyhands train, and --cluster processes under torchrun", chosen["train_remarks"])
+        lines.append(Command(planned, words, Priority.SCREEN if lines else Priority.ESSENTIAL, is_shell=False))
     return [*lines, Command(simulated, "To simulate it:")] if simulated else lines
+
+
+def _with_remarks(words: str, remarks: list[str] | None) -> str:
+    return f"{words} ({'; '.join(remarks)}):" if remarks else f"{words}:"
 
 
 def _calls(shown: dict[str, str], chosen: Json, *, is_of_run: bool) -> Iterator[tuple[str, str]]:
@@ -274,15 +294,16 @@ def _predicted(content: Json) -> Table:
     )
 
 
-def _spans(found: Json) -> list[tuple[int, float, float]]:
+def _spans(choices: Sequence[Choice], bandwidths: Sequence[float]) -> list[tuple[Choice, float, float]]:
     """Each choice, with the least and the greatest bandwidth at which it is made."""
-    groups = groupby(zip(found["choices"], found["bandwidths"], strict=True), key=lambda pair: pair[0])
+    groups = groupby(zip(choices, bandwidths, strict=True), key=lambda pair: pair[0])
     return [(choice, own[0][1], own[-1][1]) for choice, own in ((choice, list(own)) for choice, own in groups)]
 
 
-def _choices(by_bandwidth: Json) -> Table:
-    words = ""
-    if not all(row["finalist"] for row in by_bandwidth["settings"]):
+def winners_table(by_bandwidth: Json) -> Table:
+    words, settings = "", by_bandwidth["settings"]
+    winners = by_bandwidth.get("winners") or [_name(settings[choice]) for choice in by_bandwidth["choices"]]
+    if not all(row["finalist"] for row in settings):
         words = "* marks an estimate from the tuning alone. For a surer answer, ask again with that network."
     return Table(
         key="by_bandwidth",
@@ -290,8 +311,8 @@ def _choices(by_bandwidth: Json) -> Table:
         words=words,
         header=["Winner", "From", "To"],
         rows=[
-            [_name(by_bandwidth["settings"][choice]), format_rate(low / 8), format_rate(high / 8)]
-            for choice, low, high in _spans(by_bandwidth)
+            [str(winner), format_rate(low / 8), format_rate(high / 8)]
+            for winner, low, high in _spans(winners, by_bandwidth["bandwidths"])
         ],
     )
 
@@ -316,8 +337,9 @@ def _figure(content: Json) -> Figure:
         )
         for row, (colour, dash) in zip(rows, colours, strict=True)
     ]
-    chart = lines(drawn, replace(BANDWIDTH, title="bandwidth of each host", scale="log"), replace(axis, scale="log"))
-    spans = _spans(found)
+    across = replace(BANDWIDTH, title=f"bandwidth of each {found.get('machine', 'host')}", scale="log")
+    chart = lines(drawn, across, replace(axis, scale="log"))
+    spans = _spans(found["choices"], bandwidths)
     ends = [spans[0][1], *(sqrt(left[2] * right[1]) for left, right in pairwise(spans)), spans[-1][2]]
     bands = [
         {"x": start, "end": end, "y": 1, "colour": drawn[choice].colour}
