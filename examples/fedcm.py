@@ -13,9 +13,7 @@ import argparse
 from dataclasses import dataclass
 
 import manyhands as mh
-from manyhands.strategies import FedAvg, FedDyn, FedProx, Scaffold
-from manyhands.updates.aggregation import Aggregation, UniformMean
-from manyhands.utils.bounds import Count
+from manyhands.strategies import Aggregation, FedAvg, FedDyn, FedProx, Scaffold, UniformMean
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,7 +22,7 @@ class FedCM(FedAvg):
 
     alpha: float = 0.1
     """weight of a client's own gradient (α in the paper); 1 gives FedAvg"""
-    local_steps: Count = 10
+    local_steps: mh.Count = 10
     """steps of each client in a round (K in the paper)"""
     aggregation: Aggregation = UniformMean()
     """how the server combines the replies; in the paper, all clients count the same"""

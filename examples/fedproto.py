@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import torch.nn.functional as F
 
-from manyhands.strategies.fedper import Personal
+from manyhands.strategies import Personal
 
 
 @dataclass(frozen=True, kw_only=True)

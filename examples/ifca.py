@@ -10,8 +10,7 @@ from dataclasses import dataclass
 
 import torch
 
-from manyhands.strategies import FedAvg
-from manyhands.utils import seeds
+from manyhands.strategies import FedAvg, seeded
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,7 +32,7 @@ class IFCA(FedAvg):
 
     def new_weights(self, node, cluster):
         model = node.model(node.initial_weights)
-        with seeds.seeded(self.clusters * node.seed + cluster, node.initial_weights.device):
+        with seeded(self.clusters * node.seed + cluster, node.initial_weights.device):
             for layer in model.modules():
                 if hasattr(layer, "reset_parameters"):
                     layer.reset_parameters()

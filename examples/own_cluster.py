@@ -2,14 +2,15 @@
 
     manyhands train --cluster examples/own_cluster.py:Asyncio --strategy fedavg --workers 4 --rounds 3
 
-Replace the queues with your own transport, and the strategies run over it.
+Replace the queues with your own transport, and the strategies run over it. This interface is unstable: any
+release may change it.
 
 `Backend.run` starts the nodes, and calls a `RunWriter` after each epoch or round. If your nodes are in several
 processes, send a `NodeReport` from each node to one process, and call ``end_round`` there.
 
-A node implements the eight abstract methods of `manyhands.nodes.cluster_calls.ClusterCalls`. A message must carry its
-tag, the sender's progress, and copies of the tensors. Messages between two nodes must arrive in the order in which they
-were sent. `Node` builds all-reduce and the other collective operations from your methods. If your transport has faster
+A node implements the eight abstract methods of `Node`, as `AsyncioNode` does below. A message must carry its tag, the
+sender's progress, and copies of the tensors. Messages between two nodes must arrive in the order in which they were
+sent. `Node` builds all-reduce and the other collective operations from your methods. If your transport has faster
 versions of these operations, override them.
 
 In `Backend.offers`, list the optional calls that you implement:
@@ -35,13 +36,8 @@ from functools import partial
 
 from torch import Tensor
 
-from manyhands import Backend, Cluster, Node, UserError
-from manyhands.learner.loss import Contrast, Objective
-from manyhands.nodes.message import Message, Tensors
-from manyhands.tasks.sampler import Batch
-from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.writer import Run, RunWriter
+from manyhands import Backend, Batch, Cluster, Message, Node, Tensors, UserError
+from manyhands.unstable import Contrast, Experiment, Objective, Run, Runtime, RunWriter
 
 
 class Room:

@@ -8,8 +8,8 @@ from typing import Annotated
 
 import numpy as np
 
+from manyhands import Bounds
 from manyhands.tasks.partition import Partition
-from manyhands.utils.bounds import Bounds
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,7 @@ The built-in schedules in ``manyhands/strategies/pipeline_schedules.py`` show ho
 give a worker several chunks.
 """
 
-from manyhands.strategies.pipeline_schedules import Move, PipelineSchedule
+from manyhands.strategies import Move, PipelineSchedule
 
 
 class InGroups(PipelineSchedule):

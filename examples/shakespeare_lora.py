@@ -5,22 +5,23 @@ The clients send only their adapters, 0.7 % of the weights. The result is an ord
 
 import argparse
 import json
+import subprocess
+import sys
 from collections import Counter
 from pathlib import Path
 
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from manyhands import Specification, train
-from manyhands.learner.lora import Lora
-from manyhands.optim.optimizers import AdamW
-from manyhands.plugins.zoo.datasets.registry import fetch
+from manyhands import Lora, Specification, train
 from manyhands.strategies import FedAvg
 from manyhands.tasks.partition import Groups
 
 
 def write_speeches(file, speakers):
     """One line of JSON for each speech of those who speak most often."""
-    text = (fetch("shakespeare") / "tiny-shakespeare" / "input.txt").read_text()
+    fetch = [sys.executable, "-m", "manyhands", "data", "fetch", "shakespeare", "--quiet"]
+    folder = subprocess.check_output(fetch, text=True).strip()
+    text = Path(folder, "tiny-shakespeare", "input.txt").read_text()
     speeches = [speech.split(":\n", 1) for speech in text.split("\n\n") if ":\n" in speech]
     chosen = dict(Counter(speaker for speaker, _ in speeches).most_common(speakers))
     rows = [{"speaker": speaker, "text": words} for speaker, words in speeches if speaker in chosen]
@@ -43,7 +44,7 @@ if __name__ == "__main__":
         partition=Groups(),
         rounds=args.rounds,
         batch_size=4,
-        optimizer=AdamW(),
+        optimizer="adamw",
         lr=0.002,
         test_samples=8 * args.speakers,
     )

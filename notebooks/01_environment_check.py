@@ -39,15 +39,28 @@ def _(mo):
     mo.md("""
     ## What your machine has
 
-    `manyhands doctor` prints the same, and also measures the precisions.
+    `manyhands doctor` prints more, such as the processor and its memory, and also measures the precisions.
     """)
 
 
 @app.cell
 def _(manyhands, mo, torch):
-    from manyhands.runs.environment import backends, hardware, versions
+    import platform
 
-    facts = {"manyhands": manyhands.__version__} | hardware() | versions() | backends()
+    import torch.distributed as dist
+
+    facts = {
+        "manyhands": manyhands.__version__,
+        "python": platform.python_version(),
+        "torch": torch.__version__,
+        "system": platform.platform(terse=True),
+        "threads": torch.get_num_threads(),
+        "instructions": torch.backends.cpu.get_cpu_capability(),
+        "cuda": torch.cuda.is_available(),
+        "mps": torch.backends.mps.is_available(),
+        "gloo": dist.is_available() and dist.is_gloo_available(),
+        "nccl": dist.is_available() and dist.is_nccl_available(),
+    }
     mo.ui.table([{"name": name, "value": str(value)} for name, value in facts.items()], selection=None, page_size=20)
     return (facts,)
 

@@ -16,27 +16,10 @@ def _():
     import marimo as mo
     from safetensors.torch import load_file
 
-    from manyhands import RunView, Specification, load_task, train
-    from manyhands.lab import dry_run
-    from manyhands.report.charts.figure import THEME
-    from manyhands.report.charts.time import PURPOSES
-    from manyhands.report.charts.timeline import timeline_figures
+    from manyhands import RunView, Specification, Study, dry_run, load_task, train
 
     scratch = Path(tempfile.mkdtemp())
-    return (
-        PURPOSES,
-        RunView,
-        Specification,
-        THEME,
-        alt,
-        dry_run,
-        load_file,
-        load_task,
-        mo,
-        scratch,
-        timeline_figures,
-        train,
-    )
+    return RunView, Specification, Study, alt, dry_run, load_file, load_task, mo, scratch, train
 
 
 @app.cell
@@ -135,17 +118,18 @@ def _(mo, rows):
 
 
 @app.cell
-def _(PURPOSES, alt, runs):
+def _(alt, runs):
+    purposes = ["weights", "gradients", "optimizer", "activations"]
     held = [
         {"way": way, "for": purpose, "MB": most["memory"].get(purpose, 0) / 1e6, "order": place}
         for way, run in runs.items()
         for most in [max(run.ledger["nodes"], key=lambda node: sum(node["memory"].values()))]
-        for place, purpose in enumerate(PURPOSES)
+        for place, purpose in enumerate(purposes)
     ]
     alt.Chart(alt.Data(values=held), width=520, height=260).mark_bar().encode(
         y=alt.Y("way:N", title=None, sort=list(runs)),
         x="MB:Q",
-        color=alt.Color("for:N", title=None, scale=alt.Scale(domain=list(PURPOSES), range=list(PURPOSES.values()))),
+        color=alt.Color("for:N", title=None, sort=purposes),
         order="order:Q",
     )
 
@@ -178,10 +162,8 @@ def _(mo):
 
 
 @app.cell
-def _(THEME, alt, mo, runs, timeline_figures, watched):
-    (timeline,) = timeline_figures(runs[watched.value], "run")
-    look = THEME | {"background": "white"}
-    mo.vstack([alt.Chart.from_dict(timeline.chart.spec | {"width": 620, "config": look}), mo.md(timeline.caption)])
+def _(Study, runs, watched):
+    Study.read(runs[watched.value].folder).figure("timeline")
 
 
 @app.cell

@@ -144,19 +144,15 @@ def _(alt, runs):
 
 
 @app.cell
-def _(alt, mo, runs):
-    from manyhands.report.charts.figure import THEME
-    from manyhands.report.charts.timeline import timeline_figures
+def _(mo):
+    mo.md("This chart from the report shows the first steps of `parameter-server`:")
 
-    watched = "parameter-server"
-    (timeline,) = timeline_figures(runs[watched], watched)
-    look = THEME | {"background": "white"}
-    mo.vstack(
-        [
-            mo.md(f"This chart from the report shows the first steps of `{watched}`. {timeline.caption}"),
-            alt.Chart.from_dict(timeline.chart.spec | {"width": 620, "config": look}),
-        ]
-    )
+
+@app.cell
+def _(runs):
+    from manyhands import Study
+
+    Study.read(runs["parameter-server"].folder).figure("timeline")
 
 
 @app.cell

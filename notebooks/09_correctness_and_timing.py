@@ -20,21 +20,17 @@ def _():
     import torch
     from safetensors.torch import load_file
 
-    from manyhands import RunView, Simulated, Specification, Task, load_task, train
-    from manyhands.lab import dry_run
+    from manyhands import RunView, Simulated, Specification, Task, dry_run, load_task, train
     from manyhands.strategies import AllReduce, FedAvg, FedProx, Gossip, LocalSGD, Single
-    from manyhands.strategies.topology import Complete, Ring
 
     scratch, numbers = Path(tempfile.mkdtemp()), count()
     task = load_task("mnist-mini/logistic")
     return (
         AllReduce,
-        Complete,
         FedAvg,
         FedProx,
         Gossip,
         LocalSGD,
-        Ring,
         RunView,
         Simulated,
         Single,
@@ -71,12 +67,12 @@ def _(mo):
 
 
 @app.cell
-def _(AllReduce, Complete, FedAvg, FedProx, Gossip, LocalSGD, Ring):
+def _(AllReduce, FedAvg, FedProx, Gossip, LocalSGD):
     pairs = {
         "local SGD, period 1 ≡ all-reduce": (LocalSGD(period=1), AllReduce()),
-        "gossip, complete graph ≡ all-reduce": (Gossip(topology=Complete(), order="adapt-then-combine"), AllReduce()),
+        "gossip, complete graph ≡ all-reduce": (Gossip(topology="complete", order="adapt-then-combine"), AllReduce()),
         "FedProx, μ = 0 ≡ FedAvg": (FedProx(mu=0), FedAvg()),
-        "different methods: gossip on a ring, all-reduce": (Gossip(topology=Ring()), AllReduce()),
+        "different methods: gossip on a ring, all-reduce": (Gossip(topology="ring"), AllReduce()),
     }
     return (pairs,)
 

@@ -1,4 +1,4 @@
-"""All that a release has offered is still there. See ``public_surface.py``, and "Rename something" in CONTRIBUTING."""
+"""Nothing public is lost by accident. See ``public_surface.py``, and "Rename something" in CONTRIBUTING."""
 
 import inspect
 import re
@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import manyhands
-from public_surface import FILE, PACKAGES, call, find, members, offers, options, read, registered, routes
+from public_surface import FILE, INNER_PATHS, PACKAGES, find, members, options, read, registered
 
 PINNED = read()
 COMMANDS = [key for key in PINNED if key.startswith("manyhands ")]
@@ -20,25 +20,21 @@ UNDOCUMENTED = {
     "manyhands:Strategy": "algorithm averages_gradients cohort_size coordinators divides_by_lr "
     "evaluates_while_training family finish joint_steps name paper rebase_state regroup shown supported_faults "
     "symmetric url",
-    "manyhands.strategies.federated:Federated": "aggregation bucket choose cohort collect deadline enough fraction "
+    "manyhands.strategies:Federated": "aggregation bucket choose cohort collect deadline enough fraction "
     "local_epochs local_steps over_selection privacy secure selected shared_statistics statistics_in "
     "weight_share",
 }
 """public members from before the API page had to list them. Add none"""
 
-pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated in manyhands")
-
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_options(command: str) -> None:
-    for option in set(PINNED[command]) - set(options(command)):
-        status, text = call(*command.split()[1:], option, "1", "--no-such-option")  # which keeps it from running
-        assert status == 2
-        assert "deprecated" in text or f"unknown option '{option}'" not in text
+    assert not set(PINNED[command]) - set(options(command))
 
 
-def test_routes() -> None:
-    assert set(PINNED["route"]) <= set(routes())
+def test_the_imports_of_the_previous_manual_work() -> None:
+    for module, names in INNER_PATHS.items():
+        assert all(find(f"manyhands.{module}:{name}") for name in names.split())
 
 
 @pytest.mark.fast_cases(*(module for module in MODULES if ".integrations." not in module))
@@ -51,8 +47,8 @@ def test_names(module: str) -> None:
                 assert item[1:-1] in registered(found), f"{key} has lost {item}"
                 continue
             member, _, parameters = item.removeprefix(".").partition("(")
-            assert not member or offers(found, member), f"{key} has lost {member}"
-            if parameters and not _is_removed(found, member):
+            assert not member or member in members(found), f"{key} has lost {member}"
+            if parameters:
                 assert _takes(found, member, parameters.removesuffix(")")), f"{key} no longer takes {item}"
 
 
@@ -64,7 +60,7 @@ def test_new_public_names_are_pinned(package: str) -> None:
 
 @pytest.mark.parametrize(
     ("key", "most"),
-    [("manyhands:Node", 90), ("manyhands:Strategy", 37), ("manyhands.strategies.federated:Federated", 72)],
+    [("manyhands:Node", 90), ("manyhands:Strategy", 37), ("manyhands.strategies:Federated", 72)],
 )
 def test_a_new_member_of_the_core_is_on_the_api_page(key: str, most: int) -> None:
     page = (FILE.parent.parent / "docs/reference/api.md").read_text(encoding="utf-8")
@@ -86,31 +82,16 @@ def test_the_version_is_the_same_everywhere(file: str, pattern: str) -> None:
     assert re.findall(pattern, text, re.MULTILINE)[0] == manyhands.__version__
 
 
-def _is_removed(kind: Any, member: str) -> bool:
-    """Whether it fails with a line that says what to use instead."""
-    try:
-        getattr(kind, member or "__call__")
-    except AttributeError as error:
-        return "no longer exists" in str(error)
-    return False
-
-
 def _takes(found: Any, member: str, parameters: str) -> bool:
     """Whether all calls fit that did: with only the required arguments or with all, by position or by name."""
-    function = getattr(found, member) if member else found
-    for old, new in vars(function).get("new_names", {}).items():
-        parameters = re.sub(rf"\b{old}\b", new, parameters)
+    signature = inspect.signature(getattr(found, member) if member else found)
     positional, _, keywords = (list(filter(None, part.split(","))) for part in parameters.partition("*"))
-    for form in (vars(function).get("current", function), vars(function).get("old", function)):
-        signature = inspect.signature(form)
-        taken = [one for one in signature.parameters.values() if one.name != "self"]
-        names = [one.name for one in taken if one.kind == one.POSITIONAL_OR_KEYWORD]
-        try:
-            for wanted in (lambda word: True, lambda word: not word.endswith("=")):
-                arguments = {word.rstrip("="): None for word in [*positional, *keywords] if wanted(word)}
-                signature.replace(parameters=taken).bind(**arguments)
-        except TypeError:
-            continue
-        if names[: len(positional)] == [word.rstrip("=") for word in positional]:
-            return True
-    return False
+    taken = [one for one in signature.parameters.values() if one.name != "self"]
+    try:
+        for wanted in (lambda word: True, lambda word: not word.endswith("=")):
+            arguments = {word.rstrip("="): None for word in [*positional, *keywords] if wanted(word)}
+            signature.replace(parameters=taken).bind(**arguments)
+    except TypeError:
+        return False
+    names = [one.name for one in taken if one.kind == one.POSITIONAL_OR_KEYWORD]
+    return names[: len(positional)] == [word.rstrip("=") for word in positional]

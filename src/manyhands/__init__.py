@@ -16,17 +16,26 @@ if TYPE_CHECKING:
     from manyhands import strategies as strategies
     from manyhands.advice.advisor import advise as advise
     from manyhands.advice.folder import Advice as Advice
+    from manyhands.lab import dry_run as dry_run
     from manyhands.lab import replay as replay
     from manyhands.lab import resume as resume
     from manyhands.lab import train as train
+    from manyhands.learner.lora import Lora as Lora
+    from manyhands.learner.own_update import LocalRound as LocalRound
+    from manyhands.nodes.layout import Layout as Layout
+    from manyhands.nodes.message import Message as Message
+    from manyhands.nodes.message import Tensors as Tensors
     from manyhands.nodes.node import Node as Node
     from manyhands.own_loop.drop_in.wrapper import DistributedDataParallel as DistributedDataParallel
     from manyhands.own_loop.run import DistributedRun as DistributedRun
     from manyhands.own_loop.run import distribute as distribute
+    from manyhands.plugins.inference.model import TrainedModel as TrainedModel
     from manyhands.plugins.inference.model import load_model as load_model
+    from manyhands.plugins.inference.predictions import Predictions as Predictions
     from manyhands.plugins.rl.environments import Environment as Environment
     from manyhands.plugins.rl.task import acting_task as acting_task
     from manyhands.plugins.sites.joining import join as join
+    from manyhands.plugins.sites.options import SiteOptions as SiteOptions
     from manyhands.report.paper import write_figure as write_figure
     from manyhands.report.renderers.pictures import Picture as Picture
     from manyhands.report.results_table import ResultsTable as ResultsTable
@@ -39,8 +48,11 @@ if TYPE_CHECKING:
     from manyhands.studies.comparison import Study as Study
     from manyhands.studies.comparison import compare as compare
     from manyhands.studies.conformance.checks import check_strategy as check_strategy
+    from manyhands.studies.grid import Tuning as Tuning
     from manyhands.tasks.registry import load_task as load_task
+    from manyhands.tasks.sampler import Batch as Batch
     from manyhands.tasks.schema import Schema as Schema
+    from manyhands.tasks.task import Augmentation as Augmentation
     from manyhands.tasks.task import Metric as Metric
     from manyhands.tasks.task import Task as Task
     from manyhands.trainer.backend import Backend as Backend
@@ -51,40 +63,60 @@ if TYPE_CHECKING:
     from manyhands.trainer.cluster import Sites as Sites
     from manyhands.trainer.specification import Specification as Specification
     from manyhands.trainer.starting_point import StartingPoint as StartingPoint
+    from manyhands.utils.bounds import Bounds as Bounds
+    from manyhands.utils.bounds import Count as Count
     from manyhands.utils.errors import RunError as RunError
     from manyhands.utils.errors import UserError as UserError
+    from manyhands.utils.measures import ACCURACY as ACCURACY
+    from manyhands.utils.measures import LOSS as LOSS
 
 _HOMES = {
+    "ACCURACY": "manyhands.utils.measures",
     "Advice": "manyhands.advice.folder",
+    "Augmentation": "manyhands.tasks.task",
     "Backend": "manyhands.trainer.backend",
+    "Batch": "manyhands.tasks.sampler",
+    "Bounds": "manyhands.utils.bounds",
     "Callback": "manyhands.trainer.callback",
     "Capabilities": "manyhands.strategies.capabilities",
     "Cluster": "manyhands.trainer.cluster",
+    "Count": "manyhands.utils.bounds",
     "DistributedDataParallel": "manyhands.own_loop.drop_in.wrapper",
     "DistributedRun": "manyhands.own_loop.run",
     "Environment": "manyhands.plugins.rl.environments",
+    "LOSS": "manyhands.utils.measures",
+    "Layout": "manyhands.nodes.layout",
+    "LocalRound": "manyhands.learner.own_update",
+    "Lora": "manyhands.learner.lora",
+    "Message": "manyhands.nodes.message",
     "Metric": "manyhands.tasks.task",
     "Node": "manyhands.nodes.node",
     "Picture": "manyhands.report.renderers.pictures",
-    "ResultsTable": "manyhands.report.results_table",
+    "Predictions": "manyhands.plugins.inference.predictions",
     "Processes": "manyhands.trainer.cluster",
+    "ResultsTable": "manyhands.report.results_table",
     "RunError": "manyhands.utils.errors",
     "RunPath": "manyhands.runs.reading",
     "RunView": "manyhands.runs.reading",
     "Schema": "manyhands.tasks.schema",
     "Simulated": "manyhands.trainer.cluster",
+    "SiteOptions": "manyhands.plugins.sites.options",
     "Sites": "manyhands.trainer.cluster",
     "Specification": "manyhands.trainer.specification",
     "StartingPoint": "manyhands.trainer.starting_point",
     "Strategy": "manyhands.strategies.base",
     "Study": "manyhands.studies.comparison",
     "Task": "manyhands.tasks.task",
+    "Tensors": "manyhands.nodes.message",
+    "TrainedModel": "manyhands.plugins.inference.model",
+    "Tuning": "manyhands.studies.grid",
     "UserError": "manyhands.utils.errors",
     "acting_task": "manyhands.plugins.rl.task",
     "advise": "manyhands.advice.advisor",
     "check_strategy": "manyhands.studies.conformance.checks",
     "compare": "manyhands.studies.comparison",
     "distribute": "manyhands.own_loop.run",
+    "dry_run": "manyhands.lab",
     "join": "manyhands.plugins.sites.joining",
     "load_model": "manyhands.plugins.inference.model",
     "load_task": "manyhands.tasks.registry",

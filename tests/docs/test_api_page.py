@@ -14,8 +14,8 @@ from docstrings import entry
 
 
 def test_every_public_name_has_a_section() -> None:
-    sections = re.findall(r"^### `(\w+)`", (ROOT / "docs/reference/api.md").read_text(encoding="utf-8"), re.MULTILINE)
-    assert not set(manyhands.__all__) - set(sections)
+    headings = re.findall(r"^### .*", (ROOT / "docs/reference/api.md").read_text(encoding="utf-8"), re.MULTILINE)
+    assert not set(manyhands.__all__) - set(re.findall(r"`(\w+)`", " ".join(headings)))
 
 
 @pytest.mark.slow

@@ -5,7 +5,8 @@ from manyhands.strategies.ad_psgd import AsynchronousGossip
 from manyhands.strategies.all_reduce import AllReduce
 from manyhands.strategies.alone import Alone
 from manyhands.strategies.ape_x import ApeX
-from manyhands.strategies.base import STRATEGIES, Strategy, parse_strategy
+from manyhands.strategies.asynchronous import Asynchronous
+from manyhands.strategies.base import STRATEGIES, Strategy, from_options, parse_strategy
 from manyhands.strategies.capabilities import Capabilities
 from manyhands.strategies.data_parallel import DataParallel
 from manyhands.strategies.dd_ppo import DDPPO
@@ -20,9 +21,10 @@ from manyhands.strategies.fedavg import FedAvg
 from manyhands.strategies.fedbn import FedBN
 from manyhands.strategies.fedbuff import FedBuff
 from manyhands.strategies.feddyn import FedDyn
+from manyhands.strategies.federated import Federated
 from manyhands.strategies.fednova import FedNova
 from manyhands.strategies.fedopt import FedOpt
-from manyhands.strategies.fedper import FedPer
+from manyhands.strategies.fedper import FedPer, Personal
 from manyhands.strategies.fedprox import FedProx
 from manyhands.strategies.fedrep import FedRep
 from manyhands.strategies.fedsgd import FedSGD
@@ -34,6 +36,7 @@ from manyhands.strategies.noloco import NoLoCo
 from manyhands.strategies.parameter_server import ParameterServer
 from manyhands.strategies.peer_gradients import PeerGradients
 from manyhands.strategies.pipeline import Pipeline
+from manyhands.strategies.pipeline_schedules import Move, PipelineSchedule
 from manyhands.strategies.post_local_sgd import PostLocalSGD
 from manyhands.strategies.push_sum import PushSum
 from manyhands.strategies.scaffold import Scaffold
@@ -45,15 +48,19 @@ from manyhands.strategies.streaming_sgd import StreamingSGD
 from manyhands.strategies.tensor_parallel import TensorParallel
 from manyhands.strategies.zero import Zero
 from manyhands.updates import dp_sgd  # noqa: F401  (registers a kind of privacy)
+from manyhands.updates.aggregation import Aggregation, UniformMean
 from manyhands.updates.chunks import elementwise
 from manyhands.utils.config.refusals import Refusal
+from manyhands.utils.seeds import seeded, stream
 
 __all__ = [
     "DDPPO",
     "STRATEGIES",
+    "Aggregation",
     "AllReduce",
     "Alone",
     "ApeX",
+    "Asynchronous",
     "AsynchronousGossip",
     "Capabilities",
     "DataParallel",
@@ -74,14 +81,18 @@ __all__ = [
     "FedProx",
     "FedRep",
     "FedSGD",
+    "Federated",
     "Gossip",
     "Impala",
     "LocalSGD",
     "Moon",
+    "Move",
     "NoLoCo",
     "ParameterServer",
     "PeerGradients",
+    "Personal",
     "Pipeline",
+    "PipelineSchedule",
     "PostLocalSGD",
     "PushSum",
     "Refusal",
@@ -93,9 +104,13 @@ __all__ = [
     "StreamingDiLoCo",
     "StreamingSGD",
     "TensorParallel",
+    "UniformMean",
     "Zero",
     "elementwise",
+    "from_options",
     "parse_strategy",
+    "seeded",
+    "stream",
 ]
 
 for _name in sorted(STRATEGIES):  # in alphabetical order; users' own strategies come last

@@ -147,7 +147,7 @@ class Strategy(Component):
 
     @property
     def sends(self) -> str:
-        """The bytes that a node sends, in the notation of `manyhands.strategies.formula`; empty if unknown.
+        """The bytes that a node sends, as a formula such as ``2 (n − 1)/n · G per step``; empty if unknown.
 
         The formula is for training without compression, deadlines, drop-outs and secure aggregation.
         """
