@@ -86,7 +86,7 @@ def test_a_command_that_has_lost_its_lock_changes_nothing(folder: RunFolder) -> 
     ]
     with folder.locked():
         folder.append_row("history.jsonl", {"completed": 0})
-        next(folder.path.glob(".lock*")).unlink()  # as another command does that takes over
+        next(folder.path.glob("*.lock")).unlink()  # as another command does that takes over
         before = {name: (folder.path / name).read_bytes() for name in files(folder)}
         for change in changes:
             with pytest.raises(BusyError, match="another command has taken over"):
@@ -108,7 +108,7 @@ def test_a_command_that_stands_still_in_a_checkpoint_leaves_those_of_the_next_ow
         done.append(target)
         if len(done) == replaced:
             monkeypatch.setattr(os, "replace", replace)
-            next(folder.path.glob(".lock*")).unlink()
+            next(folder.path.glob("*.lock")).unlink()
             with (other := RunFolder(folder.path)).locked():
                 for completed in (2, 3):
                     other.write_checkpoint({"completed": completed}, [b"theirs"])

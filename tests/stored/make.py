@@ -105,7 +105,7 @@ def store_sites() -> None:
     with joined(Path("sites/stopped"), PORT), suppress(KeyboardInterrupt):
         train(specification, out="sites/stopped/server", observer=stop)
     shutil.rmtree(patient.keys)
-    for file in [*Path().glob("*.invite"), *Path("sites").rglob(".lock*")]:  # killed sites leave locks with the host
+    for file in [*Path().glob("*.invite"), *Path("sites").rglob("*.lock")]:  # killed sites leave locks with the host
         file.unlink()
 
 

@@ -66,7 +66,7 @@ class RunFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._claim: Path | None = None
+        self._claim: locks.Claim | None = None
         """of its lock, while it is locked"""
 
     @classmethod
@@ -168,7 +168,7 @@ class RunFolder:
                 raise
 
     def _require_lock(self) -> None:
-        if self._claim and not self._claim.exists():
+        if self._claim and self._claim.is_lost():
             raise BusyError(f"another command has taken over {self.path}, or it was deleted: this one stops")
 
     def is_begun(self, kind: Literal["run", "study"] = "run") -> bool:

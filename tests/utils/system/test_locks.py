@@ -1,7 +1,7 @@
-"""A folder has one owner, whatever the locks of its file system do."""
+"""A folder has one owner, on one host or on several."""
 
-import errno
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -9,64 +9,57 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
+import psutil
 import pytest
 
 from manyhands.utils.errors import BusyError
 from manyhands.utils.system import locks
 
+HOST = socket.gethostname()
 OWNER = """
 import os, socket, sys
 from pathlib import Path
 from manyhands.utils.system import locks
 
-folder, host, reach = sys.argv[1:]
-os.getpid, socket.gethostname, locks.RENEWAL = lambda: 1, lambda: host, 0.01
-if reach == "nobody":
-    locks._try_lock = lambda handle, shared=False: True
+folder, host, lease = sys.argv[1:]
+if host != socket.gethostname():
+    os.getpid, socket.gethostname = lambda: 1, lambda: host
+locks.RENEWAL, locks.LEASE = 0.01, float(lease)
 with locks.locked(Path(folder)):
     print(flush=True)
     input()
 """
-on_linux = pytest.mark.skipif(sys.platform != "linux", reason="it needs /proc and Linux's locks")
 
 
-def owner(folder: Path, host: str, reach: str) -> subprocess.Popen[bytes]:
-    """Another command, which has the folder by now. ``reach``: whom its locks keep out."""
-    command = [sys.executable, "-c", OWNER, str(folder), host, reach]
+def owner(folder: Path, host: str = HOST) -> subprocess.Popen[bytes]:
+    """Another command, which has the folder by now."""
+    command = [sys.executable, "-c", OWNER, str(folder), host, str(locks.LEASE)]
     process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     assert process.stdout
     assert process.stdout.readline()
     return process
 
 
-def lock_with(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(*_: Any) -> None:
-        raise OSError(errno.ENOSYS, "Function not implemented")
-
-    monkeypatch.setattr(os, "getpid", lambda: 1)
-    if kind == "flock, as on macOS":
-        monkeypatch.delattr("fcntl.F_OFD_SETLK")
-        monkeypatch.setattr(locks, "_process", lambda: "")
-    elif kind == "no module":
-        monkeypatch.setitem(sys.modules, "fcntl", None)
-    elif kind != "locks":
-        for name in ("fcntl.fcntl", "fcntl.flock"):
-            monkeypatch.setattr(name, refuse if kind == "an error" else lambda *_: None)
+def assert_busy(folder: Path) -> None:
+    assert locks.is_locked(folder)
+    with pytest.raises(BusyError, match=r"^another command is working on"), locks.locked(folder):
+        pass
 
 
-@pytest.mark.parametrize(
-    "kind",
-    [
-        "locks",
-        *(pytest.param(kind, marks=on_linux) for kind in ("flock, as on macOS", "nothing", "an error", "no module")),
-    ],
-)
-def test_of_commands_that_begin_at_once_exactly_one_gets_the_folder(
-    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    lock_with(kind, monkeypatch)
+def assert_free(folder: Path) -> None:
+    with locks.locked(folder) as claim:
+        assert list(folder.iterdir()) == [claim.file]
+    assert not list(folder.iterdir())
+
+
+@pytest.fixture
+def short_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(locks, "RENEWAL", 0.01)
+    monkeypatch.setattr(locks, "LEASE", 0.1)
+
+
+def test_of_commands_that_begin_at_once_exactly_one_gets_the_folder(tmp_path: Path) -> None:
     together = threading.Barrier(4)
 
     def compete(folder: Path) -> bool:
@@ -74,7 +67,7 @@ def test_of_commands_that_begin_at_once_exactly_one_gets_the_folder(
         try:
             with locks.locked(folder) as claim:
                 together.wait()
-                return claim.exists() and locks.is_locked(folder)
+                return not claim.is_lost() and locks.is_locked(folder)
         except BusyError:
             together.wait()
             return False
@@ -86,32 +79,66 @@ def test_of_commands_that_begin_at_once_exactly_one_gets_the_folder(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("reach", ["all", pytest.param("nobody", marks=on_linux)])
+@pytest.mark.parametrize("is_asked_first", [False, True])
 def test_on_its_host_the_folder_of_a_killed_command_is_free_at_once(
-    reach: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    is_asked_first: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lock_with("locks" if reach == "all" else "nothing", monkeypatch)
-    monkeypatch.setattr(locks, "_is_renewed", lambda *_: pytest.fail("it waits"))
-    with owner(tmp_path, socket.gethostname(), reach) as other:
-        assert locks.is_locked(tmp_path)
-        with pytest.raises(BusyError, match=r"^another command is working on"), locks.locked(tmp_path):
-            pass
+    monkeypatch.setattr(locks, "LEASE", 10_000)
+    with owner(tmp_path) as other:
+        assert_busy(tmp_path)
         other.kill()
-    assert not locks.is_locked(tmp_path)
-    with locks.locked(tmp_path) as claim:
-        assert list(tmp_path.iterdir()) == [claim]
+    assert not (is_asked_first and locks.is_locked(tmp_path))
+    assert_free(tmp_path)
 
 
 @pytest.mark.slow
-def test_another_host_has_the_folder_while_it_renews_its_claim(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(locks, "LEASE", 1000)
-    with owner(tmp_path, "node7", "nobody") as other:
-        with pytest.raises(BusyError, match=r"^another command on node7 is working on"), locks.locked(tmp_path):
-            pass
+@pytest.mark.usefixtures("short_lease")
+def test_on_its_host_a_suspended_command_keeps_its_folder(tmp_path: Path) -> None:
+    with owner(tmp_path) as other:
+        try:
+            psutil.Process(other.pid).suspend()
+            os.utime(next(tmp_path.iterdir()), (1, 1))
+            assert_busy(tmp_path)
+        finally:
+            other.kill()
+
+
+@pytest.mark.slow
+def test_another_host_has_the_folder_while_it_renews_its_lease(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(locks, "LEASE", 10_000)
+    with owner(tmp_path, "node7") as other:
+        assert_busy(tmp_path)
         other.kill()
     assert locks.is_locked(tmp_path), "nobody can know yet that it has died"
-    os.utime(next(tmp_path.iterdir()), (0, time.time() - 1001))
+    os.utime(next(tmp_path.iterdir()), (0, time.time() - 10_001))
     assert not locks.is_locked(tmp_path)
-    monkeypatch.setattr(locks, "RENEWAL", 0.01)
-    with locks.locked(tmp_path) as claim:
-        assert list(tmp_path.iterdir()) == [claim]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("short_lease")
+@pytest.mark.parametrize("was_written", [True, False])
+def test_the_lease_of_a_host_that_has_died_ends(
+    was_written: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with owner(tmp_path, "node7") as other:
+        other.kill()
+    if not was_written:
+        next(tmp_path.iterdir()).write_bytes(b"")
+    assert_free(tmp_path)
+    assert "seems to have died" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("short_lease")
+def test_a_copy_of_a_busy_folder_becomes_free(tmp_path: Path) -> None:
+    with locks.locked(tmp_path / "busy") as claim:
+        assert_free(shutil.copytree(tmp_path / "busy", tmp_path / "copy"))
+        assert not claim.is_lost()
+
+
+def test_the_files_of_earlier_releases_lock_nothing(tmp_path: Path) -> None:
+    for name in (".lock", ".lock+node7+1a2b+0.1.2.3+0a1b2c"):
+        (tmp_path / name).touch()
+    assert not locks.is_locked(tmp_path)
+    with locks.locked(tmp_path):
+        assert list(map(locks.is_claim, os.listdir(tmp_path))) == [True] * 3

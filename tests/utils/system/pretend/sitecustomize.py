@@ -64,10 +64,6 @@ def pretending_import(name: str, globals: Any = None, locals: Any = None, fromli
         return real_import(name, globals, locals, fromlist, level)
     if SYSTEM == "win32" and name in UNIX_MODULES:
         raise ModuleNotFoundError(f"No module named '{name}' on {SYSTEM}", name=name)
-    if SYSTEM == "win32" and name == "msvcrt":
-        return SimpleNamespace(
-            LK_NBLCK=fcntl.LOCK_EX | fcntl.LOCK_NB, locking=lambda file, how, _: fcntl.flock(file, how)
-        )
     return stand_in(real_import(name, globals, locals, fromlist, level))
 
 
