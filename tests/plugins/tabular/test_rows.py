@@ -1,13 +1,17 @@
 """CSV and JSON Lines files give the same rows, however a program or a spreadsheet has written them."""
 
+import gzip
+import tracemalloc
 from pathlib import Path
 
+import pyarrow as pa
 import pytest
 
 from manyhands.plugins.tabular.readers import read_rows
 from manyhands.plugins.tabular.rows import Rows, names_in
 from manyhands.plugins.tabular.words import names_of
 from manyhands.utils.errors import UserError
+from manyhands.utils.limits import FILE_SIZE
 
 PLAIN = "dose,cost,site\n0.5,1200.25,Zürich\n-2,30,east\n1.5,7,east\n"
 JSON = """{"dose": 0.5, "cost": 1200.25, "site": "Zürich"}
@@ -73,6 +77,29 @@ def test_a_number_that_can_be_read_in_two_ways_needs_an_option(tmp_path: Path) -
     with pytest.raises(UserError, match=r"line 3: '1,234' in 'b' can be 1234 or 1\.234: add the option decimal="):
         found.decimal(["a", "b"])
     assert [found.numbers(["b"], decimal, "")[1, 0] for decimal in ("point", "comma")] == [1234, 1.234]
+
+
+@pytest.mark.slow
+def test_a_small_file_that_unpacks_beyond_the_limit_takes_no_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(vars(FILE_SIZE), "most", 200)
+    megabyte = gzip.compress(b"1,2\n" * 250_000)
+    tracemalloc.start()
+    try:
+        with pytest.raises(UserError, match="MB when unpacked, but the limit is 200 MB"):
+            rows(tmp_path, megabyte * 210, ".csv.gz")
+        assert tracemalloc.get_traced_memory()[1] < 50 * 10**6
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("suffix", [".gz", ".zst"])
+def test_a_file_that_grows_much_within_the_limit_is_read_whole(suffix: str, tmp_path: Path) -> None:
+    text = b"text,label\n" + (b"a" * 1000 + b",1\n") * 20_000 + b"last,0\n"
+    found = rows(tmp_path, pa.compress(text, "gzip" if suffix == ".gz" else "zstd", asbytes=True), f".csv{suffix}")
+    assert found.texts("label") == ["1"] * 20_000 + ["0"]
 
 
 def test_names_are_numbers_if_all_are() -> None:

@@ -38,6 +38,8 @@ from manyhands.utils.system.terminal import warn
 
 _BYTES_OF_A_CELL = 20
 """without its text: its place, its number, and the sample"""
+_GROWTH = 20
+"""the factor by which a usual table grows at most when it is unpacked"""
 
 
 def read_rows(file: Path, *, indented: bool = False) -> Rows:
@@ -116,11 +118,33 @@ def _reading(file: Path, kind: str) -> Iterator[None]:
 
 
 def _content(file: Path) -> bytes:
-    """The bytes of a file, unpacked if it is compressed."""
+    """The bytes of a file, unpacked if it is compressed.
+
+    What grows more than tables do is first unpacked only to count it, so that refusing it takes no memory.
+    """
     check_size(file)
-    content, suffix = read_bytes(file), file.suffix.lower()
-    if suffix not in COMPRESSIONS:
+    content = read_bytes(file)
+    if file.suffix.lower() not in COMPRESSIONS:
         return content
+    with _unpacking(file, content) as packed:
+        unpacked, size = io.BytesIO(), 0
+        while piece := packed.read(2**22):
+            size += len(piece)
+            megabytes = ceil(size / 10**6)
+            FILE_SIZE.check(megabytes, f"{file} has at least {megabytes:,} MB when unpacked", "use a part of it")
+            if size <= max(_GROWTH * len(content), 2**24):
+                unpacked.write(piece)
+    if unpacked.tell() == size:
+        return unpacked.getvalue()
+    unpacked.close()
+    with _unpacking(file, content) as packed:
+        return bytes(packed.read(size))
+
+
+@contextmanager
+def _unpacking(file: Path, content: bytes) -> Iterator[Any]:
+    """Yield the unpacked content of a compressed file as a stream."""
+    suffix = file.suffix.lower()
     openers: dict[str, Any] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
     with _reading(file, f"a {suffix} file"), ExitStack() as stack:
         if suffix == ".zip":
@@ -133,12 +157,7 @@ def _content(file: Path) -> bytes:
             packed = pa.input_stream(pa.py_buffer(content), compression="zstd")
         else:
             packed = openers[suffix](io.BytesIO(content))
-        stack.enter_context(packed)
-        unpacked = io.BytesIO()
-        while unpacked.write(packed.read(2**24)):
-            size = ceil(unpacked.tell() / 10**6)
-            FILE_SIZE.check(size, f"{file} has at least {size:,} MB when unpacked", "use a part of it")
-    return unpacked.getvalue()
+        yield stack.enter_context(packed)
 
 
 def _text(file: Path) -> bytes:
