@@ -51,8 +51,8 @@ def test_bars_fit_and_move(columns: int, tmp_path: Path) -> None:
     drawn = lines(sent)
     assert max(map(len, drawn)) <= columns
     assert any(re.search(r"all .*1/3 runs", line) for line in drawn)
-    assert any(re.search(r"par.* 9/12 epochs +[\d.]+(/s| s each) \d+:\d\d left 91.2 %", line) for line in drawn)
-    assert any(re.search(r"train-im.* 1.0/9.9 MB", line) for line in drawn)
+    assert any(re.search(r"par.* 9/12 epochs +[\d.]+(/s| s each) \d:\d\d:\d\d left 91.2 %", line) for line in drawn)
+    assert any(re.search(r"train-im.* 1.0 MB/9.9 MB", line) for line in drawn)
     assert "1/3 done" in drawn
     assert drawn[-1] == "a table"
     assert sent.rindex(SHOW) > sent.rindex(HIDE)
@@ -115,8 +115,8 @@ def test_an_unwatched_bar_is_not_drawn(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         ((0.0, 10, "epochs"), "0/10 epochs"),
         ((3.44, 10, "epochs"), "3.4/10 epochs"),
-        ((34.5e6, 170.5e6, "B"), "34.5/170.5 MB"),
-        ((512, None, "B"), "512.0 B"),
+        ((34.5e6, 170.5e6, "B"), "34.5 MB/170.5 MB"),
+        ((512, None, "B"), "512 bytes"),
         ((3, 7, ""), "3/7"),
         ((0, None, ""), ""),
     ],

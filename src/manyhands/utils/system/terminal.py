@@ -14,6 +14,7 @@ import textwrap
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from datetime import timedelta
 from html import escape
 from math import isfinite
 from typing import TYPE_CHECKING, Literal
@@ -216,7 +217,7 @@ class Bar:
         return (
             _amount(self.completed, self.total, self.unit),
             "" if rate is None or self.unit == "s" else _rate(rate, self.unit),
-            "" if left is None else f"{_clock(left)} left",
+            "" if left is None else f"{timedelta(seconds=round(left))} left",
         )
 
 
@@ -321,11 +322,9 @@ _screen = _Screen()
 
 
 def _amount(completed: float, total: float | None, unit: str) -> str:
-    """``3.4/10 epochs``, ``34.5/170.5 MB``."""
+    """``3.4/10 epochs``, ``34.5 MB/170.5 MB``."""
     if unit == "B":
-        scale, prefix = _decimal(total or completed)
-        whole = "" if total is None else f"/{total / scale:.1f}"
-        return f"{completed / scale:.1f}{whole} {prefix}B"
+        return _size(completed) if total is None else f"{_size(completed)}/{_size(total)}"
     done = f"{completed:,.0f}" if completed == int(completed) else f"{completed:,.1f}"
     if total is None:
         return f"{done} {unit}" if completed else ""
@@ -335,17 +334,11 @@ def _amount(completed: float, total: float | None, unit: str) -> str:
 def _rate(rate: float, unit: str) -> str:
     """``5.2 MB/s``, ``3.4/s``, or ``12 s each`` if it is slow."""
     if unit == "B":
-        scale, prefix = _decimal(rate)
-        return f"{rate / scale:.1f} {prefix}B/s"
+        return f"{_size(rate)}/s"
     return f"{rate:,.3g}/s" if rate >= 1 else f"{1 / rate:,.3g} s each"
 
 
-def _decimal(value: float) -> tuple[float, str]:
-    return next(((scale, name) for scale, name in ((1e9, "G"), (1e6, "M"), (1e3, "k")) if value >= scale), (1.0, ""))
+def _size(size: float) -> str:
+    from rich.filesize import decimal
 
-
-def _clock(seconds: float) -> str:
-    """``0:07``, ``12:30``, ``1:02:03``."""
-    whole = round(seconds)
-    hours, minutes = divmod(whole // 60, 60)
-    return f"{hours}:{minutes:02d}:{whole % 60:02d}" if hours else f"{minutes}:{whole % 60:02d}"
+    return decimal(round(size))
