@@ -13,7 +13,17 @@ from manyhands.cli.main import COMMANDS, main
 from manyhands.strategies import STRATEGIES
 from pseudo_terminal import HIDE, SHOW, STYLE, in_a_terminal, lines
 
-SLOW_TO_IMPORT = {"torch", "altair", "vl_convert", "jinja2", "networkx", "pandas", "pooch", "safetensors", "starlette"}
+SLOW_TO_IMPORT = {
+    "torch",
+    "altair",
+    "vl_convert",
+    "jinja2",
+    "networkx",
+    "pandas",
+    "filelock",
+    "safetensors",
+    "starlette",
+}
 HELP = f"""
 import sys
 from manyhands.cli.main import COMMANDS, main

@@ -3,6 +3,7 @@
 import errno
 import itertools
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
@@ -31,7 +32,8 @@ class Handler(BaseHTTPRequestHandler):
             return
         if kind in ("gone", "down") or (kind == "dying" and start) or (kind.startswith("busy") and is_first):
             self.send_response(404 if kind == "gone" else 503)
-            self.send_header("Retry-After", unquote(kind.removeprefix("busy-")))
+            if kind.startswith("busy-"):
+                self.send_header("Retry-After", unquote(kind.removeprefix("busy-")))
             self.end_headers()
             return
         if kind in ("rangeless", "login"):
@@ -56,7 +58,7 @@ class Handler(BaseHTTPRequestHandler):
 def pauses(monkeypatch):
     """The clock moves only in the pauses, which take no time."""
     taken = []
-    monkeypatch.setattr(download, "sleep", taken.append)
+    monkeypatch.setattr("urllib3.util.retry.time", Mock(wraps=time, sleep=taken.append))
     monkeypatch.setattr(download, "monotonic", lambda: sum(taken))
     return taken
 
@@ -113,29 +115,36 @@ def test_a_slow_server_is_left_although_each_connection_is_short(fetch_from, mon
 
 def test_a_slow_server_is_better_than_none(fetch_from, monkeypatch):
     monkeypatch.setattr(download, "monotonic", itertools.count(step=100).__next__)
-    assert fetch_from("slow", "gone") == [("slow", 0), ("gone", 4096), ("slow", 4096)]
+    assert fetch_from("slow", "gone") == [("slow", 0), ("gone", 4096), ("gone", 4096), ("slow", 4096)]
 
 
 @pytest.mark.parametrize(
-    ("kind", "pause"), [("busy-7", 7), ("busy-soon", 1), ("busy-Sun, 06 Nov 1994 08:49:37 GMT", 1), ("hanging-up", 1)]
+    ("kind", "expected"),
+    [
+        ("busy-7", [7]),
+        ("busy-3600", [20]),
+        ("busy-1 Jan 2999 0:00 GMT", [20]),
+        ("busy-Sun, 06 Nov 1994 08:49:37 GMT", []),
+        ("busy-soon", []),
+        ("hanging-up", []),
+    ],
 )
-def test_a_busy_server_is_asked_again_when_it_wishes(fetch_from, pauses, kind, pause):
+def test_a_busy_server_is_asked_again_when_it_wishes(fetch_from, pauses, kind, expected):
     assert len(fetch_from(kind)) == 2
-    assert pauses == [pause]
+    assert pauses == expected
 
 
-@pytest.mark.parametrize(
-    ("kind", "expected"), [("down", [1, 2, 4, 8]), ("gone", []), ("busy-3600", []), ("busy-1 Jan 2999 0:00 GMT", [])]
-)
+@pytest.mark.parametrize(("kind", "expected"), [("down", [2, 4] * 2), ("gone", [])])
 def test_the_pauses_grow_and_end(fetch_from, pauses, kind, expected):
     with pytest.raises(UserError, match=r"\(127.0.0.1: HTTP status \d+\)"):
         fetch_from(kind)
     assert pauses == expected
 
 
-def test_a_busy_server_comes_before_a_slow_one(fetch_from, monkeypatch):
-    monkeypatch.setattr(download._Pace, "check", Mock(side_effect=[download._TooSlow(1e4), *[None] * 100]))
-    assert fetch_from("busy-1", "slow") == [("busy-1", 0), ("slow", 0), ("busy-1", 4096), ("busy-1", 4096)]
+def test_a_server_that_has_failed_comes_before_a_slow_one(fetch_from, monkeypatch):
+    monkeypatch.setattr(download._Pace, "check", Mock(side_effect=download._TooSlow(1e4)))
+    asked = fetch_from("slow", "hanging-up")
+    assert asked == [("slow", 0), ("hanging-up", 4096), ("hanging-up", 4096)]
 
 
 @pytest.mark.slow
@@ -154,21 +163,19 @@ def test_ranks_share_one_download(fetch_from):
     ],
 )
 def test_an_error_names_its_cause_and_the_address(fetch_from, monkeypatch, error, cause):
-    monkeypatch.setattr("requests.get", Mock(side_effect=error))
+    monkeypatch.setattr("requests.Session.get", Mock(side_effect=error))
     with pytest.raises(UserError, match=rf"{cause}.* save http://\S+/good/tiny.tar.gz in"):
         fetch_from("good")
 
 
 @pytest.mark.slow
-def test_a_server_that_stalls_once_is_asked_again(fetch_from, monkeypatch, pauses):
+def test_a_server_that_stalls_once_is_asked_again(fetch_from, monkeypatch):
     monkeypatch.setattr(download, "TIMEOUT", (None, 1))
-    fetch_from("stalling-once")
-    assert pauses
+    assert len(fetch_from("stalling-once")) > 1
 
 
 @pytest.mark.slow
-def test_a_server_that_stalls_within_a_file_is_not_a_missing_network(fetch_from, monkeypatch, pauses):
-    monkeypatch.setattr(download, "_PAUSES", (1,))
+def test_a_server_that_stalls_within_a_file_is_not_a_missing_network(fetch_from, monkeypatch):
     monkeypatch.setattr(download, "TIMEOUT", (None, 2))
     with pytest.raises(UserError, match=r"the server stopped sending.*: wait a while"):
         fetch_from("stalling")

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
+import platformdirs
 from numpy.typing import NDArray
 
 from manyhands.plugins.zoo.datasets import texts
@@ -42,9 +43,7 @@ def data_folder(data_dir: Path | None = None) -> Path:
     """The folder of all datasets: `data_dir`, else MANYHANDS_DATA from the environment, else the user's cache."""
     if named := data_dir or os.environ.get("MANYHANDS_DATA"):
         return Path(os.path.expanduser(named))
-    import pooch  # slow to import, and rarely needed
-
-    return Path(pooch.os_cache("manyhands"))
+    return platformdirs.user_cache_path("manyhands")
 
 
 def home(card: Card, data_dir: Path | None = None) -> Path:
