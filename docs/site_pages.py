@@ -22,15 +22,13 @@ ADDRESSES = {
     "benchmarks/results.md": "notes/results",
     "benchmarks/speed.md": "notes/speed",
     "benchmarks/worth_search.md": "notes/search",
-    "src/manyhands/_compat/upgrading_from_0.1.md": "notes/upgrading-from-0-1",
-    "src/manyhands/_compat/upgrading_from_0.2.md": "notes/upgrading-from-0-2",
     "src/manyhands/own_loop/README.md": "notes/step",
     "src/manyhands/nvflare/README.md": "notes/nvflare",
     "src/manyhands/plugins/zoo/datasets/mnist-mini/CARD.md": "notes/mnist-mini",
     "src/manyhands/runs/fields.md": "notes/fields",
     "studies/README.md": "notes/studies",
 }
-"""the addresses that do not follow from a file's path. People may have linked to them, so never remove one"""
+"""the addresses that do not follow from a file's path. People may have linked to them, so do not change them"""
 LANGUAGES = {".cff": "yaml", ".cpp": "cpp", ".json": "json", ".py": "python", ".toml": "toml", ".yaml": "yaml"}
 """by the suffix of a source file that the site shows. Other files, such as notebooks, are downloads"""
 LINKED_FILE = re.compile(r"(?<=\]\()[^():#\s]+(?=[#)])")

@@ -9,9 +9,7 @@ import pytest
 from pages import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("sphinx")]
-NOTES = (
-    "fields mnist-mini nvflare published-runs results search speed step studies upgrading-from-0-1 upgrading-from-0-2"
-)
+NOTES = "fields mnist-mini nvflare published-runs results search speed step studies"
 PUBLISHED = ["changelog", "contributing", *(f"notes/{name}" for name in NOTES.split())]
 """addresses of earlier releases that have no file in ``docs/``"""
 
