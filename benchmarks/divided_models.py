@@ -30,8 +30,9 @@ from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.learner.parallel.splitting import modules_of
 from manyhands.optim.optimizers import SGD
-from manyhands.plugins.zoo.models.text import gpt, next_character
+from manyhands.plugins.zoo.models.text import gpt
 from manyhands.strategies import parse_strategy
+from manyhands.tasks.next_token import next_character
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Processes

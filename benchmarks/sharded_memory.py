@@ -31,9 +31,9 @@ from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.optim.optimizers import AdamW
 from manyhands.plugins.zoo.models.llama import llama
-from manyhands.plugins.zoo.models.text import next_character
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
+from manyhands.tasks.next_token import next_character
 from manyhands.trainer.cluster import Processes
 
 CONTEXT, CHARACTERS, LR, MIB = 16, 65, 1e-4, 2**20

@@ -18,9 +18,9 @@ from torch import nn
 from manyhands import RunView, Specification, Task, load_task
 from manyhands.optim.optimizers import SGD
 from manyhands.optim.schedule import Step
-from manyhands.plugins.zoo.models.simple import Dropout
 from manyhands.strategies import parse_strategy
 from manyhands.studies.reproduction import Published
+from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.partition import Dirichlet
 
 NAME = "FedNova, table 1: VGG-11 on CIFAR-10"

@@ -15,7 +15,7 @@ from packaging.specifiers import SpecifierSet
 from manyhands.cli import doctor
 from manyhands.runs import environment
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.packages import DISTRIBUTION, installed, optional
+from manyhands.utils.system.packages import DISTRIBUTION, optional
 
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
@@ -62,35 +62,23 @@ def test_the_pins_allow_every_python_that_the_readme_names() -> None:
     assert refused == []
 
 
-def pretend(folder: Path, name: str, needs: str, command: str = "manyhands.cli.main:main") -> None:
+def pretend(folder: Path, name: str, needs: str) -> None:
     """Write what pip writes about a distribution."""
     about = folder / f"{name.replace('-', '_')}-1.0.dist-info"
     about.mkdir()
     (about / "METADATA").write_text(f"Name: {name}\nVersion: 1.0\nRequires-Dist: {needs}>=1\n")
-    (about / "entry_points.txt").write_text(f"[console_scripts]\nmanyhands = {command}\n")
 
 
-def test_doctor_knows_both_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def examine() -> tuple[list[str], list[str]]:
+def test_doctor_reads_only_our_own_requirements(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def needed() -> list[str]:
         metadata.FastPath.__new__.cache_clear()  # it goes by the folder's time, which can be coarse
-        findings = {"versions": {}, "data": {}, "backends": {"gloo": True, "cuda": True, "nccl": True, "kernels": True}}
-        return list(doctor._packages()), list(doctor._missing(findings))
+        return list(doctor._packages())
 
     monkeypatch.setattr(sys, "path", [str(tmp_path)])
-    monkeypatch.chdir(tmp_path)
-    assert examine() == ([], [])
-    pretend(tmp_path, "manyhands", "old")
-    assert examine() == (["old"], [])
-    pretend(tmp_path, "manyhands-lab", "new")
-    needed, (line,) = examine()
-    assert needed == ["new"]
-    assert "pip uninstall manyhands manyhands-lab" in line
-
-
-def test_the_unrelated_project_is_not_taken_for_ours(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys, "path", [str(tmp_path)])
-    pretend(tmp_path, "manyhands", "theirs", "manyhands:run")
-    assert installed() == {}
+    pretend(tmp_path, "manyhands", "theirs")  # an unrelated project
+    assert needed() == []
+    pretend(tmp_path, "manyhands-lab", "ours")
+    assert needed() == ["ours"]
 
 
 @pytest.mark.parametrize("code", ["raise ImportError('numpy is\\ntoo old')", "import numpy_is_too_old"])

@@ -15,8 +15,8 @@ import torch
 
 from manyhands import Callback, Specification, Task, train
 from manyhands.optim.optimizers import SGD, AdamW
-from manyhands.plugins.zoo.models.text import next_character
 from manyhands.strategies import DiLoCo, FedAvg, Single
+from manyhands.tasks.next_token import next_character
 from manyhands.tasks.partition import Groups
 from manyhands.trainer.callback import RunProgress
 from manyhands.utils.config.json_files import Json

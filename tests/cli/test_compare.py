@@ -77,7 +77,7 @@ def test_json_has_a_row_for_each_series(capsys: pytest.CaptureFixture[str]) -> N
 
 
 CROSSED = [*TINY[:-2], "--strategy", "gossip", "local-sgd", "--workers", "2", "--seed", "0", "1"]
-CROSSED += ["--partition", "iid", "dirichlet:0.5", "--stragglers", "none", "1:4", "--one-at-a-time", "--target", "0.2"]
+CROSSED += ["--partition", "iid", "dirichlet:0.5", "--slow", "none", "1:4", "--one-at-a-time", "--target", "0.2"]
 
 
 @pytest.mark.slow

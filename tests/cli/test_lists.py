@@ -62,7 +62,7 @@ def trained(words: str) -> Specification:
         "--profile nominal a100",
         "--cluster.profile nominal a100",
         "--slow none 0:4+3:2",
-        "--stragglers none 0:4",
+        "--slow none 0:4",
         "--cluster.slow 1:2 0:4",
     ],
 )
@@ -155,7 +155,7 @@ def test_an_option_that_no_usual_strategy_has_is_refused() -> None:
 def test_train_takes_the_spellings_of_the_other_commands() -> None:
     written = trained("--strategy fedavg:fraction=0.5,local_epochs=2 --strategy.local-epochs 3")
     assert written.strategy == FedAvg(fraction=0.5, local_epochs=3)
-    assert trained("--network wan --profile a100 --stragglers 0:4+3:2").cluster == Simulated(
+    assert trained("--network wan --profile a100 --slow 0:4+3:2").cluster == Simulated(
         bandwidth="100Mbit/s", latency="40ms", profile="a100", slow=("0:4", "3:2")
     )
     real = "--cluster processes:hosts=2 --network"
@@ -168,7 +168,7 @@ def test_train_takes_the_spellings_of_the_other_commands() -> None:
 @pytest.mark.parametrize("kind", [Predict, Advise, Validate])
 def test_other_commands_take_the_spellings_of_train(kind: type) -> None:
     usual = parse(kind, ["--slow", "0:4", "--profile", "a100", "--network", "10Gbit/s"], "prog", "")
-    for slow in ("--stragglers", "--cluster.slow"):
+    for slow in ("--slow", "--cluster.slow"):
         words = [slow, "0:4", "--cluster.profile", "a100", "--cluster.bandwidth", "10Gbit/s"]
         assert parse(kind, words, "prog", "") == usual
 

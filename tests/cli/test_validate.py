@@ -22,7 +22,7 @@ def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (["--batch-size", "64"], "--batch-size needs 2 values, one for each profile or task, not 1"),
         (["--repeats", "1"], "--repeats must be at least 2"),
         (["--profile", "none.json", "--batch-size", "64"], "none.json is missing"),
-        ([*SMALL, "--cpus", "0.25", "--stragglers", "1:3"], "--slow 1:3 with --cpus 0.25 gives a host 0.0833 of a"),
+        ([*SMALL, "--cpus", "0.25", "--slow", "1:3"], "--slow 1:3 with --cpus 0.25 gives a host 0.0833 of a"),
         ([*SMALL, "--cpus", "1.5"], "--cpus is a share of one core, so it must be at most 1, not 1.5"),
         ([*SMALL, "--cpus", "0.15", "--slow", "none"], "--cpus must be at least 0.2"),
         ([*SMALL, "--batch-size", "500"], "a calibration trains with --batch-size 500, but it has only 6,000 samples"),

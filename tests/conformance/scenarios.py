@@ -13,10 +13,10 @@ from torch import nn
 from manyhands.nodes.collectives import COLLECTIVES
 from manyhands.nodes.faults import FAULTS
 from manyhands.optim.optimizers import OPTIMIZERS
-from manyhands.plugins.zoo.models.simple import Dropout
 from manyhands.strategies import parse_strategy
 from manyhands.strategies.fedopt import SERVER_OPTIMIZERS
 from manyhands.strategies.parameter_server import CONSISTENCIES
+from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.partition.features import FeatureSkew
 from manyhands.tasks.task import Augmentation, Task

@@ -5,7 +5,7 @@ from functools import partial
 import torch
 
 from manyhands.plugins.zoo.models.llama import llama
-from manyhands.plugins.zoo.models.text import next_character
+from manyhands.tasks.next_token import next_character
 from manyhands.tasks.task import Task
 from manyhands.tasks.tokens import IGNORED
 

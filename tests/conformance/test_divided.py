@@ -15,9 +15,10 @@ from manyhands import lab
 from manyhands.clusters.simulated.dry_run import DryRun
 from manyhands.learner.mesh import Mesh
 from manyhands.optim.optimizers import SGD, AdamW
-from manyhands.plugins.zoo.models.simple import Dropout
-from manyhands.plugins.zoo.models.text import gpt, next_character
+from manyhands.plugins.zoo.models.text import gpt
+from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.layers.shares import columns, rows
+from manyhands.tasks.next_token import next_character
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Simulated

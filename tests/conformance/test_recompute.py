@@ -20,7 +20,7 @@ from manyhands import Specification, Task, lab
 from manyhands.learner.mesh import Mesh
 from manyhands.learner.parallel.recomputation import BlockCost, Recomputation, blocks_to_recompute
 from manyhands.plugins.zoo.models import build
-from manyhands.plugins.zoo.models.simple import Dropout
+from manyhands.tasks.layers.dropout import Dropout
 from manyhands.trainer.runtime import Runtime
 from manyhands.utils.errors import RunError
 

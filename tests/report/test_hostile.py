@@ -95,7 +95,7 @@ def test_page_tables_and_figures_are_made(
         assert EVENT not in html
         assert len(html) < 2_500_000
         assert texts_of(contents)
-        assert all("NaN" not in json.dumps(figure.chart.spec) for figure in contents.figures)
+        assert all("NaN" not in json.dumps(figure.chart.spec) for group in contents.files for figure in group)
 
 
 @pytest.mark.slow

@@ -1,5 +1,6 @@
 """A script continues from the checkpoint of an earlier release. The expected weights are that release's."""
 
+import pickle
 import tarfile
 from pathlib import Path
 
@@ -7,7 +8,7 @@ import pytest
 import torch
 
 import forked
-from manyhands import RunView
+from manyhands import DistributedDataParallel, RunView
 from ports import free_port
 from stored.scripts import ARCHIVES, RANKS, SAVED_AT, SCRIPTS, STEPS, train
 
@@ -30,3 +31,8 @@ def test_scripts_end_as_they_would_have(archive: Path, tmp_path: Path) -> None:
             result, expected = (torch.load(folder / f"{script}-{rank}.pt") for folder in (resumed, stored))
             assert result["batches"] == STEPS - SAVED_AT, "it has not begun again"
             torch.testing.assert_close(result["weights"], expected["weights"], rtol=0, atol=2e-5)
+
+
+def test_a_wrapper_that_was_saved_whole_finds_its_class() -> None:
+    saved_by_0_4_0 = b"cmanyhands.own_loop.drop_in\nDistributedDataParallel\n."
+    assert pickle.loads(saved_by_0_4_0) is DistributedDataParallel

@@ -59,8 +59,13 @@ def fitting(draw: st.DrawFn) -> tuple[Topology, int]:
     topology = draw(st.one_of(choices))
     if draw(st.integers(0, 4)) == 0:
         graph = draw(graphs())
-        return Edges.of(graph), len(graph)
+        return edges_of(graph), len(graph)
     return topology, size
+
+
+def edges_of(graph: networkx.Graph | networkx.DiGraph) -> Edges:
+    sign = ">" if graph.is_directed() else "-"
+    return Edges(tuple(f"{start}{sign}{end}" for start, end in graph.edges))
 
 
 def union(topology: Topology, size: int) -> networkx.DiGraph:
@@ -341,17 +346,11 @@ for text, size in {sizes}.items():
 @everywhere_the_same
 @given(graphs())
 def test_edges_represent_any_graph(graph: networkx.Graph | networkx.DiGraph) -> None:
-    topology, size = Edges.of(graph), len(graph)
+    topology, size = edges_of(graph), len(graph)
     topology.check(size)
     arcs = set(graph.to_directed().edges)
     assert set(union(topology, size).edges) == arcs
     assert topology.directed == any((end, start) not in arcs for start, end in arcs)
-
-
-def test_named_nodes_get_ranks_in_their_order() -> None:
-    assert Edges.of(networkx.Graph([("c", "a"), ("a", "b")])) == Edges(("0-1", "1-2"))
-    assert Edges.of(networkx.Graph([(2, 1), (1, 0), (0, 0)])) == Edges(("0-1", "1-2"))
-    assert Edges.of(networkx.MultiDiGraph([(0, 1), (0, 1), (1, 2), (2, 1)])) == Edges(("1-2", "0>1"))
 
 
 def test_networkx_graphs_can_be_directed() -> None:
@@ -407,4 +406,4 @@ def test_errors_have_one_line(text: str, size: int, message: str) -> None:
 
 def test_there_must_be_an_edge() -> None:
     with pytest.raises(UserError, match="at least one edge"):
-        Edges.of(networkx.empty_graph(2))
+        Edges(())

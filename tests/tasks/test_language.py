@@ -17,8 +17,9 @@ from manyhands.optim.optimizers import AdamW
 from manyhands.plugins.zoo.datasets.catalogue import TEXTS
 from manyhands.plugins.zoo.datasets.registry import data_folder
 from manyhands.plugins.zoo.models import TEXT, build
-from manyhands.plugins.zoo.models.text import all_right, continue_text, next_character
+from manyhands.plugins.zoo.models.text import all_right, continue_text
 from manyhands.strategies import AllReduce
+from manyhands.tasks.next_token import next_character
 from manyhands.tasks.registry import outline_task
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import ACCURACY, LOSS

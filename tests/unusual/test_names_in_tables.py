@@ -25,9 +25,7 @@ def test_columns_and_labels_keep_their_names(tmp_path):
     assert list(study.table(rows=["all-reduce · eden:2"]).to_frame().index) == ["all-reduce · eden:2"]
     assert "all-reduce · eden:2" in study.table(labels={"eden": "eden:2"}).to_frame().index
     texts = texts_of(study.contents, every=True)
-    assert texts["all_reduce_eden_2_bytes.csv"] == texts["all_reduce_eden_bytes.csv"]
     assert {name for name in texts if name.endswith("_bytes.csv") and "eden" in name} == {
-        f"all_reduce_{name}_bytes.csv" for name in ("eden", "eden_2", "eden_4")
+        f"all_reduce_{name}_bytes.csv" for name in ("eden", "eden_4")
     }
-    for name in ("eden", "eden_2"):
-        assert study.figure(f"all_reduce_{name}_confusion_matrix", tmp_path / f"{name}.svg").exists()
+    assert study.figure("all_reduce_eden_confusion_matrix", tmp_path / "eden.svg").exists()

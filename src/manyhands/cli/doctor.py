@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from manyhands.cli.flags import AsJson, DataDir, parse
-from manyhands.utils.system.packages import DISTRIBUTION, EARLIER, installed
+from manyhands.utils.system.packages import DISTRIBUTION
 from manyhands.utils.system.terminal import wrapped
 
 DESCRIPTION = """Show what this machine has and what is missing: hardware, versions, backends and datasets.
@@ -118,7 +118,7 @@ def _packages() -> dict[str, str | None]:
     Nothing if manyhands runs from its source code alone, which does not say what it needs.
     """
     found: dict[str, str | None] = {}
-    requirements = next((distribution.requires for distribution in installed().values()), None)
+    requirements = next((distribution.requires for distribution in metadata.distributions(name=DISTRIBUTION)), None)
     for requirement in requirements or ():
         name = re.split(r"[^\w-]", requirement)[0]
         if "extra ==" not in requirement:
@@ -194,11 +194,6 @@ def _missing(findings: dict[str, Any], data_dir: Path | None = None) -> Iterator
     for name, version in findings["versions"].items():
         if version is None:
             yield f"the package {name}: pip install {name}"
-    if len(installed()) > 1:
-        yield (
-            f"a clean installation, because {EARLIER} and {DISTRIBUTION} own the same files: "
-            f"run pip uninstall {EARLIER} {DISTRIBUTION}, then install again from the project's folder"
-        )
     for name, here in findings["data"].items():
         if not here:
             yield f"{name}: run {fetch_command(name, data_dir)}"

@@ -20,7 +20,7 @@ Build = Callable[[Mapping[str, Any]], Any]
 
 
 HELP_FLAGS = frozenset({"-h", "--help", "--help-all"})
-ALIASES = {"--stragglers": "--slow", "--bandwidth": "--cluster.network", "--cluster.bandwidth": "--cluster.network"}
+ALIASES = {"--bandwidth": "--cluster.network", "--cluster.bandwidth": "--cluster.network"}
 """other names of options, in every command that has no option of that name itself"""
 WIDEST_CHOICES = 40
 """columns of the choices after an option; a longer list goes into the help text, where it can wrap"""

@@ -42,7 +42,7 @@ from manyhands.report.folders import (
     studies_at,
 )
 from manyhands.report.results.joining import find_joinings
-from manyhands.report.results.labels import labelled, with_default_bits
+from manyhands.report.results.labels import labelled
 from manyhands.report.results.rows import Row, by_condition, labels_of, summary_rows
 from manyhands.report.results.series import Bands, prefixes
 from manyhands.report.results.status import naming_absent, with_empty_rows
@@ -359,24 +359,11 @@ class Contents:
     @cached_property
     def _keys(self) -> list[str]:
         """The beginning of the keys of each run: what its series is called, with the seed if there are several."""
-        return self._keys_with(str)
-
-    @cached_property
-    def _other_keys(self) -> dict[str, str]:
-        """Each of the `_keys` with ``eden_2`` for ``eden``."""
-        return dict(zip(self._keys, self._keys_with(with_default_bits), strict=True))
-
-    def _keys_with(self, spell: Callable[[str], str]) -> list[str]:
-        labels = {run.folder: spell(row.series.label.bare) for row in self.rows for run in row.series.planned}
+        labels = {run.folder: row.series.label.bare for row in self.rows for run in row.series.planned}
         names = [labels.get(run.folder, run.name) for run in self.runs]
         if len({run.seed for run in self.runs}) > 1:
             names = [f"{name} seed {run.seed}" for name, run in zip(names, self.runs, strict=True)]
         return [prefix.strip("_") or "run" for prefix in prefixes(names)]
-
-    def other_key(self, key: str) -> str:
-        """Return the second key of a run's figure or table, which names eden's default bits. Most have only one."""
-        start = max((start for start in self._keys if key.startswith(f"{start}_")), key=len, default="")
-        return self._other_keys.get(start, "") + key.removeprefix(start)
 
     @cached_property
     def of_runs(self) -> list[list[Figure]]:
@@ -387,12 +374,6 @@ class Contents:
             [replace(figure, where=labels.get(run.folder, "")) for figure in run_figures(run, key)]
             for run, key in zip(self.runs, self._keys, strict=True)
         ]
-
-    @property
-    def figures(self) -> list[Figure]:
-        """All figures, each once."""
-        of_sheets = [one for sheet in self.sheets for one in sheet.figures]
-        return [*self._compared, *chain(*self.of_runs), *of_sheets]
 
     @cached_property
     def _compared(self) -> list[Figure]:
@@ -415,9 +396,6 @@ class Contents:
         """`files`, and the curves among the ``names`` that the page does not have, such as ``drift_by_step``."""
         known = {one.key for group in self.files for one in group}
         asked = {one.key: one for name in names for one in asked_figures(self.rows, name.replace("-", "_"))}
-        asked |= {
-            key: replace(one, key=key) for one in chain(*self.of_runs) if (key := self.other_key(one.key)) in names
-        }
         first, *others = self.files
         return [[*first, *(one for key, one in asked.items() if key not in known)], *others]
 

@@ -61,8 +61,6 @@ class RowMarks:
     rank: int = 0
     """if room is short, the rows with the highest go first. A negative one outlasts those that a sentence names"""
     colour: str = ""
-    state: str = ""
-    """for programs: such as ``running``, or empty if it is finished. Readers see it in the row's `Label`"""
     details: Sequence[str] = ()
     footnote: str = ""
     """what keeps one of its numbers from misleading"""

@@ -39,20 +39,13 @@ def texts_of(contents: Contents, *, every: bool = False, folder: Path | None = N
         "evaluations": tidy.with_options(runs, tidy.evaluations),
         "nodes": tidy.with_options(runs, tidy.nodes),
     }
-    texts |= files_of(_under_all_keys(contents) if every else results[:1])
+    texts |= files_of(contents.tables if every else results[:1])
     if not every and folder is not None and folder.is_dir():
-        of_tables = files_of(_under_all_keys(contents))
+        of_tables = files_of(contents.tables)
         texts |= {name: text for name, text in of_tables.items() if (folder / name).is_file()}
     texts |= {f"{name}.csv": rows_to_csv(own) for name, own in rows.items() if own}
     texts |= {f"tables.{ending}": "\n".join(map(WRITERS[ending], [*results, *measured])) for ending in ("md", "tex")}
     return texts | {SUMMARY: json.dumps(summary(contents), indent=1) + "\n"}
-
-
-def _under_all_keys(contents: Contents) -> list[Table]:
-    """Return all tables, and again those that programs may know by another key."""
-    tables = {table.key: table for table in contents.tables}
-    others = {contents.other_key(key): table for key, table in tables.items()}
-    return [*tables.values(), *(replace(table, key=key) for key, table in others.items() if key not in tables)]
 
 
 def files_of(tables: Sequence[Table]) -> dict[str, str]:

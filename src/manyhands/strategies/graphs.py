@@ -93,17 +93,6 @@ class Edges(Graph):
             if start == end:
                 raise UserError(f"an edge joins two different workers, not worker {start} with itself")
 
-    @classmethod
-    def of(cls, graph: Any) -> "Edges":
-        """The edges of a networkx graph, which may be directed.
-
-        If the nodes are the numbers from 0 on, they are the ranks. Otherwise their order in the graph gives the ranks.
-        """
-        arcs = set(_arcs_of(graph, both_ways=not graph.is_directed()))
-        undirected = sorted({(min(arc), max(arc)) for arc in arcs if arc[::-1] in arcs})
-        directed = sorted(arc for arc in arcs if arc[::-1] not in arcs)
-        return cls((*(f"{a}-{b}" for a, b in undirected), *(f"{a}>{b}" for a, b in directed)))
-
     @property
     def directed(self) -> bool:
         return self._directed

@@ -39,12 +39,12 @@ class PushSum(Decentralised):
 
     async def worker(self, node: "Node") -> None:
         workers, place, size = node.workers, node.place, len(node.workers)
-        mass = node.kept("mass", number(node, 1.0))  # w in the paper; node.weights are z = x / w
+        mass = node.kept("mass", number(1.0))  # w in the paper; node.weights are z = x / w
         async for batch in node.batches():
             await node.learn(batch, 1 / float(mass))
             neighbours = [workers[j] for j in self.topology.neighbours(place, size, batch.step)]
             share = float(mass) / (1 + len(neighbours))
-            await node.broadcast(neighbours, node.compressor.encode(node.weights * share), number(node, share))
+            await node.broadcast(neighbours, node.compressor.encode(node.weights * share), number(share))
             parts, masses = [node.weights], [share]
             for source in self.topology.sources(place, size, batch.step):
                 payload, theirs = await node.receive(workers[source])
@@ -58,8 +58,8 @@ class PushSum(Decentralised):
             own.pop("mass", None)  # the masses of all must add up to their number
 
 
-def number(node: "Node", value: float) -> "Tensor":
-    """Return a single number as a tensor, float64 [1], that a ``node`` can send or keep."""
+def number(value: float) -> "Tensor":
+    """Return a single number as a tensor, float64 [1], that a node can send or keep."""
     import torch
 
     return torch.tensor([value], dtype=torch.float64, device="cpu")

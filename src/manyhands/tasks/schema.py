@@ -184,9 +184,6 @@ class Schema:
             topics[title] = listed(names, 12 if kind == "category" else 40)
         return {topic: text for topic, text in (topics | {"skipped": self._reasons}).items() if text}
 
-    def lines(self) -> list[str]:
-        return [f"{topic}: {text}" for topic, text in self.topics().items()]
-
     @property
     def _reasons(self) -> str:
         return listed(f"{name} ({reason})" for name, reason in self.skipped.items())

@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import dataclass
 from fractions import Fraction
-from functools import singledispatch
 from math import ceil
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -56,9 +55,8 @@ if TYPE_CHECKING:
     from manyhands.nodes.layout import Layout
 
 
-@singledispatch
 def traits_of(strategy: Strategy) -> "StrategyTraits":
-    """Return the answers for a ``strategy``. For other ones, call ``traits_of.register(MyStrategy, MyTraits)``."""
+    """Return the answers for a ``strategy``."""
     return StrategyTraits(strategy)
 
 

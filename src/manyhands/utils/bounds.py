@@ -61,7 +61,6 @@ NotNegative: TypeAlias = Annotated[float, Bounds(least=0)]
 Finite: TypeAlias = Annotated[float, Bounds()]
 Share: TypeAlias = Annotated[float, Bounds(above=0, most=1)]
 WithinOne: TypeAlias = Annotated[float, Bounds(least=0, most=1)]
-Accuracy: TypeAlias = Annotated[float, Bounds(above=0, most=1, example="0.95 for 95 %")]
 Threads: TypeAlias = Annotated[int, Bounds(least=0, most=1024)]
 """of one process; 0: the usual number"""
 Port: TypeAlias = Annotated[int, Bounds(least=0, most=65535)]

@@ -21,8 +21,8 @@ from manyhands.optim.optimizers import LARS, SGD, AdamW, Optimizer, decay_mask
 from manyhands.plugins.kernels import native as kernels
 from manyhands.plugins.kernels.learners import LEARNERS
 from manyhands.plugins.zoo.models import build
-from manyhands.plugins.zoo.models.simple import Dropout
 from manyhands.strategies import STRATEGIES
+from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.layers.pooling import MaxPool2x2
 from manyhands.tasks.profile import Feature
 from manyhands.tasks.sampler import Batch

@@ -19,7 +19,7 @@ from manyhands.optim.optimizers import SGD, AdamW, Optimizer
 from manyhands.plugins.kernels.learners import LEARNERS
 from manyhands.plugins.kernels.many_clients import ManyClients
 from manyhands.plugins.zoo.models import build
-from manyhands.plugins.zoo.models.simple import Dropout
+from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
 

@@ -20,7 +20,8 @@ from manyhands.learner.loss import CrossEntropy, loss_of
 from manyhands.learner.precision import FP32
 from manyhands.plugins.kernels import native as kernels
 from manyhands.plugins.kernels.learners import learner_for
-from manyhands.plugins.zoo.models.text import gpt, lstm, next_character
+from manyhands.plugins.zoo.models.text import gpt, lstm
+from manyhands.tasks.next_token import next_character
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Processes

@@ -49,6 +49,11 @@ def test_a_run_under_way_misses_nothing_that_comes_at_the_end(client: TestClient
     assert [name for name, _, _ in content["tiles"]][:3] == ["Test accuracy", "Test loss", "Time"]
 
 
+def ranked(content: dict) -> list[dict]:
+    """Return the rows of the rankings on the page that compares runs."""
+    return [row for block in content["document"] if block.get("is_ranking") for row in block["rows"]]
+
+
 @pytest.mark.slow
 def test_what_nodes_spent_is_known_from_the_checkpoint(client: TestClient, root: Path) -> None:
     checkpoint = root / "going" / "checkpoints" / "000005"
@@ -89,7 +94,7 @@ def test_damaged_files_of_a_run_are_named(client: TestClient, root: Path) -> Non
 def test_runs_are_compared_whatever_is_among_them(client: TestClient) -> None:
     ids = ["done", "going", "damaged", "six/single-0"]
     content = client.get("/api/compare", params={"id": ids}).json()
-    assert [row["cells"][0] for row in content["rows"]] == ["gossip", "single", "local-sgd"]
+    assert [row["cells"][0][0] for row in ranked(content)] == ["gossip", "single", "local-sgd"]
     assert len(content["problems"]) == 1
     assert content["problems"][0].startswith("damaged: ")
     assert "run.json is damaged" in content["problems"][0]
@@ -117,7 +122,7 @@ def test_too_many_runs_are_too_many(client: TestClient) -> None:
 
 
 def test_nothing_ticked_is_nothing_to_compare(client: TestClient) -> None:
-    assert client.get("/api/compare").json()["rows"] == []
+    assert ranked(client.get("/api/compare").json()) == []
 
 
 @pytest.mark.slow
@@ -233,7 +238,7 @@ def test_nonsense_in_a_record_breaks_nothing(client: TestClient, root: Path, cha
     file.write_text(json.dumps(json.loads(file.read_text()) | changes))
     assert client.get("/api/run", params={"id": "done"}).json()["figures"]
     assert client.get("/api/whole", params={"id": "done"}).status_code == 200
-    assert client.get("/api/compare", params={"id": ["done", "going"]}).json()["rows"]
+    assert ranked(client.get("/api/compare", params={"id": ["done", "going"]}).json())
     assert "done" in {run["id"] for run in client.get("/api/runs").json()["runs"]}
 
 
@@ -273,14 +278,14 @@ def test_a_study_has_the_colours_and_the_sentence_of_its_report(
     assert {id_: client.get("/api/run", params={"id": id_}).json()["run"]["colour"] for id_ in colours} == colours
     for ids in (["servers"], sorted(colours)):
         shown = client.get("/api/compare", params={"id": ids}).json()
-        assert [(row["cells"][0], row["colour"]) for row in shown["rows"]] == [
+        assert [(row["cells"][0][0], row["colour"]) for row in ranked(shown)] == [
             (row.series.name, row.series.colour) for row in report.rows
         ]
-        assert shown["sentences"] == [report.answers[0].sentence]
+        texts = [block["text"] for block in shown["document"] if "text" in block]
+        assert report.answers[0].sentence in " ".join(texts)
         assert [figure["title"] for figure in shown["first"]] == [report.first_figures[0].title]
         assert not shown["target_leads"]  # so the learning curves come first
-        assert set(report.answers[0].notes) <= set(shown["notes"])
-        assert all("1\u00a0Gbit/s" in row["cells"] for row in shown["rows"])
+        assert "1\u00a0Gbit/s" in json.dumps(shown["document"], ensure_ascii=False)
 
 
 @pytest.mark.slow

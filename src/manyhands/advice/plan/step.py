@@ -79,11 +79,6 @@ class StepModel:
         return (passes + sum(map(self._update, self._stages))) / len(self._stages)
 
     @property
-    def update_seconds(self) -> float:
-        """The seconds of the optimizer's step at the fullest GPU."""
-        return max(map(self._update, self._stages))
-
-    @property
     def least_seconds(self) -> float:
         """A lower bound that needs no simulation."""
         if self.layout.pipeline == 1:

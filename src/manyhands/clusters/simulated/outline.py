@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from math import lcm
 from typing import Any
@@ -31,7 +31,6 @@ from manyhands.tasks.partition import Iid
 from manyhands.tasks.sampler import Batch, Sampler
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.hardware import PLAIN_CPU
-from manyhands.trainer.kernel_choice import Kernels
 from manyhands.trainer.placement import Architecture
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
@@ -46,11 +45,6 @@ class Outline(Experiment):
 
     precision: Precision = PLAIN_CPU.precision
     """in which the memory for activations is counted"""
-    kernels: Kernels = PLAIN_CPU.kernels
-    """this and the next three make no difference to a dry run; programs may give them"""
-    device: torch.device = PLAIN_CPU.device
-    device_why: str = PLAIN_CPU.why
-    formed: Mapping[str, Any] = field(default_factory=dict)
     steps: int | None = None
     """steps per epoch; default: as many as the samples need"""
     alike: bool = False
@@ -254,7 +248,7 @@ class _DryStage(Stage):
 
     def _try(self, layer: nn.Module, samples: int, inputs: Tensor) -> tuple[Tensor, int]:
         """The outputs of a layer without values, and the bytes that it keeps."""
-        plain = self._typed(layer, torch.zeros(inputs.shape, dtype=inputs.dtype, device=self.device))
+        plain = self._typed(layer, torch.zeros(inputs.shape, dtype=inputs.dtype, device="cpu"))
         if layer not in self._data and plain.is_floating_point():
             plain.requires_grad_()
         one = try_pass(layer, plain, self.precision)

@@ -52,8 +52,6 @@ class DistributedDataParallel(TorchDataParallel):
     """the ``--strategy`` and ``--out`` of ``manyhands launch``, which apply where the script has not chosen"""
     get_balancer: ClassVar[staticmethod[[], Balancer | None]] = staticmethod(lambda: None)
     """returns one under ``manyhands launch --balance``"""
-    has_been_made: ClassVar[bool] = False
-    """whether this process has made one. Releases have offered this, so it stays"""
     until_made: ClassVar[ExitStack] = ExitStack()
     """closes when the script makes its first model of this class"""
     _training: DropInTraining | None = None
@@ -77,7 +75,6 @@ class DistributedDataParallel(TorchDataParallel):
         from manyhands.own_loop.job import watch_exit
 
         watch_exit()
-        DistributedDataParallel.has_been_made = True
         self.until_made.close()
         launched_strategy, launched_out = self.launch_options or (strategy, None)
         chosen = choose_ddp_strategy(strategy, launched_strategy)

@@ -40,7 +40,6 @@ def first_table(answers: Answers, *, with_workers: bool) -> Table:
             group=group,
             rank=_rank(row, place, answers),
             colour=row.series.colour,
-            state=next((run.status for run in row.series.planned if not run.finished), ""),
             details=_details(row.series, usual, with_seeds=differ_in_seeds),
             footnote=_footnote(row) or (about_baselines if row.series.baseline_mark else ""),
         )

@@ -34,7 +34,6 @@ from manyhands.report.document import Block, Figure, Priority, Sentence
 from manyhands.report.findings.run_section import plain
 from manyhands.report.findings.sites import site_tables, untested
 from manyhands.report.folders import absent_runs, as_recognised, read_run, studies_at
-from manyhands.report.live.flat_fields import flat_fields
 from manyhands.report.live.index import Index
 from manyhands.report.renderers.live import render_live
 from manyhands.report.results.series import Series, collect_series
@@ -159,7 +158,7 @@ class Views:
             document = document.changed(_unless_conclusion)
         return {
             "document": render_live(document),
-            **flat_fields(document, contents),
+            "problems": contents.problems,
             "first": [figure.to_json() for figure in contents.first_figures],
             "target_leads": target_leads,
             "scales": _scales(runs),

@@ -48,11 +48,6 @@ def as_in_reports(name: str) -> str:
     return re.sub(r"\beden:2(?![\w,])", "eden", name)
 
 
-def with_default_bits(name: str) -> str:
-    """Return the other name of a series, which `as_in_reports` undoes."""
-    return re.sub(r"(?<= )eden(?= |$)", "eden:2", name)
-
-
 def _is_used_by_tables(name: str, series: Sequence[Series]) -> bool:
     """Whether a name is a column, the value of a setting, or a method without the setting that has the columns."""
     columns = offered_quantities(series, series[0].headline, None) if series else {}

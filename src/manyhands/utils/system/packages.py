@@ -1,25 +1,13 @@
 """The installed distribution, and packages that only some users need."""
 
 import sys
-from importlib import import_module, metadata
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from manyhands.utils.errors import UserError
 
 DISTRIBUTION = "manyhands-lab"
-EARLIER = "manyhands"
-"""its name in earlier releases; on PyPI, that is an unrelated project, so no message may advise installing it"""
-
-
-def installed() -> dict[str, metadata.Distribution]:
-    """The installed distributions of this package by name, today's first. There is none if it runs from its source."""
-    found: dict[str, metadata.Distribution] = {}
-    for name in (DISTRIBUTION, EARLIER):
-        for distribution in metadata.distributions(name=name):
-            if any(entry.module == "manyhands.cli.main" for entry in distribution.entry_points):
-                found.setdefault(name, distribution)
-    return found
 
 
 def installing_again(compiler: str | None = None) -> str:

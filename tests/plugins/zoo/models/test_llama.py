@@ -5,9 +5,9 @@ import torch
 from torch import nn
 
 from manyhands.plugins.zoo.models.llama import llama
-from manyhands.plugins.zoo.models.text import continue_text, next_character
+from manyhands.plugins.zoo.models.text import continue_text
 from manyhands.tasks.layers.vocabulary import EmbeddingShare, HeadShare
-from manyhands.tasks.next_token import next_token_of_shares
+from manyhands.tasks.next_token import next_character, next_token_of_shares
 from manyhands.tasks.registry import outline_task
 from manyhands.tasks.shapes import without_weights
 from manyhands.tasks.tokens import IGNORED

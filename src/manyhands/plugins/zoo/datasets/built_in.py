@@ -103,7 +103,8 @@ def card_of(name: str) -> Card:
 def _outline_of_texts(name: str, make_model: Callable[[], nn.Module], card: Card) -> Task:
     import torch
 
-    from manyhands.plugins.zoo.models.text import METRICS, next_character
+    from manyhands.plugins.zoo.models.text import METRICS
+    from manyhands.tasks.next_token import next_character
     from manyhands.tasks.task import Samples, Task
 
     def blank(size: int) -> Samples:  # views of one character

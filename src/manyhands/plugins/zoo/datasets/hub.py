@@ -136,7 +136,8 @@ def _text(
     """The texts one after another, in samples of the same length. The characters are those of the training text."""
     from manyhands.plugins.zoo.datasets.texts import windows
     from manyhands.plugins.zoo.models import build, text_option
-    from manyhands.plugins.zoo.models.text import METRICS, next_character
+    from manyhands.plugins.zoo.models.text import METRICS
+    from manyhands.tasks.next_token import next_character
     from manyhands.tasks.shapes import without_weights
     from manyhands.tasks.task import Samples, Task
 

@@ -6,7 +6,7 @@ from math import prod
 
 from torch import nn
 
-from manyhands.tasks.layers.dropout import Dropout as Dropout  # public under this name too
+from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.layers.pooling import MaxPool2x2
 from manyhands.utils.errors import UserError
 

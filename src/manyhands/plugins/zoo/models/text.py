@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from manyhands.tasks.layers.protocols import ResidualBranch
 from manyhands.tasks.layers.shares import columns, rows
-from manyhands.tasks.next_token import next_character as next_character  # public under this name too
+from manyhands.tasks.next_token import next_character
 from manyhands.tasks.shapes import without_weights
 from manyhands.tasks.task import Metric
 from manyhands.tasks.tokens import IGNORED
