@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from jupyter_client import BlockingKernelClient, KernelManager
@@ -53,8 +54,9 @@ class Kernel:
 def started(folder: Path) -> Iterator[Kernel]:
     """A kernel of this Python in a folder, whatever kernels and settings the user has."""
     manager = KernelManager(kernel_spec_manager=KernelSpecManager(kernel_dirs=[]))
+    sockets = TemporaryDirectory()  # the path of a socket must be short
     if os.name == "posix":  # another test could take a free port before the kernel does
-        manager.transport = "ipc"
+        manager.transport, manager.ip = "ipc", os.path.join(sockets.name, "kernel")
     own = {"PYTHONPATH": str(Path(__file__).parents[1] / "src"), "IPYTHONDIR": str(folder / ".ipython")}
     manager.start_kernel(cwd=str(folder), env=os.environ | own)
     client = manager.blocking_client()
@@ -65,3 +67,4 @@ def started(folder: Path) -> Iterator[Kernel]:
     finally:
         client.stop_channels()
         manager.shutdown_kernel(now=True)
+        sockets.cleanup()
