@@ -11,9 +11,9 @@ import torch.nn.functional as F
 from manyhands import Processes, RunView, Simulated, Specification, StartingPoint, lab, load_task, train
 from manyhands.learner.learner import Learner
 from manyhands.nodes.faults import FAULTS
-from manyhands.runs.targets import bytes_to_target, may_have_touched, seconds_to_target
+from manyhands.runs.targets import bytes_crossing, may_have_touched, seconds_to_target
 from manyhands.strategies import STRATEGIES
-from manyhands.studies.networks import NetworkKind
+from manyhands.trainer.networks import NetworkKind
 from manyhands.studies.retime import retime
 from manyhands.tasks.registry import outline_task
 from manyhands.trainer.early import marked_steps
@@ -113,7 +113,7 @@ def test_a_period_longer_than_an_epoch_reaches_no_target_before_its_first_exchan
     assert run.history[1]["test_accuracy"] > 0.3
     assert [row["step"] for row in run.history] == [0, 8, 16, 24]
     assert seconds_to_target(run, 0.3) == run.history[-1]["seconds"]
-    assert bytes_to_target(run, 0.3) > 31_400
+    assert bytes_crossing(run, 0.3).value > 31_400
 
 
 @pytest.mark.slow

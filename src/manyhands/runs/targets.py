@@ -145,12 +145,6 @@ def bytes_crossing(run: RunView, target: float, direction: Literal["sent", "rece
     return part.times(whole / every if every else 0.0)
 
 
-def bytes_to_target(run: RunView, target: float) -> float | None:
-    """The value of `bytes_crossing`, if it is known."""
-    found = bytes_crossing(run, target)
-    return None if found is None else found.value
-
-
 def with_headline_for(target: float | None, runs: Sequence[RunView]) -> list[RunView]:
     """Return the runs with the loss as their headline, if their tasks leave that open and the target `is_a_loss`."""
     is_open = all(run.record.get("has_default_metrics") or run.headline == LOSS for run in runs)
