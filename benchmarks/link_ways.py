@@ -1,4 +1,4 @@
-"""What each of manyhands' ways to measure a link finds on the same emulated one. Needs Linux and root.
+"""What each command finds when it measures the same emulated link. Needs Linux and root.
 
     python benchmarks/link_ways.py [--hosts 2 8] [--rates 10 100 1000]
 
@@ -15,7 +15,8 @@ import torch.distributed as dist
 
 import manyhands
 from manyhands.advice.predict import links as calibration
-from manyhands.clusters.launch.probe import Probe
+from manyhands.clusters.launch.probe import slower_direction
+from manyhands.clusters.link_speed import LinkProbe
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.nodes.ledger import HEADERS, SEGMENT
@@ -48,12 +49,12 @@ def by_launch(rank: int, address: str) -> float:
     if rank == 1:
         dist.recv(port, 0)
         with socket.create_connection((address, int(port))) as connection:
-            Probe(connection).answer()
+            LinkProbe(connection).answer()
         return 0.0
     with socket.create_server((address, 0)) as listener:
         dist.send(port.fill_(listener.getsockname()[1]), 1)
         with listener.accept()[0] as connection:
-            return Probe(connection).measure().rate
+            return slower_direction(LinkProbe(connection)).rate
 
 
 def measure(place: ProcessRank, address: str) -> dict[str, float]:
@@ -62,7 +63,8 @@ def measure(place: ProcessRank, address: str) -> dict[str, float]:
     if place.rank < 2:
         rates["calibrate"] = by_calibrate(place.rank)
         rates["launch"] = by_launch(place.rank, address)
-        rates["bench"] = link_limit(place, address)[0]
+        speed = link_limit(place, address)
+        rates["bench"] = speed.rate if speed else 0.0
     dist.barrier()
     return rates
 

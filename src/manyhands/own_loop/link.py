@@ -1,10 +1,12 @@
 """Measures the link between the workers with a short transfer, whatever the size of the model."""
 
 import time
+from functools import partial
 from typing import NamedTuple
 
 import torch
 
+from manyhands.clusters.link_speed import REPETITIONS, time_transfer
 from manyhands.clusters.processes.exchanges import add_up
 from manyhands.own_loop.worker_ranks import WorkerRanks
 from manyhands.utils.system.device import synchronize
@@ -14,8 +16,6 @@ SECONDS_PER_HOP, LONG_ENOUGH = 0.025, 0.2
 """of a transfer that shows the bandwidth. Each hop of a ring may wait for a processor, so more hosts need longer"""
 ROUND_TRIPS = 6
 """the same, in times of an empty transfer, so that TCP has gained speed"""
-REPETITIONS = 3
-"""of a transfer that is shorter; the fastest counts"""
 QUICK_EXCHANGE, FAST_LINK = 0.01, 5e8
 """seconds, and bytes per second"""
 
@@ -41,24 +41,15 @@ def measure_link(ranks: WorkerRanks, device: torch.device, gradient_bytes: int) 
     most = min(MOST_NUMBERS, max(FEWEST_NUMBERS, gradient_bytes // bytes_per_number))
     empty = min(_time_sum(ranks, device, 1) for _ in range(REPETITIONS))
     hops = 2 * (grid.workers - 1)
-    enough = max(min(hops * SECONDS_PER_HOP, LONG_ENOUGH), ROUND_TRIPS * empty)
-    numbers = min(most, FEWEST_NUMBERS * grid.workers // 2)  # a ring's messages must be much longer than their headers
-    while (seconds := _time_without_pause(ranks, device, numbers, enough)) < enough and numbers < most:
-        numbers = min(most, 2 * numbers)
-    for _ in range(REPETITIONS if seconds < enough else 0):
-        seconds = min(seconds, _time_sum(ranks, device, numbers))
-    per_byte = max(seconds - empty, seconds / 10) / (numbers * bytes_per_number)
+    _, numbers_per_second = time_transfer(
+        partial(_time_sum, ranks, device),
+        empty,
+        seconds=max(min(hops * SECONDS_PER_HOP, LONG_ENOUGH), ROUND_TRIPS * empty),
+        smallest=min(most, FEWEST_NUMBERS * grid.workers // 2),  # a ring's messages must be far longer than headers
+        largest=most,
+    )
+    per_byte = 1 / (numbers_per_second * bytes_per_number)
     return WorkersLink(hops / grid.workers / per_byte, empty / hops, empty + per_byte * gradient_bytes)
-
-
-def _time_without_pause(ranks: WorkerRanks, device: torch.device, numbers: int, enough: float) -> float:
-    """Like `_time_sum`, but a transfer that seems long enough is repeated, because it may have met a pause.
-
-    NCCL chooses its algorithm by the size, and connects the ranks for each one when it first uses it: see
-    ``runtimeConn`` in its ``src/enqueue.cc``. A busy machine pauses too.
-    """
-    seconds = _time_sum(ranks, device, numbers)
-    return seconds if seconds < enough else min(seconds, _time_sum(ranks, device, numbers))
 
 
 def _time_sum(ranks: WorkerRanks, device: torch.device, numbers: int) -> float:

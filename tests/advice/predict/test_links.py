@@ -16,12 +16,11 @@ from manyhands.utils.errors import UserError
 def test_the_fit_finds_a_link_in_spite_of_bursts_and_stalls(bits: float, latency: float) -> None:
     rate, spent = bits / 8, []
 
-    def trips(size: int, count: int) -> list[float]:
-        seconds = 2 * latency + max(0, size * 1514 / 1448 - 1600) / rate  # a frame passes at once
-        spent.append(count * seconds)
-        return [seconds + 1, *[seconds] * (count - 1)]
+    def trip(size: int) -> float:
+        spent.append(2 * latency + max(0, size * 1514 / 1448 - 1600) / rate)  # a frame passes at once
+        return spent[-1] + (1 if len(spent) % 4 == 0 else 0)
 
-    rates, found = fit_link(trips)
+    rates, found = fit_link(trip)
     link = MeasuredLink(sender="a", receiver="b", bytes_per_second=tuple(rates), latency_seconds=found)
     assert link.bandwidth == pytest.approx(rate, rel=0.03)
     assert found == pytest.approx(latency)

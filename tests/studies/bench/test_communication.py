@@ -85,7 +85,7 @@ def test_operations_of_three_processes_for_real() -> None:
             slowest = [max(times) for times in zip(*answers, strict=True)]
             assert all(0 < seconds < whole_call for seconds in slowest), operation
         start = time.perf_counter()
-        rate, latency = pool.call(link_limit, "127.0.0.1", nodes=2)[0]
+        rate, round_trip = pool.call(link_limit, "127.0.0.1", nodes=2)[0]
         whole_call = time.perf_counter() - start
     assert rate * whole_call > 1e6  # the bytes that it has sent, at least
-    assert 0 < latency < whole_call
+    assert 0 < round_trip < whole_call

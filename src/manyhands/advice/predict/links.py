@@ -17,6 +17,7 @@ from typing import TypeVar
 import torch
 import torch.distributed as dist
 
+from manyhands.clusters.link_speed import time_transfer
 from manyhands.clusters.processes.rendezvous import Rendezvous, meet
 from manyhands.clusters.processes.worker_process import BACKEND, ProcessRank, is_loss
 from manyhands.nodes.ledger import HEADERS, SEGMENT
@@ -28,7 +29,7 @@ from manyhands.utils.errors import RunError, UserError
 T = TypeVar("T")
 
 PINGS, REPEATS = 50, 5
-SMALLEST, LARGEST = 2**14, 2**28
+LARGEST = 2**28
 """bytes of a message"""
 SECONDS, ROUND_TRIPS = 0.4, 20
 """a message must take so long, and so many round trips, that bursts and the slow start of TCP do not count"""
@@ -121,48 +122,40 @@ def measure_ring(rendezvous: Rendezvous, ranks: Sequence[int], tell: Callable[[s
     return links
 
 
-def fit_link(trips: Callable[[int, int], list[float]]) -> tuple[list[float], float]:
-    """The numbers of a `MeasuredLink`. ``trips(size, count)`` times messages of ``size`` bytes until their answer."""
-    ping, size = min(trips(1, PINGS)), SMALLEST
-    while size < LARGEST and min(trips(size, 2)) < max(SECONDS, ROUND_TRIPS * ping) / 2:
-        size *= 2
-    size = min(2 * size, LARGEST)
+def fit_link(trip: Callable[[int], float]) -> tuple[list[float], float]:
+    """The numbers of a `MeasuredLink`. ``trip`` times a message of so many bytes until its answer."""
+    ping = min(trip(1) for _ in range(PINGS))
+    size, _ = time_transfer(trip, ping, seconds=max(SECONDS, ROUND_TRIPS * ping), largest=LARGEST)
     on_wire = size * (SEGMENT + HEADERS) / SEGMENT
-    return [on_wire / (seconds - ping) for seconds in trips(size, REPEATS)], ping / 2
+    return [on_wire / (trip(size) - ping) for _ in range(REPEATS)], ping / 2
 
 
 def _ask(other: int) -> tuple[list[float], float]:
-    def trips(size: int, count: int) -> list[float]:
-        dist.send(torch.tensor([size, count], dtype=torch.int64, device="cpu"), other)
-        message, times = _bytes(size), []
-        answers = [dist.irecv(_bytes(1), other) for _ in range(count + 1)]
-        _wait(answers[0])  # the other is ready
-        for answer in answers[1:]:
-            start = time.perf_counter()
-            dist.send(message, other)
-            _wait(answer)
-            times.append(time.perf_counter() - start)
-        return times
+    def trip(size: int) -> float:
+        message = _bytes(size)
+        ready, answer = (dist.irecv(_bytes(1), other) for _ in range(2))
+        dist.send(torch.tensor(size, dtype=torch.int64, device="cpu"), other)
+        _wait(ready)
+        start = time.perf_counter()
+        dist.send(message, other)
+        _wait(answer)
+        return time.perf_counter() - start
 
-    found = fit_link(trips)
-    dist.send(torch.tensor([0, 0], dtype=torch.int64, device="cpu"), other)
+    found = fit_link(trip)
+    dist.send(torch.tensor(0, dtype=torch.int64, device="cpu"), other)
     return found
 
 
 def _answer(other: int) -> None:
     """Gloo sends only what the receiver has asked for. So both ask in advance, and no time includes that request."""
-    order, answer = torch.tensor([0, 0], dtype=torch.int64, device="cpu"), _bytes(1)
-    while True:
-        dist.recv(order, other)
-        size, count = order.tolist()
-        if not count:
-            return
-        buffer = _bytes(size)
-        messages = [dist.irecv(buffer, other) for _ in range(count)]
+    size, answer = torch.tensor(0, dtype=torch.int64, device="cpu"), _bytes(1)
+    dist.recv(size, other)
+    while size:
+        message = dist.irecv(_bytes(int(size)), other)
         dist.send(answer, other)
-        for message in messages:
-            _wait(message)
-            dist.send(answer, other)
+        _wait(message)
+        dist.send(answer, other)
+        dist.recv(size, other)
 
 
 def _bytes(size: int) -> torch.Tensor:

@@ -14,10 +14,7 @@ A latency, and a channel that all hosts share, are the work of a `Medium`.
 import contextlib
 import os
 import socket
-import statistics
 import sys
-import threading
-import time
 from dataclasses import dataclass
 from functools import partial
 
@@ -25,6 +22,7 @@ from manyhands.clusters.emulated_hosts import namespaces
 from manyhands.clusters.emulated_hosts.cgroups import ControlGroups
 from manyhands.clusters.emulated_hosts.errors import CannotEmulate
 from manyhands.clusters.emulated_hosts.medium import ENTRANCE, Medium
+from manyhands.clusters.link_speed import LinkProbe
 from manyhands.trainer.cluster import PACKET_SECONDS, check_count, check_rate
 from manyhands.trainer.networks import is_shared, link_rate
 from manyhands.utils.config.units import nanoseconds
@@ -36,8 +34,6 @@ QUEUE_SECONDS = 0.05
 MIN_QUEUE = 100_000
 _LONGEST_QUEUE = 2**30
 _QUEUED_PACKETS = 6
-_WARM_UP_TRIPS = 12
-"""round trips in which TCP finds its pace"""
 _SEGMENT = 1600
 """bytes: enough for one TCP segment"""
 _ROOT = 0xFFFFFFFF
@@ -252,23 +248,22 @@ class Hosts:
             ip.link("set", index=index, gso_max_size=packet)
             ip.tc("replace", "tbf", index, handle=_BUCKET, parent=_ROOT, rate=int(self.rate), burst=burst, limit=limit)
 
-    def measure(self, seconds: float = 0.3) -> tuple[float, float]:
+    def measure(self, seconds: float = 0.15) -> tuple[float, float]:
         """Measure the link between the first two hosts: bytes per second of payload over TCP, and seconds of latency.
 
         The latency is half of the median round trip of a single byte, which wakes a thread at both ends.
         """
         assert self.count > 1, "a link connects two hosts"
-        warm_up = 0.1 + _WARM_UP_TRIPS * 2 * self.delay
-        timeout, trips = 10 + warm_up, 5 if self.delay else 100
+        timeout = 10 + 20 * self.delay
         listener = namespaces.within(self._namespaces[1], lambda: socket.create_server((self.address(1), 0)))
         address = listener.getsockname()
         sender = namespaces.within(self._namespaces[0], lambda: socket.create_connection(address, timeout))
-        with listener, sender, listener.accept()[0] as receiver:
-            for end in (sender, receiver):
-                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                end.settimeout(timeout)
-            latency = statistics.median(_round_trips(sender, receiver, trips)) / 2
-            return _stream(sender, receiver, seconds + 4 * self.delay, warm_up), latency
+        with listener, listener.accept()[0] as receiver:
+            answering = in_background(LinkProbe(receiver, timeout).answer)
+            with sender:
+                speed = LinkProbe(sender, timeout).measure(seconds + 6 * self.delay, pings=5 if self.delay else 100)
+            answering.result()
+        return speed.rate, speed.latency
 
 
 def bucket(rate: float) -> tuple[int, int, int]:
@@ -331,54 +326,3 @@ def _port(number: int) -> str:
 
 def _hardware_address(number: int) -> str:
     return f"02:00:00:00:00:{number + 1:02x}"
-
-
-def _round_trips(one: socket.socket, other: socket.socket, count: int) -> list[float]:
-    def answer() -> None:
-        with contextlib.suppress(OSError):
-            for _ in range(count):
-                other.sendall(other.recv(1))
-
-    answering = in_background(answer)
-    times = []
-    for _ in range(count):
-        start = time.perf_counter()
-        one.sendall(b"?")
-        one.recv(1)
-        times.append(time.perf_counter() - start)
-    answering.result()
-    return times
-
-
-def _stream(sender: socket.socket, receiver: socket.socket, seconds: float, warm_up: float) -> float:
-    """Payload bytes per second, without the first seconds, in which TCP finds its pace and the buckets empty."""
-    stop = threading.Event()
-
-    def send() -> None:
-        chunk = bytes(65_536)
-        with contextlib.suppress(OSError):
-            while not stop.is_set():
-                sender.sendall(chunk)
-            sender.shutdown(socket.SHUT_WR)
-
-    sending = in_background(send)
-    buffer = bytearray(2**20)
-    try:
-        _take(receiver, buffer, warm_up)
-        received, took = _take(receiver, buffer, seconds)
-    finally:
-        stop.set()
-        while receiver.recv_into(buffer):
-            pass
-        sending.result()
-    return received / took
-
-
-def _take(receiver: socket.socket, buffer: bytearray, seconds: float) -> tuple[int, float]:
-    """Receive for some seconds; returns the bytes, and the seconds from the start to the last of them."""
-    start = now = time.perf_counter()
-    received = 0
-    while now - start < seconds:
-        received += receiver.recv_into(buffer)
-        now = time.perf_counter()
-    return received, now - start

@@ -17,9 +17,10 @@ from manyhands.clusters.launch.backend_check import NcclBuild
 from manyhands.clusters.launch.descriptions import HostDescription
 from manyhands.clusters.launch.fingerprint import ScriptFingerprint
 from manyhands.clusters.launch.place import DIFFERENCE, OVERRULE, SKIPS_CHECKS
-from manyhands.clusters.launch.probe import PATIENCE, MeasuredLink, Probe, needed_mtu
+from manyhands.clusters.launch.probe import needed_mtu, slower_direction
 from manyhands.clusters.launch.settings import HostSettings
 from manyhands.clusters.launch.store import JobStore
+from manyhands.clusters.link_speed import PATIENCE, LinkProbe, LinkSpeed
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import device, firewall, network, terminal
 from manyhands.utils.system.threads import in_background
@@ -86,7 +87,7 @@ class HostChecks:
     def __init__(self, settings: HostSettings, store: JobStore, arrival: int) -> None:
         self._settings, self._store, self.arrival = settings, store, arrival
         self._calls = store.mailbox(f"calls/{arrival}")
-        self._link: MeasuredLink | None = None
+        self._link: LinkSpeed | None = None
 
     def enter(self, script: ScriptFingerprint, *, tries_network: bool) -> None:
         """Raises UserError for an obstacle, or if the script's code differs from that of the oldest host."""
@@ -163,13 +164,13 @@ class HostChecks:
         return True
 
     def _try_messages(self, connection: socket.socket, *, measures: bool) -> None:
-        own, other, probe = connection.getsockname()[0], connection.getpeername()[0], Probe(connection)
+        own, other, probe = connection.getsockname()[0], connection.getpeername()[0], LinkProbe(connection)
         try:
             probe.echo(64)
             if mtu := needed_mtu(probe.echo, other):
                 raise _lost_packets(own, other, mtu)
             if measures:
-                self._link = probe.measure()
+                self._link = slower_direction(probe)
         except OSError as error:
             raise UserError(
                 f"the connection from {own} to {other} breaks off ({error.strerror or error}): check the firewalls, "
@@ -185,10 +186,10 @@ class HostChecks:
 
     def _answer(self, newcomer: int) -> None:
         with ExitStack() as sockets, suppress(_HostGone, _Obstacles):  # the newcomer tells all hosts of an obstacle
-            Probe(self._connect(newcomer, sockets)[1]).answer()
+            LinkProbe(self._connect(newcomer, sockets)[1]).answer()
             link = self._swap(newcomer, "link", None)
             if link and (not self._link or link[0] > self._link.rate):
-                self._link = MeasuredLink(*link)
+                self._link = LinkSpeed(*link)
                 self._describe_host()
 
     # ---- at both hosts of a pair

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from manyhands.clusters.launch.addresses import name_some
-from manyhands.clusters.launch.probe import MeasuredLink
+from manyhands.clusters.link_speed import LinkSpeed
 
 MOST_LINES = 3
 
@@ -16,14 +16,14 @@ class HostDescription(NamedTuple):
     devices: str
     processes: int
     link: tuple[float, float] | None = None
-    """the fields of its `MeasuredLink`"""
+    """the fields of its `LinkSpeed`"""
 
 
 def describe_hosts(hosts: Sequence[HostDescription]) -> Iterator[str]:
     """Yield a line for each host, or for each kind of host if they are many. ``hosts``: in the order of their ranks."""
     if len(hosts) <= MOST_LINES:
         for number, host in enumerate(hosts):
-            link = f"; {MeasuredLink(*host.link)}" if host.link else ""
+            link = f"; {LinkSpeed(*host.link)}" if host.link else ""
             yield f"host {number} is {host.name}: {host.devices}{link}"
         return
     names_by_devices = defaultdict(list)
@@ -35,6 +35,6 @@ def describe_hosts(hosts: Sequence[HostDescription]) -> Iterator[str]:
     for devices, names in kinds:
         count = "1 host has" if len(names) == 1 else f"{len(names)} hosts each have"
         yield f"{count} {devices}: {name_some(names)}"
-    if links := [(MeasuredLink(*host.link), host.name) for host in hosts if host.link]:
+    if links := [(LinkSpeed(*host.link), host.name) for host in hosts if host.link]:
         slowest, name = min(links)
         yield f"{name} has the slowest link: {slowest}"

@@ -8,10 +8,10 @@ from manyhands.clusters.launch import addresses
 from manyhands.clusters.launch.checks import LONGEST_CHECK, HostChecks, check_packets_to_store
 from manyhands.clusters.launch.fingerprint import ScriptFingerprint
 from manyhands.clusters.launch.host import FAREWELL, NO_ANSWER
-from manyhands.clusters.launch.probe import PATIENCE
 from manyhands.clusters.launch.settings import HostSettings
 from manyhands.clusters.launch.store import JobStore, why_unreachable
 from manyhands.clusters.launch.supervision import Supervision
+from manyhands.clusters.link_speed import PATIENCE
 from manyhands.utils.config.units import format_seconds
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import device, firewall, network, terminal

@@ -7,14 +7,13 @@ compare busbw with the rate of the link.
 
 import re
 import socket
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from statistics import median
 
 import torch
 import torch.distributed as dist
 
+from manyhands.clusters.link_speed import LinkProbe, LinkSpeed
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.worker_process import ProcessRank
 from manyhands.report.findings.shared_cores import CoreShare, in_words
@@ -43,7 +42,7 @@ NUMBER = 4
 """bytes of a number (float32)"""
 REPEAT_SECONDS = 0.02
 """length of a repeat: quick operations run several times in it"""
-LIMIT_SECONDS = 1.0
+LIMIT_SECONDS = 0.25
 PINGS = 200
 BURST = (
     "Emulated hosts send a short burst at full speed before their rate is limited. So single messages of tens of KiB "
@@ -148,8 +147,8 @@ def measure_communication(
     progress(f"starting {processes} processes")
     with ProcessPool(processes, options) as pool:
         progress("the link's limit")
-        rate, latency = pool.call(link_limit, pool.hosts.address(0) if pool.hosts else "127.0.0.1", nodes=2)[0]
-        limit = TcpLimit(rate, latency, link_rate(options.network) if pool.hosts else None)
+        speed = pool.call(link_limit, pool.hosts.address(0) if pool.hosts else "127.0.0.1", nodes=2)[0]
+        limit = TcpLimit(speed.rate, speed.latency, link_rate(options.network) if pool.hosts else None)
         bench.result.conditions = {**bench.result.conditions, **_conditions(limit, options, processes, repeats)}
         seconds: dict[tuple[str, int], Spread] = {}
         for operation in operations:
@@ -257,63 +256,15 @@ def _ping_pong(tensor: torch.Tensor, rank: int) -> None:
         dist.send(tensor, 0)
 
 
-def link_limit(place: ProcessRank, address: str) -> tuple[float, float]:
-    """Speed of one TCP connection between the first two processes: bytes per second, and seconds one way.
-
-    The first process listens at ``address`` and counts the payload that arrives in about a second.
-    """
-    if place.rank == 0:
-        with socket.create_server((address, 0)) as listener:
-            dist.send(torch.tensor([listener.getsockname()[1]], dtype=torch.int64, device="cpu"), 1)
-            connection, _ = listener.accept()
-            with connection:
-                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                return _receive_all(connection), _ping(connection)
+def link_limit(place: ProcessRank, address: str) -> LinkSpeed | None:
+    """The speed of one TCP connection between the first two processes. The first listens at ``address``, and has it."""
     port = torch.zeros(1, dtype=torch.int64, device="cpu")
-    dist.recv(port, 0)
-    with socket.create_connection((address, int(port))) as connection:
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        _send_all(connection)
-        for _ in range(PINGS):
-            connection.sendall(connection.recv(1))
-    return 0.0, 0.0
-
-
-def _send_all(connection: socket.socket) -> None:
-    """Send for `LIMIT_SECONDS`, then wait until everything has arrived."""
-    piece = bytes(KIB**2)
-    begin = time.perf_counter()
-    while time.perf_counter() < begin + LIMIT_SECONDS:
-        connection.sendall(piece)
-    connection.sendall(b"\1")
-    connection.recv(1)
-
-
-def _receive_all(connection: socket.socket) -> float:
-    """Bytes per second, without the first 256 KiB: TCP starts slowly, and emulated hosts start with a burst."""
-    buffer = memoryview(bytearray(KIB**2))
-    skipped, received, start = 0, 0, 0.0
-    while True:
-        count = connection.recv_into(buffer)
-        assert count, "the other process has closed the connection"
-        if start:
-            received += count
-        else:
-            skipped += count
-            if skipped >= 256 * KIB:
-                start = time.perf_counter()
-        if buffer[count - 1]:  # only the last byte is not zero
-            rate = received / (time.perf_counter() - start)
-            connection.sendall(b"\1")
-            return rate
-
-
-def _ping(connection: socket.socket) -> float:
-    """Seconds one way of a single byte."""
-    trips = []
-    for _ in range(PINGS):
-        start = time.perf_counter()
-        connection.sendall(b"\1")
-        connection.recv(1)
-        trips.append(time.perf_counter() - start)
-    return median(trips) / 2
+    if place.rank == 1:
+        dist.recv(port, 0)
+        with socket.create_connection((address, int(port))) as connection:
+            LinkProbe(connection).answer()
+        return None
+    with socket.create_server((address, 0)) as listener:
+        dist.send(port.fill_(listener.getsockname()[1]), 1)
+        with listener.accept()[0] as connection:
+            return LinkProbe(connection).measure(LIMIT_SECONDS, pings=PINGS)
