@@ -17,7 +17,7 @@ from manyhands.optim.schedule import OneCycle
 from manyhands.plugins.zoo.models import build
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import Single, parse_strategy
-from manyhands.studies.bench.step_time import TimedSteps
+from manyhands.studies.bench.timed_steps import RepeatedAction, TimedSteps
 from manyhands.tasks.task import Samples, Task
 from manyhands.trainer.cluster import Processes, Simulated
 from manyhands.trainer.hardware import choose_hardware
@@ -45,17 +45,13 @@ def rates(specification: Specification, task: Task, device: str) -> dict[str, li
         kernels: Literal["auto", "torch"] = "torch" if name.endswith(CALLS) else "auto"
         experiment = lab.prepare(replace(specification, device=name.partition(",")[0], kernels=kernels), task)
         hardware = choose_hardware(experiment, threads=1)
-        steps = TimedSteps(Runtime(experiment, hardware))
+        steps = TimedSteps.alone(Runtime(experiment, hardware))
         values: list[float] = []
         with replace(hardware, algorithms="autotuned" if name.endswith(FREE) else "repeatable").in_use():
-            steps.take()
             begin = time.perf_counter()
-            steps.take()
-            count = 1 + int(0.4 / (time.perf_counter() - begin))
+            step = RepeatedAction(steps.take, 0.4, steps.learner.device, is_collective=False)
             while len(values) < REPEATS and (len(values) < 2 or time.perf_counter() - begin < ENOUGH):
-                start = time.perf_counter()
-                steps.take(count)
-                values.append(count / (time.perf_counter() - start))
+                values.append(1 / step.repeat())
         found[name] = values
     return found
 

@@ -20,7 +20,7 @@ from manyhands.advice.budget import Budget, OutOfTime
 from manyhands.advice.finalists import Finalists
 from manyhands.advice.question import Device, Question
 from manyhands.advice.search import Candidate
-from manyhands.advice.step import MeasuredStep, _TimedNode
+from manyhands.advice.step import MeasuredStep
 from manyhands.advice.throughput import ThroughputModel
 from manyhands.advice.trials import Trial, TrialOutcome, Trials
 from manyhands.cli.main import main
@@ -30,6 +30,7 @@ from manyhands.report.document import Table
 from manyhands.report.live.index import Index
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.targets import seconds_to_target
+from manyhands.studies.bench.timed_steps import TimedSteps
 from manyhands.studies.networks import parse_network
 from manyhands.trainer.trainer import Trainer
 from manyhands.utils.errors import UserError
@@ -296,12 +297,12 @@ def test_a_simulated_step_takes_as_long_as_the_measured_one(mine: str) -> None:
 
 @pytest.mark.slow
 def test_a_step_is_timed_with_the_settings_that_its_run_has_on_a_gpu(monkeypatch):
-    def noting(node):
+    def noting(steps):
         seen.add((torch.backends.cuda.matmul.fp32_precision, torch.backends.cudnn.benchmark))
-        return time_one(node)
+        return gradient(steps)
 
-    seen, time_one = set(), _TimedNode._time_one
-    monkeypatch.setattr(_TimedNode, "_time_one", noting)
+    seen, gradient = set(), TimedSteps.gradient
+    monkeypatch.setattr(TimedSteps, "gradient", noting)
     monkeypatch.setattr("manyhands.advice.step.MOST_STEPS", 2)
     with emulated_gpu():
         run = Specification(workers=1, device="cuda", kernels="torch", precision="tf32", gpu_algorithms="autotuned")

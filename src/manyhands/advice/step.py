@@ -3,7 +3,7 @@
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from statistics import NormalDist, fmean, median, pstdev
 from typing import NamedTuple
@@ -17,15 +17,12 @@ from manyhands.advice.timing import Range
 from manyhands.clusters.simulated.gpus import PAYLOAD
 from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile, TransferCosts
 from manyhands.learner.inspection.profiling import profile_of
-from manyhands.learner.learner import Learner
-from manyhands.learner.loss import Contrast, Objective
 from manyhands.learner.torch_optimizer import TorchOptimizer, optimizers_for
 from manyhands.nodes.ledger import HEADERS, SEGMENT
-from manyhands.nodes.node import Node
 from manyhands.optim.optimizers import SGD, AdamW
 from manyhands.runs.environment import hardware
 from manyhands.strategies import AllReduce, Strategy, StreamingSGD
-from manyhands.tasks.sampler import Batch
+from manyhands.studies.bench.timed_steps import TimedSteps
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.hardware import choose_hardware
 from manyhands.trainer.runtime import Runtime
@@ -72,7 +69,7 @@ def lag_of_slowest(workers: int) -> float:
     return NormalDist().inv_cdf((workers - 0.375) / (workers + 0.25))
 
 
-class _Times(NamedTuple):
+class _StepMeasurement(NamedTuple):
     """The seconds of a step, and the work of its optimizer as the simulation counts it."""
 
     batch: int
@@ -101,21 +98,19 @@ class MeasuredStep:
         in_script: bool = False,
     ) -> None:
         runtime = Runtime(experiment, choose_hardware(experiment, threads=1))
-        self.device, self._budget, learner = runtime.device, budget, runtime.make_learner()
+        self.device, self._budget, self._steps = runtime.device, budget, TimedSteps.alone(runtime)
         self._hardware = runtime.hardware
         on_cpu = self.device.type == "cpu"
         self._neighbours = min(workers, available_cores()) - 1 if on_cpu else 0
-        self._node = node = runtime.make_nodes(learner, _TimedNode)(0)
-        node.learner, node.clock, node.plan = learner, self._clock, replace(node.plan, last_batch=None)
-        node.script_update = _script_update(experiment, self.device) if in_script else None
+        self._script_update = _script_update(experiment, self.device) if in_script else None
         self._is_cpu_script = in_script and on_cpu
         least, most = min(batch_sizes), max(batch_sizes)
         with torch_threads(1), self._hardware.in_use():
-            large = node.time(most, budget)
+            large = self._time(most, SECONDS)
             if least == most and large.gradient > SECONDS:  # the part that does not grow is not worth two more steps
                 small = large._replace(batch=0, gradient=0.0)
             else:
-                small = node.time(least if least < most else max(min(2, most), most // 2), budget)
+                small = self._time(least if least < most else max(min(2, most), most // 2), SECONDS)
 
         self.kernels = runtime.hardware.kernels.name
         self.first = large
@@ -124,7 +119,7 @@ class MeasuredStep:
         self.profile = DeviceProfile(
             name="measured",
             **_fit(small, large, experiment)._asdict(),
-            overlaps=learner.overlaps,
+            overlaps=self._steps.learner.overlaps,
             backend=GLOO if on_cpu else BackendCosts(efficiency=PAYLOAD),
             compression=similar.compression,
             compression_overlaps=similar.compression_overlaps,
@@ -170,15 +165,27 @@ class MeasuredStep:
         return [profile.scaled(compute=factor) for factor in spread]
 
     def _factor(self) -> float:
-        now = self._node.time(self.first.batch, self._budget, min(SECONDS, LATER_SHARE * self._budget.seconds))
+        now = self._time(self.first.batch, min(SECONDS, LATER_SHARE * self._budget.seconds))
         return (now.gradient + now.optimizer) / (self.first.gradient + self.first.optimizer)
+
+    def _time(self, size: int, seconds: float) -> _StepMeasurement:
+        """The means of some steps, without the first one. A training has slow steps too, which medians would hide."""
+        size, meter = self._steps.use_batch(size), self._steps.node.meter
+        self._steps.time(self._clock, 0.0)
+        work = meter.vector_bytes, meter.matrix_flops
+        begun, start = self._budget.spent, self._clock()
+        steps = self._steps.time(self._clock, seconds, most=MOST_STEPS, update=self._script_update)
+        steps = sorted(steps, key=sum)[: max(2, len(steps) - 1)]  # the slowest may have met the garbage collector
+        gradient, optimizer = (max(1e-7, fmean(part)) for part in zip(*steps, strict=True))
+        cost = (gradient + optimizer) * (self._budget.spent - begun) / (self._clock() - start)
+        return _StepMeasurement(size, gradient, optimizer, cost, *work)
 
     def _clock(self) -> float:
         synchronize(self.device)
         return thread_seconds() if self.device.type == "cpu" else time.perf_counter()
 
 
-def _script_update(experiment: Experiment, device: torch.device) -> Callable[[], object] | None:
+def _script_update(experiment: Experiment, device: torch.device) -> Callable[[Tensor], object] | None:
     """A step of the optimizer that a script would have, which treats each tensor apart; None if that is unknown."""
     task, ours = experiment.task, experiment.optimizer
     if task.update:
@@ -198,7 +205,7 @@ def _script_update(experiment: Experiment, device: torch.device) -> Callable[[],
     else:
         return None
 
-    def update() -> None:
+    def update(_: Tensor | None = None) -> None:
         for optimizer in optimizers:
             optimizer.step()
 
@@ -235,7 +242,7 @@ class _Speeds(NamedTuple):
     memory_bytes_per_second: float
 
 
-def _fit(small: _Times, large: _Times, experiment: Experiment) -> _Speeds:
+def _fit(small: _StepMeasurement, large: _StepMeasurement, experiment: Experiment) -> _Speeds:
     """The numbers with which a simulated step takes as long as the measured ones."""
     slope = (large.gradient - small.gradient) / max(1, large.batch - small.batch)
     slope = min(max(slope, 0.01 * large.gradient / large.batch), large.gradient / large.batch)
@@ -245,52 +252,3 @@ def _fit(small: _Times, large: _Times, experiment: Experiment) -> _Speeds:
     slope = cost.forward_flops * (1 + DeviceProfile.backward_to_forward * cost.backward) / flops
     memory = large.vector_bytes / (large.optimizer - large.matrix_flops / flops)
     return _Speeds(flops, max(0.0, large.gradient - slope * large.batch), memory)
-
-
-class _TimedNode(Node):
-    """A worker without a cluster, which notes when its gradient is done."""
-
-    learner: Learner
-    clock: Callable[[], float]
-    script_update: Callable[[], object] | None
-    """is timed in place of the node's own optimizer"""
-    _computed: float
-
-    async def _gradient(self, batch: Batch) -> Tensor:
-        gradient, _ = self.learner.gradient(self.weights, batch, self.rank)
-        self._computed = self.clock()
-        return gradient
-
-    async def _train(self, batches: Sequence[Batch], objective: Objective, contrast: Contrast | None) -> bool:
-        """The task's own update includes its optimizer, so a sum of vectors shows the speed of the memory."""
-        self.learner.train(
-            self.weights, batches, self.rank, self.optimizer, self.lr, self.setup.decay_mask, objective, contrast
-        )
-        self._computed = self.clock()
-        self.meter.vector_bytes += 3 * torch.add(self.weights, self.initial_weights).nbytes
-        return True
-
-    def time(self, size: int, budget: Budget, seconds: float = SECONDS) -> _Times:
-        """The means of some steps, without the first one. A training has slow steps too, which medians would hide."""
-        assert self.batch_source.sampler
-        self.batch_source.sampler.batch_size = size = min(size, len(self.batch_source.sampler.samples))
-        self._time_one()
-        begun, start, steps = budget.spent, self.clock(), [self._time_one()]
-        while len(steps) < MOST_STEPS and self.clock() < start + seconds:
-            steps.append(self._time_one())
-        steps = sorted(steps, key=sum)[: max(2, len(steps) - 1)]  # the slowest may have met the garbage collector
-        gradient, optimizer = (max(1e-7, fmean(part)) for part in zip(*steps, strict=True))
-        cost = (gradient + optimizer) * (budget.spent - begun) / (self.clock() - start)
-        return _Times(size, gradient, optimizer, cost, self.meter.vector_bytes, self.meter.matrix_flops)
-
-    def _time_one(self) -> tuple[float, float]:
-        self.weights.copy_(self.initial_weights)  # a model that has diverged computes at another speed
-        self.meter.vector_bytes = self.meter.matrix_flops = 0
-        start = self.clock()
-        with suppress(StopIteration):  # it never waits
-            self.learn(self.next_batch()).send(None)
-        update_start = self._computed
-        if self.script_update:
-            update_start = self.clock()
-            self.script_update()
-        return self._computed - start, self.clock() - update_start

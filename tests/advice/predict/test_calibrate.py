@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from manyhands import lab
 from manyhands.advice.predict import calibrate
 from manyhands.advice.predict.calibrate import MESSAGES
-from manyhands.advice.predict.probes import LinkSpeed, fit_limits, fit_line, fit_speeds
+from manyhands.advice.predict.probes import EmulatedLink, fit_limits, fit_line, fit_speeds
 from manyhands.clusters.simulated.devices import PERIOD_NS
 from manyhands.clusters.simulated.profile import DeviceProfile, TransferCosts
 from manyhands.trainer.cluster import Processes
@@ -20,7 +20,7 @@ from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import UserError
 from measured import measure_cost
 
-LINK = LinkSpeed(nominal=1.25e8, payload=1.2e8, latency=2e-5)
+LINK = EmulatedLink(nominal=1.25e8, payload=1.2e8, latency=2e-5)
 
 
 @pytest.mark.slow
@@ -75,7 +75,7 @@ def node_talks(rate: float, per_packet: float) -> dict[str, Any]:
     return {"messages": messages, "all_reduce": reduces, "asked": [{"cpu": [2e-3]}, {"cpu": [2.6e-3]}], "small": 2**14}
 
 
-def profile_of(link: LinkSpeed | None) -> DeviceProfile:
+def profile_of(link: EmulatedLink | None) -> DeviceProfile:
     experiment = lab.prepare(Specification(task="mnist-mini/lenet5", workers=2, cluster=Processes()))
     steps = [node_steps([16, 64], a=2e-3, b=1e-4)] * 2
     if link:

@@ -1,12 +1,15 @@
 """The three times of which overlap is made."""
 
+import time
+
 import pytest
 import torch
 from toys import toy
 
 from manyhands import lab
 from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.studies.bench.step_time import Overlap, TimedSteps, _as_in_a_run, time_alone, time_overlap
+from manyhands.studies.bench.step_time import Overlap, _as_in_a_run, time_alone, time_overlap
+from manyhands.studies.bench.timed_steps import TimedSteps
 from manyhands.trainer.cluster import Processes
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.runtime import Runtime
@@ -57,9 +60,9 @@ def test_steps_are_timed_with_the_kernels_of_the_run():
 
 
 def test_steps_train_a_little_and_return() -> None:
-    steps = TimedSteps(Runtime(_experiment(1)))
+    steps = TimedSteps.alone(Runtime(_experiment(1)))
     before = steps.learner.initial_weights.clone()
-    steps.take(3)
-    moved = (steps._node.weights - before).norm()
+    assert len(steps.time(time.perf_counter, 0.0, least=3)) == 3
+    moved = (steps.node.weights - before).norm()
     assert 0 < moved < 0.1
     assert torch.equal(steps.learner.initial_weights, before)

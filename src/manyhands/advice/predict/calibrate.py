@@ -76,7 +76,7 @@ def calibrate(
         slices = pool.call(probes.time_slices, runtime, middle(batch_sizes), REPEATS, options=whole_core)[1]
         progress("compression")
         first, second = pool.call(time_compressions, REPEATS, options=whole_core)
-        link = probes.LinkSpeed(pool.hosts.rate, *pool.hosts.measure()) if pool.hosts else None
+        link = probes.EmulatedLink(pool.hosts.rate, *pool.hosts.measure()) if pool.hosts else None
         share = pool.cpus(cluster) if pool.hosts else 1.0
     steps = [_joined(node) for node in zip(*(each.steps for each in rounds), strict=True)]
     talks = {
@@ -127,7 +127,7 @@ def stages() -> list[str]:
 def _profile(
     runtime: Runtime,
     share: float,
-    link: probes.LinkSpeed | None,
+    link: probes.EmulatedLink | None,
     steps: Nodes,
     talks: Mapping[float, Sequence[Json]],
     slices: Sequence[float],

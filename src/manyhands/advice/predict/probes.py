@@ -5,13 +5,13 @@ what its own node measured. They make the calls that a strategy would make, on t
 """
 
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 from math import log, sqrt
 from statistics import fmean, median, stdev
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -26,7 +26,7 @@ from manyhands.clusters.simulated.profile import BackendCosts, TransferCosts, pa
 from manyhands.learner.inspection.profiling import profile_of
 from manyhands.learner.learner import Learner
 from manyhands.nodes.ledger import HEADERS, SEGMENT
-from manyhands.tasks.sampler import Batch
+from manyhands.studies.bench.timed_steps import SMALL, TimedSteps, at_once
 from manyhands.trainer.cluster import PERIOD_NS
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.writer import NodeReport
@@ -35,13 +35,14 @@ from manyhands.utils.config.units import format_rate
 from manyhands.utils.system.cores import processor_seconds
 from manyhands.utils.system.machine_memory import keep_freed_memory
 
-T = TypeVar("T")
 Nodes = list[list[Json]]
 """for each node, its measurements by size"""
 
 PARTS = ("step", "forward", "backward", "optimizer", "jitter")
 BLOCK = 0.25
 """seconds of steps that are measured together: many periods of a CPU quota"""
+LEAST_STEPS = 3
+"""of a block"""
 PAUSE = 0.015
 """seconds between two messages: more than the period of a CPU quota, so that each finds the quota unused"""
 CACHE = 2**22
@@ -64,26 +65,31 @@ def time_steps(place: ProcessRank, runtime: Runtime, sizes: Sequence[int], block
 
     The sizes take turns, so that changes over time do not look like effects of the size.
     """
-    node = _node_of(place, runtime)
+    steps = _steps_of(_node_of(place, runtime))
     results: list[Json] = [{"batch": size} | {part: [] for part in PARTS} for size in sizes]
     for repeat in range(-1, blocks):  # the first is a warm-up
         for size, result in zip(sizes, results, strict=True):
             dist.barrier()
-            measured = _block(node, _batches(node, size), block)
+            steps.use_batch(size)
+            measured = _block(steps, block)
             if repeat >= 0:
                 for name, seconds in measured.items():
                     result[name].append(seconds)
-    state = sum(tensor.nbytes for tensor in node.storage.optimizer_state.values())
+    state = sum(tensor.nbytes for tensor in steps.node.storage.optimizer_state.values())
     return [result | {"state_bytes": state} for result in results]
 
 
 def time_one_size(place: ProcessRank, runtime: Runtime, size: int, block: float) -> float:
     """Wall-clock seconds of the mean training step of a node on its own, in a block after one warm-up step."""
-    node = _node_of(place, runtime)
-    draw = _batches(node, size)
-    node.step(_now(node.gradient(draw())))
+    steps = _steps_of(_node_of(place, runtime))
+    steps.use_batch(size)
+    steps.take()
     dist.barrier()
-    return _steps(node, draw, block)[0]
+    return fmean(map(sum, steps.time(time.perf_counter, block, LEAST_STEPS)))
+
+
+def _steps_of(node: ProcessNode) -> TimedSteps:
+    return TimedSteps(node, node.learner)
 
 
 def _node_of(place: ProcessRank, runtime: Runtime) -> ProcessNode:
@@ -93,43 +99,19 @@ def _node_of(place: ProcessRank, runtime: Runtime) -> ProcessNode:
     return Driver(runtime, place.rank, store, None, one_host=place.one_host).node
 
 
-def _now(call: Coroutine[Any, Any, T]) -> T:
-    """The result of a call of a real node, which never has to be resumed."""
-    try:
-        call.send(None)
-    except StopIteration as end:
-        result: T = end.value
-        return result
-    raise AssertionError("a call of a real node was suspended")
-
-
-def _batches(node: ProcessNode, size: int) -> Callable[[], Batch]:
-    assert node.batch_source.sampler is not None
-    node.batch_source.sampler.batch_size = min(size, len(node.batch_source.sampler.samples))
-    node.plan = replace(node.plan, last_batch=None)  # all batches have this size
-    return node.next_batch
-
-
-def _steps(node: ProcessNode, draw: Callable[[], Batch], block: float) -> tuple[float, list[float]]:
-    """A block of steps: wall-clock seconds of the mean step, and processor seconds of each step."""
-    start, marks = time.perf_counter(), [processor_seconds()]
-    while time.perf_counter() < start + block or len(marks) < 4:
-        node.step(_now(node.gradient(draw())))
-        marks.append(processor_seconds())
-    return (time.perf_counter() - start) / (len(marks) - 1), [after - before for before, after in pairwise(marks)]
-
-
-def _block(node: ProcessNode, draw: Callable[[], Batch], block: float) -> dict[str, float]:
-    step, each = _steps(node, draw, block)
-    learner, marks = node.learner, [processor_seconds()]
+def _block(steps: TimedSteps, block: float) -> dict[str, float]:
+    start = time.perf_counter()
+    each = list(map(sum, steps.time(processor_seconds, block, LEAST_STEPS)))
+    step = (time.perf_counter() - start) / len(each)
+    node, learner, marks = steps.node, steps.learner, [processor_seconds()]
     for _ in range(max(2, len(each) // 4)):
         gradient = torch.zeros_like(node.parameters)
         learner.collect(gradient)
-        loss = learner.batch_loss(draw(), node.rank)
+        loss = learner.batch_loss(node.next_batch(), node.rank)
         marks.append(processor_seconds())
         loss.backward()  # type: ignore[no-untyped-call]
         marks.append(processor_seconds())
-        node.step(gradient)
+        node.step(gradient, SMALL)
         marks.append(processor_seconds())
     spans = [after - before for before, after in pairwise(marks)]
     parts = {name: median(spans[place::3]) for place, name in enumerate(("forward", "backward", "optimizer"))}
@@ -179,15 +161,15 @@ def _message(node: ProcessNode, tensor: Tensor, asks: bool = False) -> Json:
 
     def receive() -> None:
         if asks:
-            _now(node.ask([other]))
-        _now(node.receive(other))
+            at_once(node.ask([other]))
+        at_once(node.receive(other))
 
     time.sleep(PAUSE if node.rank == 0 else PAUSE - 0.001)
     used, start = processor_seconds(), time.perf_counter()
     if node.rank == 1:
         receive()
     before = time.perf_counter()
-    _now(node.send(other, tensor))
+    at_once(node.send(other, tensor))
     send = time.perf_counter() - before
     if node.rank == 0:
         receive()
@@ -206,7 +188,7 @@ def _all_reduce(node: ProcessNode, tensor: Tensor) -> Json:
     nothing = torch.zeros(1, dtype=torch.float32, device="cpu")
     time.sleep(PAUSE)
     marks, start = [processor_seconds()], time.perf_counter()
-    _now(node.all_reduce(tensor))
+    at_once(node.all_reduce(tensor))
     span = start, time.perf_counter()
     marks.append(processor_seconds())
     dist.all_reduce(nothing, group=node.links.groups[node.workers])
@@ -220,20 +202,21 @@ def _all_reduce(node: ProcessNode, tensor: Tensor) -> Json:
 def time_slices(place: ProcessRank, runtime: Runtime, batch: int, repeats: int) -> list[float]:
     """Seconds until another thread has read the header of a message, if a node asks for it and then computes."""
     node, waits = _node_of(place, runtime), []
-    wire, draw = node.links.wire, _batches(node, batch)
+    wire, steps = node.links.wire, _steps_of(node)
+    steps.use_batch(batch)
     if node.rank == 0:
         for _ in range(1 + repeats):
-            _now(node.send(1, torch.zeros(ASKED // 4, dtype=torch.float32, device="cpu")))
+            at_once(node.send(1, torch.zeros(ASKED // 4, dtype=torch.float32, device="cpu")))
             wire.flush()
         return []
-    _now(node.receive(0))  # now it expects large messages
+    at_once(node.receive(0))  # now it expects large messages
     for _ in range(repeats):
         time.sleep(PAUSE)
         wire.ask(0, time.perf_counter_ns)
         start, arriving = time.perf_counter_ns(), wire.arriving(0)
         assert arriving
         while not arriving.done():
-            _now(node.gradient(draw()))
+            steps.gradient()
         waits.append(max(0, arriving.result()[2].start - start) / 1e9)
     return waits
 
@@ -246,17 +229,17 @@ def time_overlap(
     - ``alone``, ``behind``: seconds of a gradient, without and with all-reduces at the same time
     - ``reduce_alone``, ``reduce_behind``: seconds of an all-reduce, without and with gradients at the same time
     """
-    node = _node_of(place, runtime)
-    learner, draw = node.learner, _batches(node, batch)
+    steps = _steps_of(_node_of(place, runtime))
+    steps.use_batch(batch)
     result: dict[str, list[float]] = {"alone": [], "behind": [], "reduce_alone": [], "reduce_behind": []}
 
     def compute(work: dist.Work | None = None) -> float:
         """Mean seconds of a gradient, until the work is complete; without any, for a block."""
-        start, steps = time.perf_counter(), 0
-        while steps < 2 or not (work.is_completed() if work else time.perf_counter() > start + block):
-            learner.gradient(node.weights, draw(), node.rank)
-            steps += 1
-        return (time.perf_counter() - start) / steps
+        start, gradients = time.perf_counter(), 0
+        while gradients < 2 or not (work.is_completed() if work else time.perf_counter() > start + block):
+            steps.gradient()
+            gradients += 1
+        return (time.perf_counter() - start) / gradients
 
     tensor = torch.zeros(size // 4, dtype=torch.float32, device="cpu")
     dist.barrier()
@@ -296,7 +279,7 @@ def _started(tensor: Tensor) -> dist.Work:
 # ---- from measurements to the numbers of a profile
 
 
-class LinkSpeed(NamedTuple):
+class EmulatedLink(NamedTuple):
     """The speed of the link between two emulated hosts."""
 
     nominal: float
@@ -343,7 +326,7 @@ def fit_device(learner: Learner, nodes: Nodes) -> tuple[Json, list[Json], float]
 
 
 def fit_backend(
-    link: LinkSpeed | None, talks: Mapping[float, Sequence[Json]], slices: Sequence[float]
+    link: EmulatedLink | None, talks: Mapping[float, Sequence[Json]], slices: Sequence[float]
 ) -> tuple[Json, BackendCosts, dict[str, str]]:
     """Fit the cost of messages and of all-reduce to the results of `time_communication` and `time_slices`.
 
@@ -356,11 +339,11 @@ def fit_backend(
     sizes = [result["bytes"] for result in messages]
     alpha, beta = fit_line(sizes, [median(result["one_way"]) for result in messages])
     message, collective_processor, transfer = _fit_processor(talks)
-    at_once, asked = _processor(nodes, "asked")
+    direct, asked = _processor(nodes, "asked")
     ring = min(_processor(nodes, "all_reduce", "ring")[0], collective_processor)
     transfer = replace(
         transfer,
-        thread_seconds=max(0.0, asked - at_once),
+        thread_seconds=max(0.0, asked - direct),
         collective_seconds=collective_processor - ring,
         notice_seconds=fmean(_processor(nodes, "all_reduce", "notice")),
         slice_seconds=fmean(slices),

@@ -2,7 +2,8 @@
 
 import math
 import time
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from statistics import median
@@ -24,7 +25,7 @@ from manyhands.studies.bench.results import (
     number,
     percent,
 )
-from manyhands.studies.bench.step_time import TimedSteps
+from manyhands.studies.bench.timed_steps import RepeatedAction, TimedSteps
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Processes
 from manyhands.trainer.experiment import Experiment
@@ -40,7 +41,6 @@ from manyhands.utils.system.machine_memory import keep_freed_memory
 BATCH_SIZES = (8, 32, 128, 512, 2048)
 REPEAT_SECONDS = 0.2
 """length of a repeat: it takes several short steps"""
-WARM_UP = 2
 PEAK_SECONDS = 1.0
 PASSES = 3
 """a training step costs as much as three forward passes: backward computes two matrix products per layer"""
@@ -102,16 +102,16 @@ def measure_batch_sizes(
         runtime = Runtime(experiment, choose_hardware(experiment))
         with runtime.hardware.in_use():
             size, peak = measure_peak(runtime)
-            timers = []
+            steps = {}
             for batch in batch_sizes:
                 progress(f"warming up with batch {batch}")
-                timers.append(_Timer(runtime, batch))
-            clock = CoreClock()
+                steps[batch] = _steps_with(runtime, batch)
+            clock, seconds = CoreClock(), defaultdict[int, list[float]](list)
             for repeat in range(repeats):
-                for timer in timers:
-                    progress(f"batch {timer.batch}, repeat {repeat + 1} of {repeats}")
+                for batch, step in steps.items():
+                    progress(f"batch {batch}, repeat {repeat + 1} of {repeats}")
                     with clock.running():
-                        timer.measure()
+                        seconds[batch].append(step.repeat())
             shared = in_words(lacking([{"processor": clock.record()}]))
     finally:
         torch.set_num_threads(before)
@@ -123,30 +123,14 @@ def measure_batch_sizes(
         "peak": f"{peak / 1e9:,.1f} GFLOP/s ({size} × {size} matrix product)",
         "repeats": str(repeats),
     }
-    table = _table(runtime, timers, peak)
+    table = _table(runtime, seconds, peak)
     bench.result.tables, bench.result.sentences = [table], _sentences(table.rows) + shared
 
 
-class _Timer:
-    """Measures steps with one batch size."""
-
-    def __init__(self, runtime: Runtime, batch: int) -> None:
-        self.batch = batch
-        self.seconds: list[float] = []
-        # The batch size of the specification also limits its micro-batches.
-        specification = replace(runtime.experiment.specification, batch_size=batch)
-        self._steps = TimedSteps(Runtime(replace(runtime.experiment, specification=specification), runtime.hardware))
-        seconds = [self._take(1) for _ in range(WARM_UP)][-1]
-        self._steps_per_repeat = max(1, math.ceil(REPEAT_SECONDS / max(seconds, 1e-6)))
-
-    def measure(self) -> None:
-        self.seconds.append(self._take(self._steps_per_repeat))
-
-    def _take(self, steps: int) -> float:
-        """Mean seconds per step."""
-        start = time.perf_counter()
-        self._steps.take(steps)
-        return (time.perf_counter() - start) / steps
+def _steps_with(runtime: Runtime, batch: int) -> RepeatedAction:
+    specification = replace(runtime.experiment.specification, batch_size=batch)  # it also limits the micro-batches
+    steps = TimedSteps.alone(Runtime(replace(runtime.experiment, specification=specification), runtime.hardware))
+    return RepeatedAction(steps.take, REPEAT_SECONDS, runtime.device, is_collective=False)
 
 
 def measure_peak(runtime: Runtime) -> tuple[int, float]:
@@ -170,12 +154,12 @@ def measure_peak(runtime: Runtime) -> tuple[int, float]:
     return max(found.items(), key=lambda item: item[1])
 
 
-def _table(runtime: Runtime, timers: Sequence[_Timer], peak: float) -> ResultTable:
+def _table(runtime: Runtime, seconds: Mapping[int, Sequence[float]], peak: float) -> ResultTable:
     samples, task = len(runtime.task.train), runtime.task
     forward = profile_of(task).passes.typical.cost.forward_flops
     rows: list[Row] = []
-    for timer in timers:
-        step, batch = Spread.of(timer.seconds), timer.batch
+    for batch, repeats in seconds.items():
+        step = Spread.of(repeats)
         flops = PASSES * forward * batch / step
         epoch = step * math.ceil(samples / batch)
         rows.append(

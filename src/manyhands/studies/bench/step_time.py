@@ -1,15 +1,14 @@
-"""Times of training steps outside a run, and how much of their communication the backward pass hides.
+"""How much of a step's communication the backward pass hides.
 
 exposed = t - t₀, where t is the time of a step and t₀ the time of the same step without communication.
 overlap = 1 - exposed / t_c, where t_c is the time of the same communication alone.
 """
 
 import json
-import time
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -22,39 +21,12 @@ from manyhands.clusters.processes.core_clock import CoreClock
 from manyhands.clusters.processes.exchanges import nccl_group
 from manyhands.clusters.processes.worker_process import ProcessRank, runtime_in_use
 from manyhands.studies.bench.results import Spread
+from manyhands.studies.bench.timed_steps import RepeatedAction, TimedSteps
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.runtime import Runtime
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.system.device import synchronize
 
 REPEAT_SECONDS = 0.3
-WARM_UP = 3
-SMALL = 1e-3
-"""factor on the learning rate: weights hardly change, so that the first and the last step compute on similar numbers"""
-
-
-class TimedSteps:
-    """Training steps of one worker (forward, backward, update) on its own samples, as its strategy would take them."""
-
-    def __init__(self, runtime: Runtime, rank: int = 0) -> None:
-        self.learner = runtime.make_learner()
-        self._node = runtime.make_nodes(self.learner)(rank)
-        self._node.plan = replace(self._node.plan, last_batch=None)  # all steps take as long
-        self._gradient = torch.zeros(self.learner.parameters, dtype=torch.float32, device=runtime.device)
-        self._device = runtime.device
-
-    def take(self, steps: int = 1, parallel: DistributedDataParallel | None = None) -> None:
-        """Take some steps and wait until they are done. ``parallel`` wraps ``stepping`` of the learner."""
-        self.learner.bind(self._node.weights)
-        self.learner.collect(self._gradient)
-        for _ in range(steps):
-            self.learner.clear(self._gradient)
-            if parallel:
-                self.learner.autograd(self._node.next_batch(), self._node.rank, parallel)
-            else:
-                self.learner.backward(self._node.next_batch(), self._node.rank)
-            self._node.step(self._gradient, SMALL)
-        synchronize(self._device)
 
 
 @dataclass(frozen=True)
@@ -93,7 +65,7 @@ def time_overlap(place: ProcessRank, experiment: Experiment, repeats: int) -> di
     """Time steps of all-reduce in DistributedDataParallel, as `Overlap` needs them. Runs in each process of a pool."""
     with _as_in_a_run(place, experiment) as runtime:
         group = nccl_group(runtime.device, range(place.world), None)
-        steps, hook = TimedSteps(runtime, place.rank), _Hook(place.world, group)
+        steps, hook = TimedSteps.alone(runtime, place.rank), _Hook(place.world, group)
         steps.take()  # binds the parameters before they are wrapped
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", FutureWarning)
@@ -102,17 +74,17 @@ def time_overlap(place: ProcessRank, experiment: Experiment, repeats: int) -> di
 
         def compute() -> None:
             hook.silent = True
-            steps.take(parallel=parallel)
+            steps.take(parallel)
             hook.silent = False
 
-        actions = {"step": lambda: steps.take(parallel=parallel), "computing": compute, "communication": hook.repeat}
+        actions = {"step": lambda: steps.take(parallel), "computing": compute, "communication": hook.repeat}
         return time_in_turns(actions, repeats, REPEAT_SECONDS, runtime.device)
 
 
 def time_alone(place: ProcessRank, experiment: Experiment, repeats: int) -> list[float]:
     """Seconds per step while every worker computes on its own. Runs in each process of a pool."""
     with _as_in_a_run(place, experiment) as runtime:
-        steps = TimedSteps(runtime, place.rank)
+        steps = TimedSteps.alone(runtime, place.rank)
         return time_in_turns({"step": steps.take}, repeats, REPEAT_SECONDS, runtime.device)["step"]
 
 
@@ -140,22 +112,8 @@ def time_in_turns(
     Quick actions run many times per repeat, for about ``seconds``. The actions take turns, so that other load on the
     machine affects all of them.
     """
-
-    def timed(act: Callable[[], object], times: int) -> float:
-        dist.barrier()
-        start = time.perf_counter()
-        for _ in range(times):
-            act()
-        synchronize(device)
-        return (time.perf_counter() - start) / times
-
-    counts = {}
-    for name, act in actions.items():
-        once = [timed(act, 1) for _ in range(WARM_UP)][-1]
-        count = torch.tensor([1 + int(seconds / once)], dtype=torch.int64, device="cpu")
-        dist.broadcast(count, 0)  # all processes must repeat it equally often
-        counts[name] = int(count)
-    turns = [{name: timed(act, counts[name]) for name, act in actions.items()} for _ in range(repeats)]
+    timed = {name: RepeatedAction(act, seconds, device, is_collective=True) for name, act in actions.items()}
+    turns = [{name: action.repeat() for name, action in timed.items()} for _ in range(repeats)]
     return {name: [turn[name] for turn in turns] for name in actions}
 
 
