@@ -184,6 +184,5 @@ def digest_of(fingerprint: Fingerprint) -> str:
     observed = source["behaviour"] | source["options"]
     if fingerprint.code:
         observed["the code"] = {"digest": fingerprint.code}
-    if "partition" in source["names"] or hasattr(fingerprint.specification.partition.assigning, "file"):
-        observed["the division"] = {"digest": source["division"]}
+    observed["the division"] = {"digest": source["division"]}
     return identity(options | roughly(observed), source)
