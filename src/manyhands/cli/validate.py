@@ -136,9 +136,9 @@ def run(argv: Sequence[str]) -> int:
                 report(bench.result, outcomes)
                 bench.save()
 
-        outcomes = validate(replace(design, tasks=measured), options.repeats, progress=say, note=note)
+        validate(replace(design, tasks=measured), options.repeats, progress=say, note=note)
         if options.document:
-            write_document(options.document, bench.result, outcomes, dict(zip(tasks, profiles, strict=True)))
+            write_document(options.document, bench.result, dict(zip(tasks, profiles, strict=True)))
     return show_benchmark(bench.path, options.output)
 
 

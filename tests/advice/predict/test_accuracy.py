@@ -125,12 +125,13 @@ def test_a_machine_that_was_not_quiet_is_named() -> None:
 def test_what_was_written_by_hand_stays(tmp_path: Path) -> None:
     profile, page = tmp_path / "profile.json", tmp_path / "validity.md"
     write_profile(DeviceProfile.load("nominal"), profile)
-    write_document(page, made(), OUTCOMES, {"mnist-mini/lenet5": profile})
+    write_document(page, made(), {"mnist-mini/lenet5": profile})
     text = page.read_text()
     assert PLACEHOLDER in text
+    assert "| Group | Configurations | Bias |" in text
     assert DeviceProfile.load("nominal").digest in text
     page.write_text(text.replace(PLACEHOLDER, "Caches.\n\nAnd threads."))
-    write_document(page, made(), OUTCOMES, {"mnist-mini/lenet5": profile})
+    write_document(page, made(), {"mnist-mini/lenet5": profile})
     assert f"{BEGIN}\nCaches.\n\nAnd threads.\n{END}" in page.read_text()
     with pytest.raises(UserError, match="cannot write"):
-        write_document(tmp_path, made(), OUTCOMES, {"mnist-mini/lenet5": profile})
+        write_document(tmp_path, made(), {"mnist-mini/lenet5": profile})

@@ -4,7 +4,7 @@ import math
 import random
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import fmean
 
@@ -12,8 +12,9 @@ import numpy as np
 
 from manyhands.advice.predict.validate import CaseOutcome
 from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.report.builders.bench import written_table
+from manyhands.report.renderers.text_tables import to_markdown
 from manyhands.studies.bench.results import Result, ResultColumn, ResultTable, Row, Spread
-from manyhands.utils.config.units import format_seconds
 from manyhands.utils.errors import UserError
 
 RESAMPLES = 10_000
@@ -227,7 +228,7 @@ def _configurations(key: str, title: str, outcomes: Sequence[CaseOutcome]) -> Re
 # ---- the document
 
 
-def write_document(path: Path, result: Result, outcomes: Sequence[CaseOutcome], profiles: Mapping[str, Path]) -> None:
+def write_document(path: Path, result: Result, profiles: Mapping[str, Path]) -> None:
     """Write the findings as a Markdown page. In an existing page, the text between the two marks stays.
 
     ``profiles`` maps tasks to the files of their profiles. Raises UserError if the page cannot be written.
@@ -236,26 +237,17 @@ def write_document(path: Path, result: Result, outcomes: Sequence[CaseOutcome], 
         before = path.read_text(encoding="utf-8") if path.exists() else ""
         found = re.search(f"{re.escape(BEGIN)}\n(.*?)\n{re.escape(END)}", before, re.DOTALL)
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(_document(result, outcomes, profiles, found[1] if found else PLACEHOLDER), encoding="utf-8")
+        path.write_text(_document(result, profiles, found[1] if found else PLACEHOLDER), encoding="utf-8")
     except OSError as error:
         raise UserError(f"cannot write {path}: {error.strerror}; name another file with --document") from None
 
 
-def _document(result: Result, outcomes: Sequence[CaseOutcome], profiles: Mapping[str, Path], written: str) -> str:
+def _document(result: Result, profiles: Mapping[str, Path], written: str) -> str:
     frozen = [DeviceProfile.load(str(path)) for path in profiles.values()]
     conditions = "\n".join(f"- {name}: {value}" for name, value in result.conditions.items())
     hashes = "\n".join(f"- `{profile.digest}`: {profile.description} ({profile.source})" for profile in frozen)
     sentences = "\n\n".join(result.sentences)
-    groups = "\n".join(
-        f"| {row['group']} | {row['n']} | {row['bias']:+.1%} | {row['mape']:.1%} | {row['mape_then']:.1%} "
-        f"| {row['p90']:.1%} | {row['worst']:.1%} | {row['tau']:.2f} | {row['noise']:.1%} |"
-        for row in result.tables[0].rows
-    )
-    configurations = "\n".join(
-        f"| {one.case} | {format_seconds(one.prediction.seconds)} | {format_seconds(fmean(one.seconds))} "
-        f"| {one.error:+.1%} | {one.corrected_error:+.1%} | {leave_one_out(one.seconds):.1%} |"
-        for one in outcomes
-    )
+    tables = "\n".join(to_markdown(written_table(asdict(table))) for table in result.tables)
     return f"""# How accurate predictions are
 
 This page compares predictions with real training runs. `manyhands validate --document` writes it, except for the part
@@ -281,21 +273,6 @@ Profiles, by the first digits of the SHA-256 of their content:
 {written}
 {END}
 
-## By factor
+## The errors
 
-- Error: predicted / mean measured - 1.
-- Bias: mean error. MAPE: mean absolute error. P90: 90 % of the absolute errors are smaller.
-- Corrected: the MAPE after predictions are corrected for the speed of the machine right before each run.
-- τ: Kendall's τ-b of the ranking.
-- Noise: mean error when the mean of the other repeats predicts a repeat.
-
-| group | n | bias | MAPE | corrected | P90 | worst | τ | noise |
-|---|---|---|---|---|---|---|---|---|
-{groups}
-
-## All configurations
-
-| configuration | predicted | measured | error | corrected | noise |
-|---|---|---|---|---|---|
-{configurations}
-"""
+{tables}"""

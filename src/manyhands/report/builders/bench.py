@@ -72,7 +72,7 @@ def bench_sheet(folder: Path) -> Section:
         figures = by_table.get(table["key"], [])
         if view.timing and _has_times(table):
             figures = [_timed(figure, view.timing) for figure in figures]
-        blocks += [_table(table), Figures(figures)]
+        blocks += [written_table(table), Figures(figures)]
     section = sheet(
         title=record["title"],
         kind=" · ".join(filter(None, ["Benchmark", record["kind"], record["conditions"].get("cluster")])),
@@ -84,7 +84,8 @@ def bench_sheet(folder: Path) -> Section:
     return replace(section, noun="benchmark")
 
 
-def _table(stored: Json) -> Table:
+def written_table(stored: Json) -> Table:
+    """A table of ``result.json``, with its numbers as text."""
     columns, rows = stored["columns"], stored["rows"]
     return Table(
         key=stored["key"],
