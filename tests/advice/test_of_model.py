@@ -25,7 +25,7 @@ GPT2: dict[str, Any] = {"model": "gpt2", "gpu": "rtx4090", "hosts": 2, "per_host
         "--model gpt2 --gpu rtx4090 --hosts 2 --per-host 2 --network 300Mbit/s --batch 64 --tokens 1e9",
         "--model gpt2 --gpu rtx4090 --hosts 2 --per-host 1 --network 1G --strategy all-reduce",
         "--model gpt2 --gpu rtx3090,rtx3060 --per-host 1 --network 100Gbit/s --strategy local-sgd:period=5",
-        "--model llama-3.2-1b --gpu a100 --hosts 1 --per-host 4 --network 1G --kernels eager",
+        "--model llama-3.2-1b --gpu a100 --hosts 1 --per-host 4 --network 1G --kernels eager --steps 300",
         "--model llama-2-7b --gpu a100-40gb --hosts 4 --per-host 1 --network 10G",
         "--model llama-3.1-70b --gpu rtx3090 --hosts 1 --per-host 2 --network 1G --lora rank=16 --weights nf4",
         "--model gpt2 --gpu t4 --hosts 1 --per-host 1 --network 1G",

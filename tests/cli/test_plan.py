@@ -314,6 +314,7 @@ def test_train_accepts_what_plan_advises(
         ("--slow 8:2", "--slow names worker 8, but the workers are 0 … 7"),
         ("--network 1Gbit/s,50ms,window=0B", "unknown network"),
         ("--model addition/llama:layers=501", "500 blocks"),
+        ("--steps 5 --tokens 1e9", "use one of them"),
         ("--price 2", "--price needs the length of the training"),
     ],
 )

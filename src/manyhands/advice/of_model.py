@@ -245,9 +245,9 @@ def _about_local(ways: Ways) -> list[str]:
                 return [TOO_SHORT]
         return ["Neither streaming SGD nor DiLoCo fits here."]
     if ways.local.choice and not ways.tokens:
-        return ["Give your training's --tokens, so that the period suits its length."]
+        return ["Give --steps or --tokens, so that the period suits your training."]
     if ways.local.steps and not (ways.local.steps.outside or ways.tokens):
-        return ["This assumes pretraining. If you fine-tune, give your training's --tokens."]
+        return ["This assumes pretraining. If you fine-tune, give --steps or --tokens."]
     return []
 
 

@@ -75,6 +75,8 @@ class PlanOptions:
     tokens: Annotated[float, Bounds(least=1, most=1e18)] | None = None
     """tokens of the whole training, e.g. 20e9, or samples if the model has no tokens; with this, the plan also says how
     many days the training takes"""
+    steps: Count | None = None
+    """steps of the whole training, instead of --tokens"""
     price: NotNegative | None = None
     """price of one GPU for an hour; with this, the plan also has the cost"""
     sites: Count = 1
@@ -100,7 +102,9 @@ class PlanOptions:
 
 def run(argv: Sequence[str]) -> int:
     options = parse(PlanOptions, argv, "manyhands plan", DESCRIPTION)
-    if options.price is not None and not options.tokens:
+    if options.steps and options.tokens:
+        raise UserError("--steps and --tokens both give the length of the training: use one of them")
+    if options.price is not None and not (options.tokens or options.steps):
         raise UserError("--price needs the length of the training: add --tokens, e.g. --tokens 20e9")
 
     from manyhands.report.builders.plan import PLAN, plan_sheet
@@ -162,11 +166,12 @@ def _listing(options: PlanOptions, job: "TrainingJob") -> "PlanListing":
     from manyhands.strategies import parse_strategy
 
     strategies = without_auto([parse_strategy(text) for text in options.strategy])
+    tokens = options.steps * job.tokens_per_step if options.steps else options.tokens
     if options.layout:
         plan = best_with(job, job.complete(read_layout(options.layout)))
-        ranking, answer = SearchResult([plan], []), ModelAnswer.of_plan(job, plan, options.tokens)
+        ranking, answer = SearchResult([plan], []), ModelAnswer.of_plan(job, plan, tokens)
     else:
         with terminal.bar("searching", 1, "") as line:
             ranking = search(job, line.move)
-            answer = ModelAnswer.search(job, strategies, options.tokens, ranking)
+            answer = ModelAnswer.search(job, strategies, tokens, ranking)
     return PlanListing(answer=answer, ranking=ranking, strategies=strategies, price=options.price)
