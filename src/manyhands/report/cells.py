@@ -133,3 +133,7 @@ class Label(str):
     def numbered(self, number: int) -> "Label":
         """The second or a later series with this name gets its number."""
         return self.with_remark(number) if number > 1 else self
+
+
+def cut(text: str, width: int) -> str:
+    return text if len(text) <= width else f"{text[: width - 1]}…"

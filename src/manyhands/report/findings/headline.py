@@ -10,13 +10,13 @@ from manyhands.report.document import Sentence
 from manyhands.report.findings.federated_headline import about_federated
 from manyhands.report.findings.last_batch import doubt_from_last_batch
 from manyhands.report.findings.training_headline import ALIKE, about_training, doubt_from_settings
-from manyhands.report.findings.wording import claim, names_or_count, remark
+from manyhands.report.findings.wording import claim, remark
 from manyhands.report.results.differences import may_be_as_fast
 from manyhands.report.results.quantities import how_far
 from manyhands.report.results.ranking import Ranking, order
 from manyhands.report.results.rows import Row, time_text
 from manyhands.report.results.series import in_text
-from manyhands.report.results.target import FEW, aim, data_of, last_judged, misses_narrowly, seeds_at
+from manyhands.report.results.target import FEW, aim, data_of, last_judged, misses_narrowly, names_or_count, seeds_at
 from manyhands.runs.reading import guessed, has_learned_nothing
 from manyhands.runs.statistics import differs_from_one
 

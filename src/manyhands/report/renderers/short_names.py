@@ -4,7 +4,7 @@ import re
 from collections.abc import Sequence
 from itertools import count
 
-from manyhands.report.cells import Label, Option
+from manyhands.report.cells import Label, Option, cut
 
 
 def spaced(name: str) -> str:
@@ -50,7 +50,3 @@ def _abbreviated(name: str, width: int) -> str:
         return text
     start = width // 3  # options, which tell rows apart, are at the end
     return f"{text[:start].rstrip('… ')}…{text[start + 1 - width :].lstrip('… ')}"
-
-
-def cut(text: str, width: int) -> str:
-    return text if len(text) <= width else f"{text[: width - 1]}…"

@@ -17,7 +17,7 @@ from typing import Literal, TypeVar
 
 from manyhands._compat.earlier_reports import accelerators_of_script
 from manyhands.report import numbers
-from manyhands.report.cells import Label, Option
+from manyhands.report.cells import Label, Option, cut
 from manyhands.report.colours import COLOURS, INK
 from manyhands.report.results.computing import (
     COMPUTING,
@@ -565,7 +565,7 @@ def _text(key: str, value: object) -> Option:
 
 def short(text: str) -> str:
     """Cut a long text, such as the edges of a graph, down to its beginning."""
-    return text if len(text) <= _MOST else f"{text[: _MOST - 1]}…"
+    return cut(text, _MOST)
 
 
 def _differing(own: dict[str, Option], others: list[dict[str, Option]]) -> dict[str, Option]:

@@ -153,8 +153,8 @@ def too_far_apart(series: Sequence[Series], target: float | None) -> str:
         return ""
     how = "in your script" if _are_scripts(series) else "with --evaluate-every"
     return (
-        f"The evaluations of {_few(names)} are too far apart for more than an interval, which gives no speedup. "
-        f"Choose a harder target, or evaluate more often {how}."
+        f"The evaluations of {names_or_count(names, 'rows')} are too far apart for more than an interval, which gives "
+        f"no speedup. Choose a harder target, or evaluate more often {how}."
     )
 
 
@@ -179,15 +179,17 @@ def too_noisy(series: Sequence[Series], target: float | None) -> str:
     if not names:
         return ""
     how = "An evaluation after each step" if _are_scripts(series) else "--evaluate-every 1step"
-    return f"Noisy near the target: {_few(names)} may have touched it sooner. {how} gives exact times."
+    return (
+        f"Noisy near the target: {names_or_count(names, 'rows')} may have touched it sooner. {how} gives exact times."
+    )
 
 
 def _are_scripts(series: Sequence[Series]) -> bool:
     return all(one.runs[0].is_script for one in series)
 
 
-def _few(names: Sequence[str]) -> str:
-    return numbers.listed(names) if len(names) <= FEW else f"{len(names)} rows"
+def names_or_count(names: Sequence[str], kind: str = "strategies") -> str:
+    return numbers.listed(names) if len(names) <= FEW else f"{len(names)} {kind}"
 
 
 def seeds_at(series: Series, target: float) -> int:
