@@ -8,7 +8,7 @@ import numpy as np
 import vl_convert
 
 from manyhands.report.charts.axes import Axis
-from manyhands.report.charts.figure import THEME, Segment, bars
+from manyhands.report.charts.figure import THEME, BarSegment, bars
 
 
 class Results:
@@ -46,7 +46,7 @@ def draw_bars(worths: dict[str, float], upper_bounds: set[str], file: Path) -> N
     drawn = []
     for name, worth in sorted({"one host": 1.0, **worths}.items(), key=lambda pair: -pair[1]):
         text = f"below {worth:.2f}×" if name in upper_bounds else f"{worth:.2f}×"
-        drawn.append(Segment(name=name, value=worth, text=text))
+        drawn.append(BarSegment(name=name, value=worth, text=text))
     title = "Speed of two hosts on a slow link, at equal final loss"
     page = {"title": title, "width": 440, "background": "white", "padding": 12, "config": THEME}
     file.write_bytes(vl_convert.vegalite_to_png(bars(drawn, Axis(title="speedup", unit="×")).spec | page, scale=2))

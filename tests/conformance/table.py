@@ -116,7 +116,7 @@ def task_of(variant: str, model: type[nn.Module] = Plain, samples: int = 240) ->
     return toy(model, samples)
 
 
-class Run(runs.Run):
+class Run(runs.TrainedRun):
     """With the files that only built-in strategies are held to."""
 
     @property

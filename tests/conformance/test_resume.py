@@ -12,7 +12,7 @@ from manyhands.optim.schedule import Cosine
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 from manyhands.studies.conformance.runs import difference
-from manyhands.studies.conformance.trials import Trials
+from manyhands.studies.conformance.trials import VariantRuns
 from manyhands.tasks.partition import PARTITIONS, Iid
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.specification import Specification
@@ -44,7 +44,7 @@ def test_resumed_again_and_again_is_uninterrupted(variant: str, tmp_path: Path) 
     """Interrupted before the first epoch or round was saved, before the second, and before the last."""
     samples = 80 if traits_of(parse_strategy(variant)).divided_axis else 120  # their steps take many messages
     task, specification = task_of(variant, Dropped, samples), harsh(variant, epochs=3)
-    trials = Trials(specification, task, tmp_path)
+    trials = VariantRuns(specification, task, tmp_path)
     whole, resumed = Run(trials.reference.folder), Run(trials.resumed([1, 2, specification.total]).folder)
     assert not difference(whole, resumed)
     assert resumed.files() == whole.files()

@@ -8,7 +8,7 @@ from toys import Normed
 
 from manyhands import Node
 from manyhands.studies.conformance import checks
-from manyhands.studies.conformance.trials import Trials
+from manyhands.studies.conformance.trials import VariantRuns
 
 pytestmark = pytest.mark.slow
 MORE = [
@@ -28,7 +28,7 @@ def test_an_empty_subclass_has_the_same_files_however_often_it_evaluates(variant
     parent = specification.strategy
     kind = type("Subclass", (type(parent),), {"__module__": __name__})
     subclass = kind(**{option.name: getattr(parent, option.name) for option in fields(parent)})
-    trials = Trials(replace(specification, strategy=subclass), task_of(variant, Normed, 96), tmp_path)
+    trials = VariantRuns(replace(specification, strategy=subclass), task_of(variant, Normed, 96), tmp_path)
     assert Run(trials.reference.folder).files() == Run(trials.train(strategy=parent).folder).files()
     verdict = checks.ignores_evaluations(trials)
     assert verdict.status != "failed", verdict.detail

@@ -15,7 +15,7 @@ from manyhands import RunError, RunView, Specification, Strategy, UserError, tra
 from manyhands.nodes.layout import Layout
 from manyhands.strategies import FedAvg, FedBuff, FedPer
 from manyhands.studies.conformance.runs import difference
-from manyhands.studies.conformance.trials import Trials
+from manyhands.studies.conformance.trials import VariantRuns
 
 pytestmark = pytest.mark.slow
 BASE = Specification(task="mnist-mini/logistic", strategy="fedavg", samples=128, test_samples=50, workers=2, rounds=3)
@@ -206,7 +206,7 @@ class WithHead(FedAvg):
 
 
 def test_kept_modules_and_optimizers_survive_a_resume(tmp_path):
-    trials = Trials(replace(BASE, strategy=WithHead(fraction=0.5), rounds=6), None, tmp_path)
+    trials = VariantRuns(replace(BASE, strategy=WithHead(fraction=0.5), rounds=6), None, tmp_path)
     assert not difference(trials.reference, trials.resumed([1, 2, 3]))
     assert not difference(trials.reference, trials.train(cluster="processes"), 1e-5)
 

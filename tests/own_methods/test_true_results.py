@@ -9,7 +9,7 @@ import torch
 from manyhands import RunError, RunView, Specification, UserError, compare, train
 from manyhands.strategies import AllReduce, FedAvg, FedBuff
 from manyhands.studies.conformance.runs import difference
-from manyhands.studies.conformance.trials import Trials
+from manyhands.studies.conformance.trials import VariantRuns
 from manyhands.studies.networks import parse_network
 from manyhands.studies.retime import retime
 from manyhands.trainer.traits import traits_of
@@ -183,7 +183,7 @@ class MixingDeclared(MixingLater):
 
 @pytest.mark.parametrize("kind", [Mixing, MixingDeclared])
 def test_a_client_that_reads_its_weights_has_its_own(kind, tmp_path):
-    trials = Trials(replace(BASE, strategy=kind(), workers=2), None, tmp_path)
+    trials = VariantRuns(replace(BASE, strategy=kind(), workers=2), None, tmp_path)
     right = trials.train(strategy=MixingKept())
     for other in (trials.reference, trials.train(evaluate_every=3), trials.resumed([2])):
         assert not difference(right, other)

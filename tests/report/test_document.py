@@ -10,7 +10,7 @@ from manyhands import Study
 from manyhands.report.document import Command, Document, Priority, RowMarks, Section, Sentence, Table
 from manyhands.report.renderers.live import render_live
 from manyhands.report.renderers.notebook import render_notebook
-from manyhands.report.renderers.own_text import Outline
+from manyhands.report.renderers.own_text import AuthorText
 from manyhands.report.renderers.page import render_page
 from manyhands.report.renderers.pdf import render_pdf
 from manyhands.report.renderers.terminal import render_lines
@@ -34,7 +34,7 @@ def test_a_new_section_reaches_every_view_as_text(tmp_path):
         Command("run it", priority=Priority.SCREEN),
     ]
     document = Document(title="T", blocks=[Section(blocks=[*blocks, Sentence("Trivia.", "note", Priority.DETAIL)])])
-    (tmp_path / "a.pdf").write_bytes(render_pdf(document, Outline.of([], "")))
+    (tmp_path / "a.pdf").write_bytes(render_pdf(document, AuthorText.of([], "")))
     plain = [
         " ".join(render_lines(document, 24)),
         json.dumps(render_live(document)),

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from manyhands.report.charts.axes import Axis, axis, log_ticks, reach, spread
-from manyhands.report.charts.figure import Segment, bars
+from manyhands.report.charts.figure import BarSegment, bars
 from manyhands.report.charts.learning import ACCURACY, EPOCH, MOST_POINTS, TIME, curves, learning_figures
 from manyhands.report.document import Figure
 from manyhands.report.results.rows import Row
@@ -71,7 +71,10 @@ def test_curves_of_high_accuracies_are_not_squeezed_to_the_top():
 
 
 def test_the_total_of_a_bar_is_rounded_only_once():
-    parts = [Segment(name="single", part="compute", value=22.0), Segment(name="single", part="waiting", value=0.04997)]
+    parts = [
+        BarSegment(name="single", part="compute", value=22.0),
+        BarSegment(name="single", part="waiting", value=0.04997),
+    ]
     assert bars(parts, TIME, totals=True).spec["datasets"]["bars"][-1]["total"] == TIME.write(22.0)
 
 

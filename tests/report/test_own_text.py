@@ -7,7 +7,7 @@ import pytest
 from pypdf import PdfReader
 
 from manyhands.cli.main import main
-from manyhands.report.renderers.own_text import Outline, read_own_text
+from manyhands.report.renderers.own_text import AuthorText, read_own_text
 from manyhands.utils.errors import UserError
 
 
@@ -87,7 +87,7 @@ def test_typst_code_stays_text_in_every_place(fake: ModuleType, tmp_path: Path) 
 )
 def test_the_results_have_their_place_in_the_text(headings, given, title, before, tmp_path):
     (file := tmp_path / "notes.md").write_text("\n\n".join(headings))
-    outline = Outline.of(read_own_text(file), given)
+    outline = AuthorText.of(read_own_text(file), given)
     assert outline.title == title
     assert [block["spans"][0]["text"] for block in outline.before] == before
     assert len(outline.before + outline.after) == len(headings) - (headings[0] == "# Lab 2")

@@ -116,7 +116,7 @@ class Trials:
             experiment = self.question.preparations.prepare(self.specification(trial))
         except UserError as error:
             return TrialOutcome(error=str(error))
-        watch = _Watch(trial, self.question.metric, self.budget, deadline)
+        watch = _TrialCallback(trial, self.question.metric, self.budget, deadline)
         fingerprint = self.question.fingerprint_of(experiment)
         folder = self._folder(trial, fingerprint)
         if not (folder.is_begun() and (outcome := watch.outcome(folder))):
@@ -132,7 +132,9 @@ class Trials:
         name = f"{plain_name(str(run.strategy))[:60]}-x{run.size}-seed{run.seed}-{digest}"
         return RunFolder(free_path((self.folder if trial.final else self.folder / TUNING) / name, _is_usable))
 
-    def _train(self, experiment: Experiment, fingerprint: Fingerprint, folder: RunFolder, watch: "_Watch") -> None:
+    def _train(
+        self, experiment: Experiment, fingerprint: Fingerprint, folder: RunFolder, watch: "_TrialCallback"
+    ) -> None:
         try:
             with terminal.silenced():  # a learning rate that is too large deserves no warning here
                 Trainer(folder.path, observer=watch, fingerprint=fingerprint).run(experiment)
@@ -160,7 +162,7 @@ def _is_usable(path: Path) -> bool:
 
 
 @dataclass
-class _Watch(Callback):
+class _TrialCallback(Callback):
     """Observes the evaluations of a trial, and stops it."""
 
     trial: Trial

@@ -41,16 +41,16 @@ class SchedulerValues:
         self._task, self._make, self._epochs = task, make, epochs
         self.by_epoch = task.scheduler_interval == "epoch"
         """whether it steps after each epoch or round, instead of after each step"""
-        self._table = _Table(task, make(), epochs * (1 if self.by_epoch else steps))
+        self._table = _ScheduleTable(task, make(), epochs * (1 if self.by_epoch else steps))
         self.follows = self._table.follows
         """if it steps after each validation: min for the loss, or max for the first metric"""
         if not self.by_epoch and self._table.counts_epochs:
-            self.by_epoch, self._table = True, _Table(task, make(), epochs)
+            self.by_epoch, self._table = True, _ScheduleTable(task, make(), epochs)
         self.steps = 1 if self.by_epoch else steps
         """of the scheduler in an epoch or round"""
         self.scores: list[float] = []
         """for ReduceLROnPlateau: the result of each validation so far"""
-        self._shorter: dict[int, _Table | None] = {}
+        self._shorter: dict[int, _ScheduleTable | None] = {}
         self._lock = threading.RLock()
 
     @property
@@ -100,7 +100,7 @@ class SchedulerValues:
             table = self._shorter.get(tick.steps)
             is_new, self._shorter[tick.steps] = tick.steps not in self._shorter, None
             with suppress(UserError, RunError):
-                if table := _Table(self._task, self._make(), self._epochs * tick.steps) if is_new else table:
+                if table := _ScheduleTable(self._task, self._make(), self._epochs * tick.steps) if is_new else table:
                     own = table.at(tick.position(tick.steps), [])
                     self._shorter[tick.steps] = table
                     now, reach = tick.position(self.steps), 2 * self.steps // tick.steps
@@ -110,7 +110,7 @@ class SchedulerValues:
         return None
 
 
-class _Table:
+class _ScheduleTable:
     """The settings after each step of a scheduler that steps ``total`` times."""
 
     def __init__(self, task: Task, made: Any, total: int) -> None:

@@ -65,7 +65,7 @@ class _Names(NamedTuple):
 _NO_NAMES = _Names({}, has_math=False)
 
 
-class _Entry(NamedTuple):
+class _PlacedRow(NamedTuple):
     """The place of a series in the table."""
 
     method: Cell
@@ -77,7 +77,7 @@ class _Entry(NamedTuple):
 class ResultsTable:
     """What `Study.table` returns. A notebook displays it, and ``print`` shows it as Markdown."""
 
-    _rows: Sequence[_Entry]
+    _rows: Sequence[_PlacedRow]
     _columns: Sequence[Quantity]
     _names: _Names = _NO_NAMES
     _marks_best: bool = False
@@ -261,7 +261,7 @@ def results_table(
         marks = OWN if row.series.runs[0].has_own_models else ""
         if has_targets and not by:
             marks += _about_target(row)
-        entries.append(_Entry(author.cell(name + marks, name.parts), setting, row))
+        entries.append(_PlacedRow(author.cell(name + marks, name.parts), setting, row))
     if len({entry[:2] for entry in entries}) < len(entries):
         raise UserError("labels gives several methods the same name: give each its own")
     return ResultsTable(_rows=entries, _columns=quantities, _names=author, _marks_best=bold)

@@ -15,7 +15,7 @@ from manyhands.report.document import Figure, Priority, Section, Sentence
 from manyhands.report.files import write_file
 from manyhands.report.pdf_figures import each_once, usual_figures
 from manyhands.report.renderers.notebook import render_notebook
-from manyhands.report.renderers.own_text import Outline
+from manyhands.report.renderers.own_text import AuthorText
 from manyhands.report.renderers.page import render_page
 from manyhands.report.renderers.pdf import render_pdf
 from manyhands.report.renderers.terminal import print_document, render_lines
@@ -80,7 +80,7 @@ def write_pdf(
     cannot be written.
     """
     document = comparison(contents, Priority.PAPER, each_once(figures) or usual_figures(contents), command)
-    return write_file(out, render_pdf(document, Outline.of(text, contents.own_title)))
+    return write_file(out, render_pdf(document, AuthorText.of(text, contents.own_title)))
 
 
 def screen(contents: Contents, height: int) -> list[str]:

@@ -20,7 +20,7 @@ from manyhands.advice.predict.accuracy import (
     write_document,
 )
 from manyhands.advice.predict.calibrate import write_profile
-from manyhands.advice.predict.validate import Case, CaseOutcome, Measurement, StepPrediction
+from manyhands.advice.predict.validate import Case, CaseOutcome, MeasuredRun, StepPrediction
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.studies.bench.results import Result
 from manyhands.utils.errors import UserError
@@ -67,7 +67,7 @@ def test_exact_predictions_of_steady_runs_have_no_error() -> None:
 def outcome(strategy: str, predicted: float, seconds: list[float], workers: int = 2) -> CaseOutcome:
     case = Case(task="mnist-mini/lenet5", strategy=strategy, workers=workers, network="1Gbit/s", batch_size=16, steps=4)
     measurements = [
-        Measurement(seconds=one, drift=1.1, bytes=1e6, wire_bytes=1.05e6, kernel_bytes=1.04e6) for one in seconds
+        MeasuredRun(seconds=one, drift=1.1, bytes=1e6, wire_bytes=1.05e6, kernel_bytes=1.04e6) for one in seconds
     ]
     return CaseOutcome(
         case=case, prediction=StepPrediction(seconds=predicted, slope=0.5, bytes=1e6), measurements=measurements

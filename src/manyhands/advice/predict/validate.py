@@ -106,7 +106,7 @@ class StepPrediction:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Measurement:
+class MeasuredRun:
     """A real run: seconds and bytes per step."""
 
     seconds: float
@@ -228,7 +228,7 @@ class CaseOutcome:
 
     case: Case
     prediction: StepPrediction
-    measurements: list[Measurement]
+    measurements: list[MeasuredRun]
 
     @property
     def seconds(self) -> list[float]:
@@ -311,7 +311,7 @@ def predict_step(case: Case, task: ProfiledTask, options: Processes, seeds: int 
     )
 
 
-def measure(case: Case, task: ProfiledTask, pool: ProcessPool, folder: Path) -> Measurement:
+def measure(case: Case, task: ProfiledTask, pool: ProcessPool, folder: Path) -> MeasuredRun:
     """One real run, on the first hosts of the pool."""
     cluster = replace(pool.options, hosts=case.nodes, network=case.network, slow=case.stragglers)
     specification = case.specification(cluster)
@@ -322,7 +322,7 @@ def measure(case: Case, task: ProfiledTask, pool: ProcessPool, folder: Path) -> 
     disturbance = max(0.0, seconds_of_others() - others) / (time.perf_counter() - start)
     sent = [node["bytes"] for node in run.read_json("ledger.json")["nodes"]]
     steps = EPOCHS * case.steps
-    return Measurement(
+    return MeasuredRun(
         seconds=step_seconds(specification, run.read_history()),
         drift=before / task.step_seconds,
         bytes=sum(node["algorithmic"]["sent"] for node in sent) / steps,

@@ -58,7 +58,7 @@ class Killed(RunError):
 
 
 @dataclass
-class _Worker:
+class _WorkerProcess:
     """A worker process, as the launcher sees it."""
 
     process: BaseProcess
@@ -93,7 +93,7 @@ class ProcessPool:
         if why := why_no_gloo():
             raise UserError(f"--cluster processes is impossible: {why}; use --cluster simulated, or another torch")
         self.nodes, self.options = nodes, options
-        self._workers: list[_Worker] = []
+        self._workers: list[_WorkerProcess] = []
         self._resources = ExitStack()
         self._port = 0
         self._calls = 0
@@ -311,11 +311,11 @@ class ProcessPool:
             daemon=True,
         )
         # Note it before it starts. It ignores SIGTERM, so Python would wait forever for one that `_end` has missed.
-        self._workers[rank : rank + 1] = [_Worker(process, ours, [])]
+        self._workers[rank : rank + 1] = [_WorkerProcess(process, ours, [])]
         with theirs, interrupts_blocked(), program.hidden() if self._imported is None else contextlib.nullcontext():
             process.start()
 
-    def _wait(self, workers: list[_Worker], look: Callable[[], None], timeout: float) -> list[Any]:
+    def _wait(self, workers: list[_WorkerProcess], look: Callable[[], None], timeout: float) -> list[Any]:
         """Wait for the results; raises RunError as soon as it is clear which node failed first."""
         deadline, names = None, {rank: f"node {rank}" for rank in range(len(workers))}
         monitor = Monitor(names, timeout, START, lambda rank: is_computing(workers[rank].process))
@@ -353,7 +353,7 @@ class ProcessPool:
             worker.pipe.close()
 
 
-def _blame(workers: list[_Worker], codes: list[int | None], died: list[int], late: bool) -> None:
+def _blame(workers: list[_WorkerProcess], codes: list[int | None], died: list[int], late: bool) -> None:
     """Raise RunError if it is clear why a call failed."""
     failures = sorted((worker.failure for worker in workers if worker.failure), key=lambda failure: failure.when)
     own = [failure for failure in failures if not failure.lost]

@@ -74,7 +74,7 @@ class _FixedStatistics(TorchFunctionMode):
         return function(*arguments, **(options or {}))
 
 
-class _Trial:
+class _TrialSteps:
     """Steps of a model on training samples, which are given by their positions."""
 
     def __init__(self, step: TaskStep, module: nn.Module) -> None:
@@ -112,7 +112,7 @@ class _Trial:
 
 def is_noisy_sum(step: TaskStep, module: nn.Module, places: list[int]) -> bool:
     """Whether a loss that draws random numbers is a sum. With new numbers for each copy, chance could hide that."""
-    trial = _Trial(step, module)
+    trial = _TrialSteps(step, module)
     with suppress(Exception), _evaluating(module, nn.Module):
         trial.loss(places)
         return is_sum(lambda copies: trial.loss(places * copies).values)
@@ -126,7 +126,7 @@ def why_indivisible(step: TaskStep, module: nn.Module, samples: int) -> Literal[
     """
     some = list(range(samples))
     for kinds in (_WITH_BATCH_EFFECTS, nn.Module):
-        trial = _Trial(step, module)
+        trial = _TrialSteps(step, module)
         with suppress(Exception), _evaluating(module, kinds), _FixedStatistics():
             if not trial.loss(some).values.equal(trial.loss(some).values):
                 continue

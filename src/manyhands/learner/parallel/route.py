@@ -24,7 +24,7 @@ Loss = Callable[[nn.Module], Tensor]
 
 
 @dataclass
-class Section:
+class RouteSection:
     """What happens from the call of one block to the call of the next; see `training.inspection.blocks`."""
 
     hidden: Tensor | None = None
@@ -41,7 +41,7 @@ class Route:
 
     blocks: Sequence[str]
     """their names, in the order in which they are called"""
-    sections: Sequence[Section]
+    sections: Sequence[RouteSection]
     """one more than there are blocks"""
     uses: Mapping[str, set[int]]
     """the sections whose forward or backward pass uses each parameter and buffer, by name"""
@@ -53,7 +53,7 @@ class Route:
 
 def follow(model: nn.Module, blocks: Sequence[str], loss: Loss) -> Route:
     """Compute a gradient, and note what each section does."""
-    watch, gates = _Watch(model, len(blocks)), Gates(model, blocks)
+    watch, gates = _OperationWatch(model, len(blocks)), Gates(model, blocks)
     marks: list[Tensor] = []
 
     def enter(call: BlockCall) -> Any:
@@ -85,12 +85,12 @@ def follow(model: nn.Module, blocks: Sequence[str], loss: Loss) -> Route:
     return Route(blocks, watch.sections, watch.uses, changed, assigned)
 
 
-class _Watch(EagerDispatchMode):
+class _OperationWatch(EagerDispatchMode):
     """Sees every operation, and notes by their storages which weights it reads and where its other inputs come from."""
 
     def __init__(self, model: nn.Module, blocks: int) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self.section, self.sections = 0, [Section() for _ in range(blocks + 1)]
+        self.section, self.sections = 0, [RouteSection() for _ in range(blocks + 1)]
         self._tensors = tensors_by_name(model)
         self.uses: dict[str, set[int]] = {name: set() for name in self._tensors}
         self._storages = Storages()

@@ -325,7 +325,7 @@ def _whole_step(
 # ---- ZeRO
 
 
-class _Walk:
+class _MicroBatchPasses:
     """The passes of one micro-batch through all chunks, which begin with these sections.
 
     It does not refer to its stage, so that a paused pass cannot keep the stage alive after a run has stopped.
@@ -378,7 +378,7 @@ class ZeroStage(TracedStage):
         self._starts = [cut_of(layer).sections.start for layer in self.modules]
         self._last = self.modules[-1]
         self._thread = Pausing(self.device)
-        self._walk: _Walk | None = None
+        self._walk: _MicroBatchPasses | None = None
         weakref.finalize(self, self._thread.close)
 
     def _with_statistics(self, layer: nn.Module) -> AbstractContextManager[Any]:
@@ -389,7 +389,7 @@ class ZeroStage(TracedStage):
     ) -> Tensor:
         if self._walk is None:
             self._load_statistics(self._first)
-            self._walk = _Walk(self._starts, self._thread, self._gates, _Kept(self._model))
+            self._walk = _MicroBatchPasses(self._starts, self._thread, self._gates, _Kept(self._model))
             self._thread.seed(seed("dropout"))
             self._thread.start(partial(self._walk.forward, self._begin(part, seed), self._rounding()))
         else:
@@ -405,7 +405,7 @@ class ZeroStage(TracedStage):
             self._check_uses(self._walk)
         return self._nothing
 
-    def _check_uses(self, walk: _Walk) -> None:
+    def _check_uses(self, walk: _MicroBatchPasses) -> None:
         """Raise RunError if the loss is NaN because the model has used the weights of a chunk during another one."""
         assert walk.outcome is not None
         for node, parameter in _uses_if_nan(walk.outcome.loss):

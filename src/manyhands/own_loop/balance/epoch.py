@@ -56,7 +56,7 @@ class CutBatch(NamedTuple):
         return min(self.sizes) < max(self.sizes)
 
 
-class Source:
+class BatchSamplerProxy:
     """Stands in for a loader's batch sampler. With persistent workers, the loader keeps it for all epochs."""
 
     def __init__(self, batches: BatchSampler) -> None:
@@ -80,7 +80,7 @@ class Epoch:
     ``line``: where the script has begun it.
     """
 
-    def __init__(self, source: Source, line: str) -> None:
+    def __init__(self, source: BatchSamplerProxy, line: str) -> None:
         self.source, self.line, self.batch_size = source, line, source.batches.batch_size
         self.dataset = source.sampler.dataset
         self.order: tuple[int, ...] = ()

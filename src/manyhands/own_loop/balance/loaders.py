@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
-from manyhands.own_loop.balance.epoch import LOCK, Epoch, Source
+from manyhands.own_loop.balance.epoch import LOCK, BatchSamplerProxy, Epoch
 from manyhands.own_loop.balance.script_line import script_line
 from manyhands.utils.attributes import overriding
 
@@ -54,7 +54,7 @@ class Loaders:
         """about the last loader that could not be divided"""
         self.epochs: list[Epoch] = []
         """that a pass may have its batch from, in the order of their latest requests"""
-        self._sources = WeakKeyDictionary[DataLoader[Any], Source]()
+        self._sources = WeakKeyDictionary[DataLoader[Any], BatchSamplerProxy]()
         usual = DataLoader.__iter__
         DataLoader.__iter__ = lambda loader: self._begin_epoch(loader, usual)  # type: ignore[method-assign]
 
@@ -68,7 +68,7 @@ class Loaders:
                 self.why_none = reason + script_line()
             return usual(loader)
         batches: Any = loader.batch_sampler
-        source = self._sources.setdefault(loader, Source(batches))
+        source = self._sources.setdefault(loader, BatchSamplerProxy(batches))
         with LOCK:
             source.epoch = epoch = Epoch(source, script_line()) if has_gradients else None
             if epoch:

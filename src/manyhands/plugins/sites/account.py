@@ -17,7 +17,7 @@ FEWEST = 10
 """samples that a site states, however much the noise has subtracted"""
 
 
-class _Entry(TypedDict):
+class _PrivacyEntry(TypedDict):
     noise: Positive
     rate: Share
     steps: Whole
@@ -31,7 +31,7 @@ class _Size(TypedDict):
 
 
 class _Stored(TypedDict):
-    runs: dict[str, _Entry]
+    runs: dict[str, _PrivacyEntry]
     sizes: NotRequired[list[_Size]]
 
 

@@ -1,6 +1,6 @@
 """The document of a comparison of runs, with any benchmarks and predictions beside them.
 
-To add a section, write a method of `_Comparison` that yields its blocks, and list it in `_Comparison.parts`. A
+To add a section, write a method of `_ComparisonBuilder` that yields its blocks, and list it in its `parts`. A
 terminal shows only the blocks that have the priority ``SCREEN`` themselves.
 """
 
@@ -57,7 +57,7 @@ def comparison(
     The page has all figures, and a smaller view has these ``figures``. ``command`` has the words with which the user
     has just made the runs or the benchmark. It replaces the stored one, which is not shown if it runs someone's code.
     """
-    builder = _Comparison(contents, lowest, figures, shell.join(command))
+    builder = _ComparisonBuilder(contents, lowest, figures, shell.join(command))
     has_several_parts = len(contents.answers) + len(contents.sheets) > 1
     return Document(
         title=contents.title,
@@ -68,7 +68,7 @@ def comparison(
 
 
 @dataclass
-class _Comparison:
+class _ComparisonBuilder:
     contents: Contents
     lowest: Priority
     figures: Sequence[Figure]

@@ -6,7 +6,7 @@ from functools import partial
 
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
-from manyhands.report.charts.figure import ACTIVITIES, Line, Point, Segment, bars, lines
+from manyhands.report.charts.figure import ACTIVITIES, BarSegment, Line, Point, bars, lines
 from manyhands.report.charts.time import WORKERS
 from manyhands.report.colours import INK
 from manyhands.report.document import Chart, Figure
@@ -89,7 +89,7 @@ def _stacked(table: Json, parts: dict[str, str], *, totals: bool = False) -> Cha
     """A bar for each row, made of the columns in ``parts``. With ``totals``, its sum stands beside it."""
     unit = _metric(table, next(iter(parts))).unit
     drawn = [
-        Segment(
+        BarSegment(
             name=_label(row) + _batch(table, row),
             value=max(0.0, numbers.mean(numbers.number(row[key])) or 0.0),
             part=name,
@@ -274,7 +274,7 @@ def _accuracy(table: Json) -> list[Figure]:
     rows = [row for row in table["rows"] if isinstance(row.get("difference"), dict)]
     metric = _metric(table, "difference")
     drawn = [
-        Segment(
+        BarSegment(
             name=_label(row),
             value=numbers.number(row["difference"]) or 0.0,
             colour=strategy_colours([row["strategy"]])[row["strategy"]],
@@ -311,7 +311,7 @@ def _agreement(table: Json) -> list[Figure]:
         drawn.insert(0, Line(name="equal", points=ends, colour=INK, thin=True))
     errors = [(numbers.mean(numbers.number(row.get("error"))), str(row["configuration"])) for row in table["rows"]]
     errors = sorted((error, name) for error, name in errors if error is not None)
-    wrong = [Segment(name=name, value=error, text=f"{error:+.1%}") for error, name in errors if error is not None]
+    wrong = [BarSegment(name=name, value=error, text=f"{error:+.1%}") for error, name in errors if error is not None]
     both = f"Time of a step for each configuration. Both are equal on the line; the band is ±{CLOSE:.0%}."
     return [
         Figure(
@@ -354,7 +354,9 @@ def prediction_figures(rows: Sequence[Json], prefix: str = "") -> list[Figure]:
             chart = lines(drawn, WORKERS, y, each="Strategy")
         else:
             bar = [
-                Segment(name=row["strategy"], value=numbers.number(row[y.key]) or 0.0, colour=looks[row["strategy"]][0])
+                BarSegment(
+                    name=row["strategy"], value=numbers.number(row[y.key]) or 0.0, colour=looks[row["strategy"]][0]
+                )
                 for row in rows
             ]
             chart = bars(bar, replace(y, scale="linear"), each="Strategy")

@@ -6,7 +6,7 @@ from dataclasses import replace
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.failures import or_note
-from manyhands.report.charts.figure import Line, Point, Segment, bars, layer, lines
+from manyhands.report.charts.figure import BarSegment, Line, Point, bars, layer, lines
 from manyhands.report.charts.heat_map import HeatMapAxis, heat_map
 from manyhands.report.document import Chart, Figure
 from manyhands.report.results.series import Series, short
@@ -191,7 +191,7 @@ def accuracy_figures(run: RunView, key: str) -> list[Figure]:
     if not drawn:
         return []
     chart = replace(
-        bars([Segment(name=name, value=value) for name, value in drawn], ACCURACY, each="Class"),
+        bars([BarSegment(name=name, value=value) for name, value in drawn], ACCURACY, each="Class"),
         header=("Class", "Accuracy", "Precision", "Recall", "F1", "Samples"),
         rows=[
             [name, ACCURACY.write(value), *scores]

@@ -7,7 +7,7 @@ from itertools import pairwise
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, thinned
 from manyhands.report.charts.failures import or_note
-from manyhands.report.charts.figure import BLUE, GREY, RED, Bin, Line, Point, Segment, bars, histogram, lines
+from manyhands.report.charts.figure import BLUE, GREY, RED, BarSegment, Bin, Line, Point, bars, histogram, lines
 from manyhands.report.charts.learning import ACCURACY, GAIN, LOSS, ROUND, curves, worst
 from manyhands.report.charts.per_worker import MOST_LINES, per_worker
 from manyhands.report.document import Figure
@@ -47,7 +47,7 @@ def client_figures(series: Sequence[Series]) -> list[Figure]:
     tenths = has_tenths(run for one in known for run in one.runs)
     low, high = _ends(tenths)
     segments = [
-        Segment(
+        BarSegment(
             name=one.label,
             start=found.worst.mean,
             value=found.best.mean,

@@ -18,7 +18,7 @@ from manyhands.report.charts.classes import (
     ranked_class_figures,
 )
 from manyhands.report.charts.failures import or_note
-from manyhands.report.charts.figure import Segment, bars, without_remarks
+from manyhands.report.charts.figure import BarSegment, bars, without_remarks
 from manyhands.report.charts.heat_map import MOST_WRITTEN
 from manyhands.report.charts.learning import TIME, curves, given_target, tested, timing_words, training
 from manyhands.report.charts.time import speedup_figures, time_figures
@@ -197,7 +197,7 @@ def _bars(rows: Sequence[Row], key: str, caption: str, timing: str = "") -> list
     unit = tested([first])[0].unit if quantity.unit == "metric" else quantity.unit
     metric = Axis(title=title, unit=unit, write=partial(quantity.write, first))
     drawn = [
-        Segment(
+        BarSegment(
             name=row.series.label,
             value=value or 0.0,
             colour=row.series.colour,

@@ -234,7 +234,7 @@ def apart(names: Sequence[Json], height: float) -> list[Json]:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Segment:
+class BarSegment:
     """A bar from ``start`` to ``value``; or a ``part`` of a bar, ``value`` long, which follows the parts before it."""
 
     name: str
@@ -246,7 +246,9 @@ class Segment:
     marks: Mapping[str, float] = field(default_factory=dict)  # values to compare with, such as an ideal, by name
 
 
-def bars(drawn: Sequence[Segment], x: Axis, *, shade: float = 0.0, each: str = "Series", totals: bool = False) -> Chart:
+def bars(
+    drawn: Sequence[BarSegment], x: Axis, *, shade: float = 0.0, each: str = "Series", totals: bool = False
+) -> Chart:
     """Horizontal bars with their names at the left. ``shade`` is a distance from zero that is marked on both sides.
 
     ``totals``: whether bars that have parts get their sum written beside them.
@@ -308,7 +310,7 @@ def bars(drawn: Sequence[Segment], x: Axis, *, shade: float = 0.0, each: str = "
     )
 
 
-def _segments(drawn: Sequence[Segment], x: Axis) -> list[Json]:
+def _segments(drawn: Sequence[BarSegment], x: Axis) -> list[Json]:
     """A row of the data for each segment."""
     filled: dict[str, float] = defaultdict(float)
     rows = []
@@ -361,7 +363,7 @@ def histogram(drawn: Sequence[Bin], x: Axis, y: Axis) -> Chart:
     )
 
 
-def _coloured(drawn: Sequence[Segment] | Sequence[Bin], first: Json, last: Json) -> Json:
+def _coloured(drawn: Sequence[BarSegment] | Sequence[Bin], first: Json, last: Json) -> Json:
     """The encoding of the colours, with a legend of the parts if there are any, and what readers see who point."""
     parts = {one.part: one.colour for one in drawn if one.part}
     if not parts:

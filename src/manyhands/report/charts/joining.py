@@ -6,7 +6,7 @@ from math import floor
 
 from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.failures import or_note
-from manyhands.report.charts.figure import BLUE, RED, Bin, Segment, bars, histogram
+from manyhands.report.charts.figure import BLUE, RED, BarSegment, Bin, bars, histogram
 from manyhands.report.document import Chart, Figure
 from manyhands.report.results.joining import ClientGain, Joining
 from manyhands.report.results.series import in_text, prefixes
@@ -37,7 +37,7 @@ def joining_figures(joining: Joining, prefix: str = "", where: str = "") -> list
 
 def _bars(clients: Sequence[ClientGain], gain: Axis, noun: str) -> Chart:
     segments = [
-        Segment(name=client.name, value=client.gain, colour=RED if client.gain < 0 else BLUE)
+        BarSegment(name=client.name, value=client.gain, colour=RED if client.gain < 0 else BLUE)
         for client in sorted(clients, key=lambda client: client.gain)
     ]
     return bars(segments, gain, each=noun.capitalize())

@@ -8,7 +8,7 @@ from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.coinciding import coinciding
 from manyhands.report.charts.failures import or_note
-from manyhands.report.charts.figure import ACTING, ACTIVITIES, Bin, Line, Point, Segment, bars, histogram, lines
+from manyhands.report.charts.figure import ACTING, ACTIVITIES, BarSegment, Bin, Line, Point, bars, histogram, lines
 from manyhands.report.charts.learning import TIME, timing_words
 from manyhands.report.colours import INK
 from manyhands.report.document import Chart, Figure
@@ -62,15 +62,15 @@ def training_time_figures(series: Sequence[Series]) -> list[Figure]:
     return figures
 
 
-def _parts(drawn: Sequence[Segment]) -> str:
+def _parts(drawn: Sequence[BarSegment]) -> str:
     return " + ".join(dict.fromkeys(one.part for one in drawn))
 
 
-def _about_acting(drawn: Sequence[Segment]) -> str:
+def _about_acting(drawn: Sequence[BarSegment]) -> str:
     return f" {ACTING}" if any(one.part == "acting" for one in drawn) else ""
 
 
-def _shares(series: Sequence[Series]) -> list[Segment]:
+def _shares(series: Sequence[Series]) -> list[BarSegment]:
     drawn = []
     for one in series:
         shares = [share for run in one.runs if (share := time_shares(run)) is not None]
@@ -78,7 +78,7 @@ def _shares(series: Sequence[Series]) -> list[Segment]:
             for part in ("compute", "acting", "compression", "communication", "waiting"):
                 mean = sum(getattr(share, part) for share in shares) / len(shares)
                 name = "exposed communication" if part == "communication" else part
-                drawn.append(Segment(name=one.label, value=mean, part=name, colour=ACTIVITIES[name]))
+                drawn.append(BarSegment(name=one.label, value=mean, part=name, colour=ACTIVITIES[name]))
     for rare in ("acting", "compression"):
         if not any(one.value for one in drawn if one.part == rare):
             drawn = [one for one in drawn if one.part != rare]
@@ -102,7 +102,7 @@ def memory_figures(series: Sequence[Series]) -> list[Figure]:
         if needed:
             most = max(needed, key=lambda own: sum(own.values()))
             drawn += [
-                Segment(name=one.label, value=size, part=part, colour=PURPOSES[part])
+                BarSegment(name=one.label, value=size, part=part, colour=PURPOSES[part])
                 for part, size in memory_by_purpose(one.runs[0], most).items()
             ]
     caption = (
@@ -171,10 +171,10 @@ def _gain(gains: Mapping[Row, Estimate], key: str, title: str) -> Chart | None:
     return replace(chart, header=("Series", "Timing", "Workers", title), rows=table)
 
 
-def _bar(series: Series, gain: Estimate, metric: Axis) -> Segment:
+def _bar(series: Series, gain: Estimate, metric: Axis) -> BarSegment:
     ideal, of = (1, "") if metric is EFFICIENCY else (series.workers, f" of {series.workers}")
     text = f"{metric.write(gain.mean)}{of}"
-    return Segment(name=series.label, value=gain, colour=series.colour, text=text, marks={"ideal": ideal})
+    return BarSegment(name=series.label, value=gain, colour=series.colour, text=text, marks={"ideal": ideal})
 
 
 @or_note("Time to the target")
@@ -189,7 +189,7 @@ def target_figures(table: Times) -> list[Figure]:
     if not table.crossed or sum(cell.seconds is not None for *_, cell in known) < 2:
         return []
     drawn = [
-        Segment(name=label, value=cell.seconds or 0.0, colour=series.colour, text=cell.text)
+        BarSegment(name=label, value=cell.seconds or 0.0, colour=series.colour, text=cell.text)
         for label, series, _, cell in known
     ]
     chart = replace(

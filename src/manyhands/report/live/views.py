@@ -13,7 +13,7 @@ from manyhands.report.builders.comparison import comparison
 from manyhands.report.charts import run_figures
 from manyhands.report.charts.axes import Axis, thinned
 from manyhands.report.charts.failures import or_note
-from manyhands.report.charts.figure import ACTIVITIES, Segment, bars
+from manyhands.report.charts.figure import ACTIVITIES, BarSegment, bars
 from manyhands.report.charts.learning import (
     BYTES,
     EPOCH,
@@ -217,7 +217,7 @@ def accounts_figures(nodes: Sequence[Json], *, so_far: bool) -> list[Figure]:
     parts = {key: part for key, part in parts.items() if any(node["seconds"].get(key) for node in nodes)}
     shown = nodes[:MOST_NODES]
     drawn = [
-        Segment(
+        BarSegment(
             name=f"{node['role']} {node['rank']}",
             value=node["seconds"].get(key, 0.0),
             part=part,

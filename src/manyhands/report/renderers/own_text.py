@@ -27,7 +27,7 @@ _SECTION = re.compile(r"[\d. ]*(abstract|summary|introduction|results?|discussio
 
 
 @dataclass(frozen=True, kw_only=True)
-class Outline:
+class AuthorText:
     """The author's text, divided at the place of the report's results.
 
     That is the end of the section "Results" if there is one (``has_results``). Otherwise the results precede the
@@ -40,7 +40,7 @@ class Outline:
     has_results: bool
 
     @classmethod
-    def of(cls, blocks: Sequence[Json], title: str = "") -> "Outline":
+    def of(cls, blocks: Sequence[Json], title: str = "") -> "AuthorText":
         """A first heading that stands above all others is the title, unless another ``title`` is given."""
         blocks = list(blocks)
         if _begins_with_title(blocks) and title in ("", _words(blocks[0])):

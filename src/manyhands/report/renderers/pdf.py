@@ -23,7 +23,7 @@ from manyhands.report.document import (
     Table,
 )
 from manyhands.report.files import write_file
-from manyhands.report.renderers.own_text import Outline
+from manyhands.report.renderers.own_text import AuthorText
 from manyhands.report.renderers.pictures import WIDTH, convert, draw, read_width
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.system import shell
@@ -32,7 +32,7 @@ TEXT_WIDTH = "17cm"
 MOST_COLUMNS, LINE = 9, 88  # columns of a table and characters of a command that fit across a page
 
 
-def render_pdf(document: Document, outline: Outline) -> bytes:
+def render_pdf(document: Document, outline: AuthorText) -> bytes:
     """``outline`` has the author's own text."""
     import typst
 

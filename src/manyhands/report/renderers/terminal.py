@@ -32,13 +32,13 @@ def print_document(document: Document) -> None:
 
 def render_lines(document: Document, height: int) -> list[str]:
     """At most ``height`` lines, unless what is essential needs more."""
-    screen = _Screen(_with_joined_tables(document.down_to(Priority.SCREEN)), height)
+    screen = _ShrinkingDocument(_with_joined_tables(document.down_to(Priority.SCREEN)), height)
     while len(lines := screen.lines()) > height and screen.shrink():
         pass
     return lines
 
 
-class _Screen:
+class _ShrinkingDocument:
     """A document from which sentences and rows go, one at a time."""
 
     def __init__(self, document: Document, height: int) -> None:

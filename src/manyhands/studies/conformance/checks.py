@@ -20,7 +20,7 @@ from manyhands.studies.conformance.exercises import EXERCISES, Exercise
 from manyhands.studies.conformance.options import has_effect, probes
 from manyhands.studies.conformance.results import Checked, CheckError, Verdict
 from manyhands.studies.conformance.runs import difference
-from manyhands.studies.conformance.trials import Trials
+from manyhands.studies.conformance.trials import VariantRuns
 from manyhands.studies.conformance.watching import WatchingBackend
 from manyhands.tasks.registry import load_task
 from manyhands.tasks.task import Task
@@ -92,7 +92,7 @@ def check_strategy(
             if isinstance(strategy, Federated) and strategy.privacy != NoPrivacy():  # the checks repeat its noise
                 own_task = replace(own_task or load_task(specification.task), public=True)
             lab.prepare(specification, own_task)  # a run that is impossible is no failure of the strategy
-            trials = Trials(specification, own_task, Path(folder), backend)
+            trials = VariantRuns(specification, own_task, Path(folder), backend)
             verdicts = _of_strategy(trials, backend, other, processes, given=options.keys())
         for name, verdict in chain(verdicts, _state_on_self(backend, checked)):
             checked.verdicts[name] = verdict
@@ -132,7 +132,7 @@ def _tiny_run(strategy: Strategy, other: Strategy | None, task: Task | str, opti
 
 
 def _of_strategy(
-    trials: Trials, backend: WatchingBackend, other: Strategy | None, processes: bool, given: Set[str]
+    trials: VariantRuns, backend: WatchingBackend, other: Strategy | None, processes: bool, given: Set[str]
 ) -> Verdicts:
     """``given``: the options of the run that the user has chosen."""
     for name, basic in {"trains": trains, "same seed": repeats}.items():
@@ -159,7 +159,7 @@ def _of_strategy(
         yield str(probe), _guarded(partial(has_effect, trials, probe))
 
 
-def _with_workers(trials: Trials, workers: int, other: Strategy | None, given: Set[str]) -> Verdict:
+def _with_workers(trials: VariantRuns, workers: int, other: Strategy | None, given: Set[str]) -> Verdict:
     keeps_samples = trials.task is not None or "samples" in given
     samples = trials.specification.samples if keeps_samples else _uneven_samples(workers)
     try:
@@ -188,10 +188,10 @@ def _of_solution(
     other = _as_strategy(exercise.same_as)
 
     @cache
-    def trials() -> Trials:
+    def trials() -> VariantRuns:
         if strategy.servers != exercise.servers:
             raise UserError(f"this exercise needs servers = {exercise.servers} in the class, not {strategy.servers}")
-        return Trials(_tiny_run(strategy, other, SMOOTH_TASK, {"partition": UNEQUAL}), None, folder, backend)
+        return VariantRuns(_tiny_run(strategy, other, SMOOTH_TASK, {"partition": UNEQUAL}), None, folder, backend)
 
     def with_changes(**changes: Any) -> Verdict:
         varied = trials().varied(**changes)
@@ -268,7 +268,7 @@ def _guarded(check: Callable[[], Verdict], most_seconds: float | None = None) ->
     return verdict
 
 
-def trains(trials: Trials) -> Verdict:
+def trains(trials: VariantRuns) -> Verdict:
     try:
         losses = set(trials.reference.losses.values())
     except DivergedError as error:
@@ -278,7 +278,7 @@ def trains(trials: Trials) -> Verdict:
     return Verdict("passed")
 
 
-def repeats(trials: Trials) -> Verdict:
+def repeats(trials: VariantRuns) -> Verdict:
     return Verdict.unless(
         difference(trials.reference, trials.train()),
         "random numbers that do not come from node.choose or node.seed, or state in self or in a global variable. "
@@ -286,7 +286,7 @@ def repeats(trials: Trials) -> Verdict:
     )
 
 
-def ignores_evaluations(trials: Trials) -> Verdict:
+def ignores_evaluations(trials: VariantRuns) -> Verdict:
     strategy = trials.specification.strategy
     if strategy.order_matters and not strategy.evaluates_while_training:
         return Verdict("skipped", "the order of messages matters, and it changes when nodes pause for an evaluation")
@@ -296,7 +296,7 @@ def ignores_evaluations(trials: Trials) -> Verdict:
     )
 
 
-def resumes(trials: Trials) -> Verdict:
+def resumes(trials: VariantRuns) -> Verdict:
     specification = trials.specification
     if specification.strategy.evaluates_while_training:
         return Verdict("skipped", "the workers never pause, so a checkpoint lacks the work that is under way")
@@ -306,7 +306,7 @@ def resumes(trials: Trials) -> Verdict:
     )
 
 
-def agrees_with_processes(trials: Trials) -> Verdict:
+def agrees_with_processes(trials: VariantRuns) -> Verdict:
     real = trials.on_processes()
     simulated = trials.replayed(real) if trials.specification.strategy.order_matters else trials.reference
     return Verdict.unless(

@@ -8,8 +8,8 @@ import torch
 from manyhands.report import numbers
 from manyhands.strategies.base import Strategy
 from manyhands.studies.conformance.results import Verdict
-from manyhands.studies.conformance.runs import Run, difference, flat
-from manyhands.studies.conformance.trials import Trials
+from manyhands.studies.conformance.runs import TrainedRun, difference, flat
+from manyhands.studies.conformance.trials import VariantRuns
 from manyhands.trainer.starting_point import StartingPoint
 
 ROUNDING = 2e-6
@@ -18,7 +18,7 @@ KINK = 1e-3
 """the distance that it can cause in the rare runs in which it switches a ReLU on or off"""
 
 
-def equals(trials: Trials, other: Strategy) -> Verdict:
+def equals(trials: VariantRuns, other: Strategy) -> Verdict:
     ours, theirs = trials.reference, trials.train(strategy=other, **length_for(other, trials.specification.total))
     traffic = f"{trials.specification.strategy.name} sends {_traffic(ours)}; {other.name} sends {_traffic(theirs)}"
     differs = difference(ours, theirs, ROUNDING)
@@ -27,13 +27,13 @@ def equals(trials: Trials, other: Strategy) -> Verdict:
     return Verdict("passed", traffic)
 
 
-def _agrees_with_another_seed(trials: Trials, other: Strategy) -> bool:
+def _agrees_with_another_seed(trials: VariantRuns, other: Strategy) -> bool:
     """A mistake shows with every seed, but a ReLU is rarely on its edge twice."""
     seed, length = trials.specification.seed + 1, length_for(other, trials.specification.total)
     return not difference(trials.train(seed=seed), trials.train(seed=seed, strategy=other, **length), ROUNDING)
 
 
-def uses_optimizer(trials: Trials, other: Strategy) -> Verdict:
+def uses_optimizer(trials: VariantRuns, other: Strategy) -> Verdict:
     """Compare with an optimizer for which the mean of the workers' steps is not the step of their mean gradient."""
     return Verdict.unless(
         difference(trials.reference, trials.train(strategy=other), ROUNDING),
@@ -48,12 +48,12 @@ def length_for(strategy: Strategy, count: int) -> dict[str, Any]:
     return {"rounds": None, "epochs": count}
 
 
-def _traffic(run: Run) -> str:
+def _traffic(run: TrainedRun) -> str:
     sent = [node["bytes_sent"] for node in run.ledger["nodes"]]
     return f"{numbers.size(sum(sent))} in all, and {numbers.size(max(sent))} from its busiest node"
 
 
-def _cause(trials: Trials, other: Strategy, theirs: Run) -> str:
+def _cause(trials: VariantRuns, other: Strategy, theirs: TrainedRun) -> str:
     """Find the cause with simpler runs, in which fewer mistakes can show."""
     ours, specification = trials.reference, trials.specification
     last, wanted = ours.history[-1], theirs.history[-1]
@@ -62,7 +62,7 @@ def _cause(trials: Trials, other: Strategy, theirs: Run) -> str:
     if last["consensus"] > 1e-4 > wanted["consensus"]:
         return "the workers end with different weights, so some miss a part of the others' updates"
 
-    def pair(count: int, **changes: Any) -> tuple[Run, Run]:
+    def pair(count: int, **changes: Any) -> tuple[TrainedRun, TrainedRun]:
         first, second = (
             trials.train(strategy=one, partition="iid", **length_for(one, count), **changes)
             for one in (specification.strategy, other)
@@ -82,7 +82,7 @@ def _cause(trials: Trials, other: Strategy, theirs: Run) -> str:
     return _of_first_step(trials, *first_steps)
 
 
-def _of_first_step(trials: Trials, ours: Run, theirs: Run) -> str:
+def _of_first_step(trials: VariantRuns, ours: TrainedRun, theirs: TrainedRun) -> str:
     state = StartingPoint(trials.specification, trials.task).model.state_dict()
     if not ours.tensors.keys() <= state.keys():  # it is saved in another form
         return "the first step differs already"

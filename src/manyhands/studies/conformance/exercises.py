@@ -8,7 +8,7 @@ from manyhands.report import numbers
 from manyhands.runs.format import ExerciseName
 from manyhands.runs.reading import RunView
 from manyhands.studies.conformance.results import Verdict
-from manyhands.studies.conformance.runs import Run
+from manyhands.studies.conformance.runs import TrainedRun
 
 Links = dict[tuple[int, int], float]
 """what is sent in a step or round, as a multiple of the model's size, by the ranks of the sender and the receiver"""
@@ -31,7 +31,7 @@ class Exercise:
     optimizer: str = "adamw:epsilon=0.01"
     """an optimizer that a solution must use if the run has it. A large epsilon keeps rounding errors small"""
 
-    def has_right_peers(self, run: Run) -> Verdict:
+    def has_right_peers(self, run: TrainedRun) -> Verdict:
         view = RunView.read(run.folder)
         sent, wanted = self._links(view)
         if extra := sent.keys() - wanted.keys():
@@ -42,7 +42,7 @@ class Exercise:
             return Verdict("failed", f"{sender} sends nothing to {receiver}. In this exercise, {self.peers}")
         return Verdict("passed", self.peers)
 
-    def has_right_bytes(self, run: Run) -> Verdict:
+    def has_right_bytes(self, run: TrainedRun) -> Verdict:
         view = RunView.read(run.folder)
         sent, wanted = self._links(view)
         unit = "round" if view.specification["rounds"] else "step"

@@ -14,8 +14,8 @@ from manyhands.strategies.base import Strategy
 from manyhands.strategies.federated import Federated
 from manyhands.strategies.subclasses import built_in_base
 from manyhands.studies.conformance.results import Verdict
-from manyhands.studies.conformance.runs import Run, difference
-from manyhands.studies.conformance.trials import Trials
+from manyhands.studies.conformance.runs import TrainedRun, difference
+from manyhands.studies.conformance.trials import VariantRuns
 from manyhands.utils.config.values import set_options
 from manyhands.utils.errors import UserError
 
@@ -45,7 +45,7 @@ _NEEDS: dict[str, dict[str, Any]] = {
 _FAULTS = {"data": "label-flip:0.75", "reply": "sign-flip:0.75", "presence": "drop-out:0.5"}
 
 
-class Probe(NamedTuple):
+class TrialValue(NamedTuple):
     """An option with a value to try; None if none is known."""
 
     option: str
@@ -55,13 +55,13 @@ class Probe(NamedTuple):
         return self.option if self.value is None else f"{self.option}={self.value}"
 
 
-def probes(strategy: Strategy) -> Iterator[Probe]:
+def probes(strategy: Strategy) -> Iterator[TrialValue]:
     """One for each option of the built-in parent, and for each kind of fault that the strategy accepts."""
     for option in fields(built_in_base(type(strategy))):
-        yield Probe(option.name, _other_value(option.name, option.type, getattr(strategy, option.name)))
+        yield TrialValue(option.name, _other_value(option.name, option.type, getattr(strategy, option.name)))
     for touches, fault in _FAULTS.items():
         if touches in strategy.supported_faults:
-            yield Probe("faults", fault)
+            yield TrialValue("faults", fault)
 
 
 def _other_value(option: str, kind: Any, present: object) -> object:
@@ -78,7 +78,7 @@ def _other_value(option: str, kind: Any, present: object) -> object:
     return None
 
 
-def has_effect(trials: Trials, probe: Probe) -> Verdict:
+def has_effect(trials: VariantRuns, probe: TrialValue) -> Verdict:
     strategy = trials.specification.strategy
     if probe.value is None:
         return Verdict("skipped", "the check knows no other value for it")
@@ -102,7 +102,7 @@ def has_effect(trials: Trials, probe: Probe) -> Verdict:
     )
 
 
-def _parent_ignores(trials: Trials, parent: type, probe: Probe) -> bool:
+def _parent_ignores(trials: VariantRuns, parent: type, probe: TrialValue) -> bool:
     strategy = trials.specification.strategy
     if parent not in Strategy.family.values():  # it is only a base for others
         return False
@@ -110,7 +110,7 @@ def _parent_ignores(trials: Trials, parent: type, probe: Probe) -> bool:
     return not _changes_result(trials, parent(**options), probe)
 
 
-def _changes_result(trials: Trials, strategy: Strategy, probe: Probe) -> bool:
+def _changes_result(trials: VariantRuns, strategy: Strategy, probe: TrialValue) -> bool:
     if needed := _NEEDS.get(probe.option):
         strategy = _with_options(strategy, **needed)
     if probe.option == "aggregation" and isinstance(strategy, Federated) and strategy.fraction < 0.75:
@@ -132,6 +132,6 @@ def _with_options(strategy: Strategy, **options: Any) -> Strategy:
     return changed
 
 
-def _traffic(run: Run) -> list[dict[str, int]]:
+def _traffic(run: TrainedRun) -> list[dict[str, int]]:
     """Some options, such as the number of servers, only change who sends how much to whom."""
     return [node["to"] for node in run.ledger["nodes"]]

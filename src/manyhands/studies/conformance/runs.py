@@ -14,7 +14,7 @@ from manyhands.utils.config.json_files import Json
 
 
 @dataclass(frozen=True)
-class Run:
+class TrainedRun:
     """A run's folder, read back."""
 
     folder: Path
@@ -66,7 +66,7 @@ def distance(one: Tensor, other: Tensor) -> float:
     return float((one.double() - other.double()).norm() / one.double().norm())
 
 
-def difference(one: Run, other: Run, tolerance: float = 0.0) -> str:
+def difference(one: TrainedRun, other: TrainedRun, tolerance: float = 0.0) -> str:
     """Where two runs begin to differ, in words; empty if they end within a `distance` of ``tolerance``.
 
     Runs save only their last weights, so the test loss of each evaluation stands for the earlier ones.

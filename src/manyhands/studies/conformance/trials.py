@@ -10,7 +10,7 @@ from typing import Any
 
 from manyhands import lab
 from manyhands.strategies.base import Strategy
-from manyhands.studies.conformance.runs import Run
+from manyhands.studies.conformance.runs import TrainedRun
 from manyhands.tasks.task import Task
 from manyhands.trainer.backend import Backend
 from manyhands.trainer.callback import Callback, Row
@@ -36,7 +36,7 @@ class Interrupt(_Silent):
             raise KeyboardInterrupt
 
 
-class Trials:
+class VariantRuns:
     """The runs of a simulated specification and of its variants, each in a new folder within ``folder``.
 
     A ``backend`` simulates those that have the strategy of the specification.
@@ -50,27 +50,29 @@ class Trials:
         self._unused = _copy(specification.strategy)
         """the strategy as another process has it: without what a run has left on it"""
 
-    def varied(self, **changes: Any) -> "Trials":
+    def varied(self, **changes: Any) -> "VariantRuns":
         """Return the trials of the specification with these changes."""
-        return Trials(replace(self.specification, **changes), self.task, next(self._folders), self._backend)
+        return VariantRuns(replace(self.specification, **changes), self.task, next(self._folders), self._backend)
 
     @cached_property
-    def reference(self) -> Run:
+    def reference(self) -> TrainedRun:
         """The run that the others are compared with."""
         return self.train()
 
-    def train(self, **changes: Any) -> Run:
+    def train(self, **changes: Any) -> TrainedRun:
         """A new run, with these changes of the specification."""
         return self._train(replace(self.specification, **changes), next(self._folders), _Silent())
 
-    def on_processes(self) -> Run:
+    def on_processes(self) -> TrainedRun:
         return self.train(strategy=self._unused, cluster=Processes(threads=1))
 
-    def replayed(self, real: Run) -> Run:
+    def replayed(self, real: TrainedRun) -> TrainedRun:
         """A simulated run with the order of messages that a real one had."""
-        return Run(lab.replay(real.folder, task=self.task, out=next(self._folders), observer=_Silent(), trust=True))
+        return TrainedRun(
+            lab.replay(real.folder, task=self.task, out=next(self._folders), observer=_Silent(), trust=True)
+        )
 
-    def resumed(self, stops: Sequence[int]) -> Run:
+    def resumed(self, stops: Sequence[int]) -> TrainedRun:
         """A run that was interrupted at the end of each of these epochs or rounds, and had to repeat them."""
         folder = next(self._folders)
         for interrupt in map(Interrupt, stops):
@@ -81,10 +83,10 @@ class Trials:
                     raise
         return self._train(replace(self.specification, strategy=_copy(self._unused)), folder, _Silent())
 
-    def _train(self, specification: Specification, folder: Path, observer: Callback) -> Run:
+    def _train(self, specification: Specification, folder: Path, observer: Callback) -> TrainedRun:
         backend = self._backend if specification.strategy is self.specification.strategy else None
         trainer = Trainer(folder, backend=backend, observer=observer, unchanged=True)  # its runs change what it holds
-        return Run(trainer.run(trainer.prepare(specification, self.task, None)))
+        return TrainedRun(trainer.run(trainer.prepare(specification, self.task, None)))
 
 
 def _copy(strategy: Strategy) -> Strategy:

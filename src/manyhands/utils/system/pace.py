@@ -14,7 +14,7 @@ MARK_SPACING = 1.02
 """between the progress of two marks that are kept, so that days of work need only a few hundred"""
 
 
-class _Mark(NamedTuple):
+class _ProgressMark(NamedTuple):
     done: float
     """since the first mark"""
     seconds: float
@@ -31,7 +31,7 @@ class Pace:
     """
 
     def __init__(self) -> None:
-        self._marks: list[_Mark] = []
+        self._marks: list[_ProgressMark] = []
         self._begun = self._looked = self._held_up = 0.0
 
     def see(self, completed: float, now: float, *, is_held_up: bool = False) -> None:
@@ -42,7 +42,7 @@ class Pace:
         elif is_held_up:
             self._held_up += now - self._looked
         self._looked = now
-        mark = _Mark(completed - self._begun, now, self._held_up)
+        mark = _ProgressMark(completed - self._begun, now, self._held_up)
         if marks and mark.done <= marks[-1].done:
             return
         if len(marks) > 1 and marks[-1].done < MARK_SPACING * marks[-2].done:
@@ -72,9 +72,9 @@ class Pace:
         is_typical = len(self._marks) >= FEWEST_MARKS and held_up <= MOST_HELD_UP
         return rate if is_typical and unevenness <= STEADY_AT_FIRST else None
 
-    def _halfway_to(self, end: _Mark) -> _Mark:
+    def _halfway_to(self, end: _ProgressMark) -> _ProgressMark:
         return next(mark for mark in reversed(self._marks) if mark.done <= end.done / 2)
 
 
-def _rate(start: _Mark, end: _Mark) -> float:
+def _rate(start: _ProgressMark, end: _ProgressMark) -> float:
     return (end.done - start.done) / (end.seconds - start.seconds)

@@ -15,7 +15,7 @@ import pytest
 from requests import exceptions
 
 from manyhands.plugins.zoo.datasets import download
-from manyhands.plugins.zoo.datasets.catalogue import Source
+from manyhands.plugins.zoo.datasets.catalogue import RemoteFile
 from manyhands.plugins.zoo.datasets.fetch import fetch_files
 from manyhands.utils.errors import UserError
 
@@ -69,7 +69,7 @@ def fetch_from(tiny_cifar, tmp_path, monkeypatch, pauses):
 
     def fetch(*kinds):
         first, *others = (f"http://127.0.0.1:{server.server_port}/{kind}/" for kind in kinds)
-        card = replace(tiny_cifar, faster_archive=Source(first, tiny_cifar.archive), mirrors=tuple(others))
+        card = replace(tiny_cifar, faster_archive=RemoteFile(first, tiny_cifar.archive), mirrors=tuple(others))
         fetch_files(card, tmp_path / "new")
         for file in card.files:
             assert (tmp_path / "new" / file.path).read_bytes() == (tmp_path / "data" / file.path).read_bytes()

@@ -32,7 +32,7 @@ PATIENCE = 0.05
 """seconds for which `SharedGroup.start` waits for the other ranks"""
 
 
-class Operation(IntEnum):
+class CollectiveKind(IntEnum):
     BARRIER = 0
     ALL_REDUCE = 1
     BROADCAST = 2
@@ -93,7 +93,7 @@ class SharedGroup:
         """Fill a vector for each other rank with the one that this rank has at its own place. Lengths may differ."""
         self._catch_up()
         own = vectors[self.place]
-        label, room = _label(Operation.ALL_GATHER, sum(map(len, vectors)), own), self._box_bytes // own.itemsize
+        label, room = _label(CollectiveKind.ALL_GATHER, sum(map(len, vectors)), own), self._box_bytes // own.itemsize
         for start in range(0, max(map(len, vectors)), room):
             boxes, pieces = self._next_boxes(own.dtype), [vector[start : start + room] for vector in vectors]
             boxes[self.place][: len(pieces[self.place])].copy_(pieces[self.place])
@@ -117,7 +117,7 @@ class SharedGroup:
         """Yield, for each round, a place in this rank's part, and what each rank has there."""
         self._catch_up()
         own = parts[self.place]
-        label = _label(Operation.ALL_TO_ALL, sum(map(len, parts)), own)
+        label = _label(CollectiveKind.ALL_TO_ALL, sum(map(len, parts)), own)
         room = self._box_bytes // own.itemsize // (self.size - 1)
         for start in range(0, max(map(len, parts)), room):
             boxes, place = self._next_boxes(own.dtype), slice(start, start + room)
@@ -172,7 +172,7 @@ class SharedGroup:
             self._behind = None
 
     def _add_up(self, vector: Tensor, divisor: int) -> None:
-        label, room = _label(Operation.ALL_REDUCE, len(vector), vector), self._box_bytes // vector.itemsize
+        label, room = _label(CollectiveKind.ALL_REDUCE, len(vector), vector), self._box_bytes // vector.itemsize
         for piece in (vector,) if len(vector) <= room else torch.split(vector, room):
             boxes = [box[: len(piece)] for box in self._next_boxes(piece.dtype)]
             boxes[self.place].copy_(piece)
@@ -194,7 +194,7 @@ class SharedGroup:
         torch.cat(sums, out=piece)
 
     def _broadcast(self, vector: Tensor, source: int) -> None:
-        label = _label(Operation.BROADCAST, len(vector), vector)
+        label = _label(CollectiveKind.BROADCAST, len(vector), vector)
         for piece in torch.split(vector, self._box_bytes // vector.itemsize):
             box = self._next_boxes(piece.dtype)[source][: len(piece)]
             if self.place == source:
@@ -262,16 +262,16 @@ def _divide(vector: Tensor, divisor: int) -> None:
 _TYPES = {dtype: crc32(str(dtype).encode()) % 2**16 for dtype in vars(torch).values() if isinstance(dtype, torch.dtype)}
 
 
-def _label(operation: Operation, numbers: int, like: Tensor) -> int:
+def _label(operation: CollectiveKind, numbers: int, like: Tensor) -> int:
     return numbers << 20 | _TYPES[like.dtype] << 4 | operation
 
 
-_BARRIER = int(Operation.BARRIER)
+_BARRIER = int(CollectiveKind.BARRIER)
 
 
 def _describe(label: int) -> str:
     if label == _BARRIER:
         return "an exchange of DistributedDataParallel"
     dtype = next(dtype for dtype, code in _TYPES.items() if code == (label >> 4) % 2**16)
-    name = Operation(label % 16).name.lower().replace("_", "-")
+    name = CollectiveKind(label % 16).name.lower().replace("_", "-")
     return f"the {name} of {label >> 20:,} numbers of {str(dtype).removeprefix('torch.')}"

@@ -18,7 +18,7 @@ WINOGRAD = {(3, 1): 1, (3, 2): 3, (5, 1): 3}
 """by the side of the weights and the stride: the shortest side of the outputs for which it pays"""
 
 
-class _Arguments(Arguments):
+class _ConvolutionArguments(Arguments):
     """``Convolution`` in `convolution.h`."""
 
     _fields_: ClassVar = [
@@ -57,7 +57,7 @@ def convolve(
         if (side, stride) not in WINOGRAD or min(rows, columns) < WINOGRAD[side, stride]:
             return None
         tile = 2 if min(rows, columns) <= 2 else 4
-    layer = _Arguments(samples, *x.shape[2:], inputs, rows, columns, outputs, side, stride, top, left, tile)
+    layer = _ConvolutionArguments(samples, *x.shape[2:], inputs, rows, columns, outputs, side, stride, top, left, tile)
     y: Tensor = _Convolution.apply(channels_last(x), weight.contiguous(), bias, team, layer)
     return y
 
@@ -67,14 +67,16 @@ def dense(team: Team, x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor 
     outputs, inputs = weight.shape
     if inputs % PANEL or outputs % PANEL or x.shape[1] != inputs:
         return None
-    layer = _Arguments(len(x), 1, 1, inputs, 1, 1, outputs, 1, 1)
+    layer = _ConvolutionArguments(len(x), 1, 1, inputs, 1, 1, outputs, 1, 1)
     y: Tensor = _Convolution.apply(x.contiguous(), weight.contiguous(), bias, team, layer)
     return y
 
 
 class _Convolution(KernelFunction):
     @staticmethod
-    def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None, team: Team, layer: _Arguments) -> Tensor:
+    def forward(
+        ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None, team: Team, layer: _ConvolutionArguments
+    ) -> Tensor:
         ctx.team, ctx.layer, ctx.kernel = team, layer, "winograd" if layer.tile else "direct"
         shape = (layer.samples, layer.outputs, layer.rows, layer.columns)[: x.dim()]
         y = empty_images(*shape)
@@ -106,7 +108,7 @@ class _Convolution(KernelFunction):
         return dx, None if in_place else dweight, dbias, None, None
 
 
-def _with_pytorch(x: Tensor, weight: Tensor, bias: Tensor | None, layer: _Arguments) -> Tensor:
+def _with_pytorch(x: Tensor, weight: Tensor, bias: Tensor | None, layer: _ConvolutionArguments) -> Tensor:
     if x.dim() == 2:
         return F.linear(x, weight, bias)
     if weight.dim() == 2:

@@ -15,7 +15,7 @@ from manyhands.plugins.kernels.operands import KernelFunction, differentiable_gr
 from manyhands.plugins.kernels.team import PANEL, Team
 
 
-class _Arguments(Arguments):
+class _NormArguments(Arguments):
     """``Norm`` in `norm.cpp`."""
 
     _fields_: ClassVar = [
@@ -48,7 +48,7 @@ class Norm:
     """
 
     team: Team
-    arguments: _Arguments
+    arguments: _NormArguments
     moments: Tensor
     x: Tensor
     gain: Tensor
@@ -74,7 +74,7 @@ class Norm:
         If it ``measures`` their mean and variance, it updates the ``running`` ones now.
         """
         x, (samples, channels, height, width) = channels_last(x), x.shape
-        arguments = _Arguments(samples, height * width, channels, groups, measures, epsilon, momentum)
+        arguments = _NormArguments(samples, height * width, channels, groups, measures, epsilon, momentum)
         moments = x.new_empty(samples if groups else 1, 2, channels)
         team.run("moments", arguments, x=x, moments=moments, running_mean=running[0], running_variance=running[1])
         if gain is None:
@@ -142,7 +142,7 @@ class _Norm(KernelFunction):
         return None, dx, dgain, dbias, dy if adds and passed is None else dother, None
 
 
-def _with_pytorch(x: Tensor, norm: _Arguments, moments: Tensor) -> Tensor:
+def _with_pytorch(x: Tensor, norm: _NormArguments, moments: Tensor) -> Tensor:
     if norm.groups:
         return F.group_norm(x.contiguous(), norm.groups, eps=norm.epsilon)
     if norm.measures:

@@ -12,7 +12,7 @@ from manyhands.plugins.kernels.operands import KernelFunction
 from manyhands.plugins.kernels.team import Team
 
 
-class _Arguments(Arguments):
+class _PoolingArguments(Arguments):
     """``Pooling`` in `pooling.cpp`."""
 
     _fields_: ClassVar = [
@@ -35,14 +35,14 @@ def max_pool(team: Team, x: Tensor, side: int, stride: int, padding: int) -> Ten
     rows, columns = ((size + 2 * padding - side) // stride + 1 for size in (height, width))
     if min(rows, columns, side) < 1 or 2 * padding > side:
         return None
-    layer = _Arguments(samples, height, width, channels, rows, columns, side, stride, padding)
+    layer = _PoolingArguments(samples, height, width, channels, rows, columns, side, stride, padding)
     y: Tensor = _Pooling.apply(channels_last(x), team, layer)
     return y
 
 
 class _Pooling(KernelFunction):
     @staticmethod
-    def forward(ctx: Any, x: Tensor, team: Team, layer: _Arguments) -> Tensor:
+    def forward(ctx: Any, x: Tensor, team: Team, layer: _PoolingArguments) -> Tensor:
         y = empty_images(layer.samples, layer.channels, layer.rows, layer.columns)
         chosen = torch.empty_like(y, dtype=torch.int32)
         team.run("pool", layer, x=x, y=y, chosen=chosen)

@@ -15,7 +15,7 @@ LEAST = 2**16
 """numbers for which the kernel pays"""
 
 
-class _Arguments(Arguments):
+class _GateArguments(Arguments):
     """``Gate`` in `relu.cpp`."""
 
     _fields_: ClassVar = [("size", ctypes.c_int64), *fields(ctypes.c_void_p, "signs values result")]
@@ -34,7 +34,7 @@ def relu(team: Team, x: Tensor) -> Tensor | None:
 
 def _gate(team: Team, signs: Tensor, values: Tensor) -> Tensor:
     result = torch.empty_like(signs)
-    team.run("gate", _Arguments(signs.numel()), signs=signs, values=values, result=result)
+    team.run("gate", _GateArguments(signs.numel()), signs=signs, values=values, result=result)
     return result
 
 

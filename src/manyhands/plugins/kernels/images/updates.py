@@ -16,7 +16,7 @@ from manyhands.plugins.kernels.native import Descent
 from manyhands.plugins.kernels.team import PANEL, Team
 
 
-class _Arguments(Arguments):
+class _UpdateArguments(Arguments):
     """``Update`` in `updates.cpp`."""
 
     _fields_: ClassVar = [
@@ -32,14 +32,14 @@ class _Arguments(Arguments):
 
 def clear(team: Team, gradient: Tensor, zero: float) -> Tensor:
     """Fill a float32 gradient, which has no gaps in memory, with 0.0 or -0.0."""
-    team.run("clear", _Arguments(gradient.numel(), zero), gradient=gradient)
+    team.run("clear", _UpdateArguments(gradient.numel(), zero), gradient=gradient)
     return gradient
 
 
 def descend(team: Team, sgd: SGD, weights: Tensor, gradient: Tensor, state: Mapping[str, Tensor], lr: float) -> None:
     """Take a step of SGD with contiguous vectors, float32 [T], in one pass over them."""
     size = len(weights)
-    team.run("descend", _Arguments(size, by=Descent.of(sgd, state, lr, size)), weights=weights, gradient=gradient)
+    team.run("descend", _UpdateArguments(size, by=Descent.of(sgd, state, lr, size)), weights=weights, gradient=gradient)
 
 
 class Recycling:

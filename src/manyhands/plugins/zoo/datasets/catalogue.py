@@ -25,7 +25,7 @@ class File:
 
 
 @dataclass(frozen=True)
-class Source:
+class RemoteFile:
     """A file on a server."""
 
     mirror: str
@@ -66,7 +66,7 @@ class Card:
     """official addresses to fetch the files from, tried in order; empty if the files are part of this package"""
     archive: File | None = None
     """the tar file that contains the files, if they are not published one by one"""
-    faster_archive: Source | None = None
+    faster_archive: RemoteFile | None = None
     """the same samples in the same order, on an independent server that is tried first"""
 
     @property
@@ -78,9 +78,9 @@ class Card:
         """Whether the files are part of this package."""
         return not self.mirrors
 
-    def sources(self, file: File) -> list[Source]:
+    def sources(self, file: File) -> list[RemoteFile]:
         """Where to download one of the files, or the archive; the best comes first."""
-        official = [Source(mirror, file) for mirror in self.mirrors]
+        official = [RemoteFile(mirror, file) for mirror in self.mirrors]
         return [self.faster_archive, *official] if self.faster_archive else official
 
     def shape_of(self, file: File) -> tuple[int, ...]:
@@ -295,7 +295,7 @@ CARDS = {
                 ),
             ),
             mirrors=_OF_CIFAR,
-            faster_archive=Source(
+            faster_archive=RemoteFile(
                 _OF_KERAS, File("cifar-10-python.tar.gz", 170_498_071, "c58f30108f718f92721af3b95e74349a")
             ),
             archive=File("cifar-10-binary.tar.gz", 170_052_171, "c32a1d4ab5d03f1284b67883e8d87530"),
@@ -334,7 +334,7 @@ CARDS = {
                 ),
             ),
             mirrors=_OF_CIFAR,
-            faster_archive=Source(
+            faster_archive=RemoteFile(
                 _OF_KERAS, File("cifar-100-python.tar.gz", 169_001_437, "eb9058c3a382ffc7106e4002c42a8d85")
             ),
             archive=File("cifar-100-binary.tar.gz", 168_513_733, "03b5dce01913d631647c71ecec9e9cb8"),

@@ -38,7 +38,7 @@ class Copy(NamedTuple):
 
 
 @dataclass
-class Search:
+class FoundCopies:
     """What a search for a dataset has found."""
 
     card: Card
@@ -87,9 +87,9 @@ def usual_places(folder: Path) -> list[Path]:
     return [folder, Path("data"), Path(keras, "datasets")]
 
 
-def search(card: Card, places: Iterable[Path]) -> Search:
+def search(card: Card, places: Iterable[Path]) -> FoundCopies:
     """Look for the content of the card's files in these folders or archives, until all of it is found."""
-    result = Search(card)
+    result = FoundCopies(card)
     if not all(file.contents for file in card.files):
         return result
     for place in dict.fromkeys(places):

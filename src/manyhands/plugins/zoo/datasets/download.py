@@ -11,7 +11,7 @@ from requests.adapters import HTTPAdapter
 from urllib3 import Retry
 from urllib3.exceptions import ProtocolError, ReadTimeoutError
 
-from manyhands.plugins.zoo.datasets.catalogue import Source
+from manyhands.plugins.zoo.datasets.catalogue import RemoteFile
 from manyhands.plugins.zoo.datasets.checksums import fault
 from manyhands.utils.system import terminal
 
@@ -44,13 +44,13 @@ class _TooSlow(Exception):
         self.seconds_left = seconds_left
 
 
-def downloads(sources: Sequence[Source], folder: Path) -> Iterator[Path]:
+def downloads(sources: Sequence[RemoteFile], folder: Path) -> Iterator[Path]:
     """Yield a file with the right checksum in `folder`; ask again to get that of another source.
 
     A server that fails or is slow gets a second turn after all others, the slowest one last. Raises DownloadError when
     no source is left, and OSError.
     """
-    reasons: dict[Source, str] = {}
+    reasons: dict[RemoteFile, str] = {}
     begun_first = sorted(sources, key=lambda source: -_size(folder / source.file.name))
     seconds_left = dict.fromkeys(begun_first, 0.0)
     for may_give_up in (len(sources) > 1, False):
@@ -73,7 +73,7 @@ def _size(path: Path) -> int:
     return path.stat().st_size if path.exists() else 0
 
 
-def _download(source: Source, path: Path, pace: "_Pace | None") -> None:
+def _download(source: RemoteFile, path: Path, pace: "_Pace | None") -> None:
     """Complete the file at `path`. Connect again for as long as that brings more of it."""
     while (before := _size(path)) < source.file.size:
         reason = "the file is incomplete"
@@ -92,7 +92,7 @@ def _download(source: Source, path: Path, pace: "_Pace | None") -> None:
         raise DownloadError("the file has another checksum")
 
 
-def _receive(source: Source, path: Path, pace: "_Pace | None") -> None:
+def _receive(source: RemoteFile, path: Path, pace: "_Pace | None") -> None:
     """Add what one connection brings to the file."""
     size, received = source.file.size, _size(path)
     headers = {"Accept-Encoding": "identity"}

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from manyhands.plugins.zoo.datasets.catalogue import Card, File
 from manyhands.plugins.zoo.datasets.checksums import fault, fault_in
-from manyhands.plugins.zoo.datasets.copies import Copy, Search, search
+from manyhands.plugins.zoo.datasets.copies import Copy, FoundCopies, search
 from manyhands.plugins.zoo.datasets.formats import write_idx
 from manyhands.utils.errors import BusyError, UserError
 from manyhands.utils.system import shell, terminal
@@ -32,7 +32,7 @@ def faulty_files(card: Card, folder: Path) -> list[File]:
     return [file for file in card.files if fault_in(folder, card, file)]
 
 
-def fetch_files(card: Card, folder: Path, nearby: Search | None = None) -> None:
+def fetch_files(card: Card, folder: Path, nearby: FoundCopies | None = None) -> None:
     """Replace every file of the card that is missing or damaged in `folder`: with a copy from `nearby`, or a download.
 
     An unfinished download stays in a hidden folder for the next time. Raises UserError if no address serves a file or
@@ -40,7 +40,7 @@ def fetch_files(card: Card, folder: Path, nearby: Search | None = None) -> None:
     """
     from manyhands.plugins.zoo.datasets.download import DownloadError  # slow to import, and rarely needed
 
-    nearby = nearby or Search(card)
+    nearby = nearby or FoundCopies(card)
     try:
         with _workspace(folder / f".fetch-{card.name}") as workspace:
             for file in faulty_files(card, folder):

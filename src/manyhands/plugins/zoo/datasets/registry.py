@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from manyhands.plugins.zoo.datasets import texts
 from manyhands.plugins.zoo.datasets.catalogue import CARDS, TEXTS, Card, File
 from manyhands.plugins.zoo.datasets.checksums import fault, fault_in, fingerprint
-from manyhands.plugins.zoo.datasets.copies import Search, search, usual_places
+from manyhands.plugins.zoo.datasets.copies import FoundCopies, search, usual_places
 from manyhands.plugins.zoo.datasets.fetch import faulty_files, fetch_command, fetch_files
 from manyhands.plugins.zoo.datasets.formats import READERS, join_records
 from manyhands.utils.errors import UserError
@@ -68,13 +68,13 @@ def fetch(name: str, data_dir: Path | None = None) -> Path:
     return folder
 
 
-def _can_stay(nearby: Search, folder: Path) -> bool:
+def _can_stay(nearby: FoundCopies, folder: Path) -> bool:
     """Whether the folder has the whole dataset in another program's layout, so that a second copy gains nothing."""
     is_inside = nearby.is_complete and all(path.is_relative_to(folder) for path in nearby.paths)
     return is_inside and not _is_worth_unpacking(nearby, folder)
 
 
-def _is_worth_unpacking(nearby: Search, folder: Path) -> bool:
+def _is_worth_unpacking(nearby: FoundCopies, folder: Path) -> bool:
     is_writeable = not os.path.exists(folder) or (os.path.isdir(folder) and os.access(folder, os.W_OK))
     return nearby.is_in_large_archive and is_writeable
 
@@ -84,7 +84,7 @@ def _missing(card: Card, folder: Path) -> tuple[str, ...]:
     return tuple(file.path for file in card.files if not os.path.isfile(folder / file.path))
 
 
-def _search_nearby(card: Card, folder: Path) -> Search:
+def _search_nearby(card: Card, folder: Path) -> FoundCopies:
     """Search the usual places. If the user has named an archive, raises UserError unless that has the dataset."""
     if not os.path.isfile(folder):
         return search(card, usual_places(folder))
@@ -122,7 +122,7 @@ def load(dataset: str | Card, data_dir: Path | None = None) -> tuple[Split, Spli
         raise UserError(f"{error}: {remedy} to replace it") from None
 
 
-def _tell_origin(nearby: Search, data_dir: Path | None) -> None:
+def _tell_origin(nearby: FoundCopies, data_dir: Path | None) -> None:
     line = f"{nearby.card.name}: using the copy in {nearby.origin}"
     if _is_worth_unpacking(nearby, data_folder(data_dir)):
         line += f". To start faster, unpack it once with `{fetch_command(nearby.card.name, data_dir)}`"
@@ -134,7 +134,7 @@ def _tell_once(line: str) -> None:
     terminal.tell(line)
 
 
-def _from_copies(nearby: Search, files: Sequence[File]) -> Split:
+def _from_copies(nearby: FoundCopies, files: Sequence[File]) -> Split:
     arrays = [nearby.copies[file].array for file in files]
     if nearby.card.format == "idx":
         images, labels = arrays[0].copy()[:, None], arrays[1]
