@@ -13,10 +13,10 @@ from manyhands.learner.learner import Learner
 from manyhands.nodes.faults import FAULTS
 from manyhands.runs.targets import bytes_crossing, may_have_touched, seconds_to_target
 from manyhands.strategies import STRATEGIES
-from manyhands.trainer.networks import NetworkKind
 from manyhands.studies.retime import retime
 from manyhands.tasks.registry import outline_task
 from manyhands.trainer.early import marked_steps
+from manyhands.trainer.networks import NetworkKind
 from manyhands.utils.errors import RunError, UserError
 
 pytestmark = pytest.mark.usefixtures("early")
