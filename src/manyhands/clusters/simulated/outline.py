@@ -248,7 +248,7 @@ class _DryStage(Stage):
 
     def _try(self, layer: nn.Module, samples: int, inputs: Tensor) -> tuple[Tensor, int]:
         """The outputs of a layer without values, and the bytes that it keeps."""
-        plain = self._typed(layer, torch.zeros(inputs.shape, dtype=inputs.dtype, device="cpu"))
+        plain = self._typed(layer, torch.zeros(inputs.shape, dtype=inputs.dtype, device=self.device))
         if layer not in self._data and plain.is_floating_point():
             plain.requires_grad_()
         one = try_pass(layer, plain, self.precision)
