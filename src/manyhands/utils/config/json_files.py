@@ -220,9 +220,9 @@ def _for_msgspec(kind: Any) -> Any:
     return kind
 
 
-def _constraints(number: type, bounds: Bounds) -> msgspec.Meta:
+def _constraints(number: type, bounds: Bounds) -> Any:
     """Return the same limits for msgspec. An open end gets one too, because the number must be finite."""
     end = LARGEST if number is int else sys.float_info.max
     least = -end if bounds.above is None and bounds.least is None else bounds.least
     most = end if bounds.below is None and bounds.most is None else bounds.most
-    return msgspec.Meta(gt=bounds.above, ge=least, lt=bounds.below, le=most)
+    return msgspec.Meta(gt=bounds.above, ge=least, lt=bounds.below, le=most)  # type: ignore[call-overload]

@@ -14,7 +14,6 @@ import textwrap
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from datetime import timedelta
 from html import escape
 from math import isfinite
 from typing import TYPE_CHECKING, Literal
@@ -213,6 +212,8 @@ class Bar:
 
     def _numbers(self) -> tuple[str, str, str]:
         """The amount, the rate and the time left."""
+        from datetime import timedelta  # --help needs none of it
+
         rate, left = self.rate, self.seconds_left
         return (
             _amount(self.completed, self.total, self.unit),
