@@ -54,7 +54,7 @@ class Account:
             if self._begun:
                 return StatedSize(samples, noise=0.0)
             if not (self._sizes and _fits(self._sizes[-1], samples, noise)):
-                noisy = secret_noise.with_noise(torch.tensor([samples], dtype=torch.float64), noise)
+                noisy = secret_noise.with_noise(torch.tensor([samples], dtype=torch.float64, device="cpu"), noise)
                 self._sizes.append({"noise": noise, "samples": max(FEWEST, round(float(noisy)))})
             self._size = len(self._sizes) - 1
         return StatedSize(**self._sizes[self._size])
