@@ -2,7 +2,7 @@
 
 import os
 import shutil
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Any
 
 from lightning.pytorch.callbacks import ModelCheckpoint
@@ -24,6 +24,7 @@ STATES = "manyhands_states"
 """in a checkpoint: the number of the workers' states. A job that is killed as it replaces the file leaves later ones"""
 WORKING_FOLDER = "manyhands_working_folder"
 """in a checkpoint: that of rank 0, whose absolute paths are in the states of the callbacks"""
+PLAIN = (Tensor, str, int, float, bool, type(None))
 
 
 class LightningFiles:
@@ -123,11 +124,10 @@ class LightningFiles:
         with self.store.meeting(SAVE) as disks:
             first = Path(disks.job.gather(SAVE, str(path))[0])
             keys = states.keys() & {callback.state_key for callback in self._callbacks}
-            own_states = tree_map_only(Tensor, Tensor.cpu, {key: states[key] for key in keys})
-            first_states = self._strategy.broadcast(own_states)
+            first_states = disks.gather({key: _plain_part(states[key]) for key in keys})[0]
             if states:
                 checkpoint = checkpoint | {
-                    "callbacks": states | first_states,
+                    "callbacks": states | {key: states.get(key, {}) | state for key, state in first_states.items()},
                     WORKING_FOLDER: self._first_working_folder,
                 }
             snapshot = run.snapshot(step) if run else None
@@ -182,6 +182,12 @@ class LightningFiles:
     def _local(self, of_first_rank: str) -> Path:
         path = Path(of_first_rank)
         return self._folders.get(str(path.parent), path.parent) / path.name
+
+
+def _plain_part(state: dict[str, Any]) -> dict[str, Any]:
+    """Return the entries of a callback's state that another rank can read without unpickling an object."""
+    state = tree_map_only(PurePath, str, state)
+    return {name: value for name, value in state.items() if all(type(leaf) in PLAIN for leaf in tree_leaves(value))}
 
 
 def _moved(value: Any, old: str, new: str) -> Any:
