@@ -135,6 +135,22 @@ def module_that_is_imported_by_its_name(_):
     return fit(model := network(), sgd(model))
 
 
+def read_settings(files):
+    """Read files that were there before the script. Each host has one of the two texts."""
+    for name, texts in files.items():
+        Path(name).parent.mkdir(exist_ok=True)
+        Path("part").write_text(texts[own_rank()])
+        Path("part").replace(name)
+        Path(name).read_text()
+    net = DistributedDataParallel(network())
+    return fit(net, sgd(net))
+
+
+def settings_that_change_only_the_data(_):
+    files = {"base.yaml": ["crop: 32", "crop: 28"], "config.json": ['"/data/v1"', '"/data/v2"']}
+    return read_settings(files | {"data.toml": ["'new/train'", "'old/train'"]})
+
+
 def two_versions_of_one_file(note_file):
     note_file("last.pt", snapshot(epoch=8 - own_rank()))
     return fit(model := network(), sgd(model))
@@ -154,6 +170,7 @@ MISTAKES = {
     "rate_from_the_environment_with_a_closure": (1, "`lr` of SGD is 0.1 at rank 0, but 0.2 at rank 1"),
     "argument_that_matters_late": (9, ARGUMENTS),
     "module_that_is_imported_by_its_name": (0, "differ between ranks 0 and 1: recipe.py"),
+    "settings_that_change_only_the_data": (0, "ranks 0 and 1: base.yaml, config.json, data.toml"),
     "two_versions_of_one_file": (0, "last.pt with epoch 8, but rank 1 last.pt with epoch 7"),
     "only_one_worker_resumes": (0, "would train from different checkpoints"),
 }
@@ -229,7 +246,15 @@ def noise_of_a_sampler_without_any_other_difference(_):
     return fit(net, sgd(net), lambda step: net.module[0].weight.data.add_(0.01 * torch.randn(16, 8)))
 
 
+def each_host_has_its_own_paths_data_and_outputs(_):
+    Path("written.yaml").write_text(f"rank: {own_rank()}")
+    Path("written.yaml").read_text()
+    own = dict.fromkeys([".env", "data/train.json", "data/train.txt", "logs/hparams.yaml"], "01")
+    return read_settings(own | {"paths.yaml": ["data: /mnt/ssd/cifar/\r\n", "data: ~/cifar/"]})
+
+
 RIGHT = [
+    each_host_has_its_own_paths_data_and_outputs,
     first_rank_loads_for_all,
     weight_noise,
     embedding_with_max_norm,

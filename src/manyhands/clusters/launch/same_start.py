@@ -1,4 +1,4 @@
-"""How a rank has begun: the modules that it has imported, and the snapshots that it has loaded before its first step.
+"""How a rank has begun: the modules, settings and snapshots that it has read before its first step.
 
 Many scripts are right to load different files, or to load at rank 0 alone and send the others what they need. So most
 differences are only a `doubt_about` two ranks, which their weights must settle.
@@ -9,8 +9,10 @@ import re
 import sys
 import sysconfig
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import wraps
 from itertools import islice
+from pathlib import Path
 from typing import Any, NamedTuple
 from zlib import crc32
 
@@ -22,7 +24,7 @@ from torch.optim import Optimizer
 from manyhands.clusters.launch.addresses import name_some
 from manyhands.clusters.launch.checkpoint_log import CheckpointLog
 from manyhands.clusters.launch.place import DIFFERENCE, Place
-from manyhands.clusters.launch.project import checksums_of
+from manyhands.clusters.launch.project import OUTPUT, SETTINGS, checksums_of, lines_of
 from manyhands.clusters.processes.replicas import arithmetic_of, is_plain
 
 COUNTER = re.compile(r"(^|_)(step|epoch|iter|iteration)s?(_|$)", re.IGNORECASE)
@@ -31,13 +33,18 @@ MOST_KEYS = 100
 """of a checkpoint; a larger mapping holds weights or data"""
 SAMPLED = 64
 """numbers of each tensor"""
+SETTINGS_IN_JSON = re.compile(r"(conf|cfg|setting|param|option|args).*\.json$", re.IGNORECASE)
+"""Other such files may hold a host's own data or state."""
+FOLDERS = re.compile(rb"(?<![\w.:/}-])~?/(?:[\w.-]+/)*(?=[\w.-])")
+"""the part of an absolute path before its last name. Each host may keep the same data in another place."""
 SAME_CHECKPOINT = "Give all hosts the same checkpoint, as --copy does"
 
 
 class RankStart(NamedTuple):
     rank: int
     modules: dict[str, tuple[str, int]]
-    """the file and the checksum of each imported module that is not installed, by its name"""
+    """the file and the checksum of each imported module that is not installed, by its name, and of each file of
+    settings that it has read, by its path"""
     loads: list[int]
     """the sorted checksums of the snapshots that it has loaded"""
     counters: dict[str, dict[str, int]]
@@ -53,7 +60,7 @@ def contradiction(first: RankStart, other: RankStart, steps: tuple[int, int]) ->
         {file for name, (file, crc) in first.modules.items() if other.modules.get(name, ("", crc))[1] != crc}
     )
     if stale:
-        return f"imports files that differ between ranks {first.rank} and {other.rank}: {name_some(stale)}. Update them"
+        return f"uses files that differ between ranks {first.rank} and {other.rank}: {name_some(stale)}. Update them"
     has_two_versions = any(other.counters.get(path, counters) != counters for path, counters in first.counters.items())
     are_of_other_times = min(steps) == 1 or [*first.counters.values()] != [*other.counters.values()]
     if has_two_versions or (first.loads != other.loads and are_of_other_times and 0 < min(steps) < max(steps)):
@@ -115,6 +122,9 @@ class LoadLog:
         self._counters: dict[str, dict[str, int]] = {}
         self._checksums: dict[str, int] = {}
         """of each module's file as it was imported, because the user may edit it while the script loads its data"""
+        self._settings: dict[str, int] = {}
+        """the checksum of each file of settings, as it was first read"""
+        self._opened: set[str] = set()
         self._standard_library = sysconfig.get_path("stdlib")
 
     def install(self) -> None:
@@ -126,6 +136,24 @@ class LoadLog:
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "exec" and self._is_open:
             self._note_code([getattr(arguments[0], "co_filename", "")])
+        elif event == "open" and self._is_open and isinstance(arguments[0], str | os.PathLike):
+            self._note_settings(os.fsdecode(arguments[0]), is_read=not arguments[2] & (os.O_WRONLY | os.O_RDWR))
+
+    def _note_settings(self, file: str, *, is_read: bool) -> None:
+        """A file is the host's own if the rank has written it, or if it is hidden, output, or outside the project."""
+        is_argument = file.endswith(".json") and any(word.endswith(file) for word in sys.argv)
+        if not (file.endswith(SETTINGS) or SETTINGS_IN_JSON.search(file) or is_argument):
+            return
+        with suppress(OSError, ValueError):  # the script gets its own error
+            name = os.path.relpath(file, self._place.start_folder)
+            if name in self._opened:
+                return
+            self._opened.add(name)
+            parts = [part for part in name.split(os.sep) if part != os.pardir]
+            is_outside = os.path.isabs(file) and name.startswith(os.pardir)
+            is_own = any(OUTPUT.fullmatch(part) or part.endswith("-packages") for part in parts)
+            if is_read and os.path.isfile(file) and not (is_outside or is_own):
+                self._settings[name] = crc32(FOLDERS.sub(b"", b"\n".join(lines_of(Path(file)))))
 
     def _note_code(self, files: Iterable[str]) -> None:
         own = (file for file in files if file.endswith(".py") and not file.startswith(self._standard_library))
@@ -158,6 +186,7 @@ class LoadLog:
         difference = os.environ.get(DIFFERENCE, "")
         files, checksums = _files_of_modules().items(), self._checksums
         modules = {name: (os.path.basename(file), checksums[file]) for name, file in files if file in checksums}
+        modules |= {name: (name, checksum) for name, checksum in self._settings.items()}
         return RankStart(
             dist.get_rank(), modules, sorted(self._loads), self._counters, difference, arithmetic_of(device)
         )

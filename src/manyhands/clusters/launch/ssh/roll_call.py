@@ -110,8 +110,9 @@ def describe_obstacles(obstacles: Mapping[SshHost, Obstacle]) -> list[str]:
 
 
 def refuse_stale_code(connections: Sequence[KeeperConnection], job: SshJob, checksums: Mapping[str, int]) -> None:
-    """Raise UserError if a host has other code than the user. Hosts compare themselves only with each other."""
+    """Raise UserError if a host has other code or settings than the user. Hosts compare only with each other."""
     code = code_of(job.order.script, (), is_module=job.order.is_module)
+    code |= {Path(os.path.abspath(name)) for name in checksums if Path(name).suffix in SETTINGS}
     own = {name: checksum for name, checksum in checksums.items() if Path(os.path.abspath(name)) in code}
     for connection in connections:
         assert connection.facts
