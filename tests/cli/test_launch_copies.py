@@ -114,7 +114,7 @@ def test_a_repeated_command_goes_on_until_the_job_has_finished_or_its_checkpoint
     assert not list(lab.top.glob("me/manyhands-jobs/.manyhands-*/"))
 
 
-def test_a_repeated_script_that_begins_anew_runs_and_its_old_checkpoint_is_kept(lab):
+def test_a_script_that_begins_anew_runs_only_on_the_users_word_and_its_old_checkpoint_is_kept(lab):
     """Python does not see what TorchScript writes."""
     habits = """
 def save(step):
@@ -128,28 +128,28 @@ is_first = True
     job = lab.launch("--ssh lab1 train.py")
     job.shows("saved 80", times=2)
     lab.reboot("lab1")
-    job.ends(2, "is not restarted, because manyhands has seen no checkpoint")
+    job.ends(2, "is not restarted, because it is not known to resume")
     night = (lab.job / "out" / "last.pt").read_bytes()
     (shard,) = lab.top.glob("lab1/*/*/out/shard")
     shard_of_night = shard.read_text()
-    job = lab.launch("--ssh lab1 train.py")
+    job = lab.launch("--ssh lab1 --restart-with= train.py")
     job.shows("saved 20", times=2)
     lab.finish(job)
     assert [file.read_bytes() for file in lab.earlier("out/last.pt")] == [night]
     assert [file.read_text() for file in lab.top.glob("lab1/*/*/.manyhands-earlier/*/out/shard")] == [shard_of_night]
 
 
-def test_a_restart_that_does_not_resume_leaves_the_checkpoint_as_it_was(lab):
+def test_a_repeated_script_that_does_not_resume_is_stopped_and_its_files_are_as_they_were(lab):
     lab.write_script("os.system('rm -rf out')")
     job = lab.launch("--ssh lab1 train.py")
     job.shows("saved 80")
-    lab.reboot("lab1")
-    job.ends(2, "has not loaded its checkpoint after the restart")
+    lab.crash(job)
+    lab.launch("--ssh lab1 train.py").ends(2, "has not loaded what its unfinished job has left (out/last.pt)")
     assert torch.load(lab.job / "out" / "last.pt") >= 80
     assert not (lab.job / ".manyhands-earlier").exists()
 
 
-def test_a_script_may_warm_up_before_it_resumes_from_a_private_folder_that_it_has_renamed(lab):
+def test_a_repeated_script_resumes_by_itself_from_a_private_folder_that_it_has_renamed(lab):
     habits = """
 import glob, tempfile
 from safetensors.torch import load_file, save_file
@@ -158,8 +158,6 @@ def save(step):
     save_file({"step": torch.tensor(step)}, folder + "/model.safetensors")
     os.rename(folder, f"out/step-{step:06}")
 def first_step():
-    for _ in range(3):
-        optimizer.step()
     folders = sorted(glob.glob("out/step-*"))
     return int(load_file(folders[-1] + "/model.safetensors")["step"]) if folders else 0
 """
@@ -167,7 +165,9 @@ def first_step():
     job = lab.launch("--ssh lab1 train.py")
     job.shows("saved 80")
     lab.reboot("lab1")
-    step = int(job.shows(r"\[lab1\] begins at (\d+)", times=2))
+    job.ends(2, "is not restarted")
+    job = lab.launch("--ssh lab1 train.py")
+    step = int(job.shows(r"\[lab1\] begins at (\d+)"))
     assert step >= 80
     job.shows(f"saved {step + 100}")
     lab.finish(job)
@@ -214,7 +214,7 @@ def first_step():
 is_first = True
 """
     lab.write_script(habits)
-    job = lab.launch("--ssh lab1,lab2 --hosts 2 train.py")
+    job = lab.launch("--ssh lab1,lab2 --hosts 2 --restart-with= train.py")
     job.shows("resting", times=2)
     assert until(lambda: any("sharded" in file.read_text() for file in lab.top.glob("me/*/*/checkpoints.jsonl")))
     (lab.top / "lab1.off").touch()
@@ -284,10 +284,11 @@ def test_no_mix_of_jobs_kills_renamed_folders_and_absent_machines_loses_a_checkp
         command, absent = generator.choice(commands), lab.top / f"{generator.choice(['lab1', 'lab2', 'none'])}.off"
         absent.touch()
         job = lab.launch(command)
-        if job.shows("rank 0 is under way|the job waits") == "the job waits":
+        if job.shows("rank 0 is under way|the job waits|has not loaded") == "the job waits":
             absent.unlink()
-            job.shows("rank 0 is under way")
-        if ending == "crash":
+        if job.shows("rank 0 is under way|has not loaded") == "has not loaded":
+            job.ends(2)
+        elif ending == "crash":
             lab.crash(job)
         elif ending == "finish":
             lab.finish(job)

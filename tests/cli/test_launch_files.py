@@ -64,19 +64,16 @@ def run_rank(tmp_path, log):
 
 
 @pytest.mark.slow
-def test_a_crash_keeps_the_checkpoint_and_the_launcher_learns_of_each_use(run_rank, log, tmp_path):
+def test_a_crash_keeps_the_checkpoint_and_the_launcher_learns_of_each_save(run_rank, log, tmp_path):
     (tmp_path / "out").mkdir()
     for name in ("start.pt", "sample.pt"):
         torch.save(0, tmp_path / name)
     assert run_rank(USES) == 7
-    start, last = "start.pt", os.path.join("out", "last.pt")
+    last = os.path.join("out", "last.pt")
     assert torch.load(tmp_path / last) == 2
-    facts = {name: (name, digest_of(tmp_path / name)) for name in (start, last)}
-    assert [use._replace(moment=0) for use in log.take_new() if use.action != "stepped" or use.step == 1] == [
-        FileUse("loaded", *facts[start], step=0),
-        *[FileUse("stepped", step=1)] * 2,
-        FileUse("saved", *facts[last], step=3),
-        FileUse("loaded", *facts[last], step=3),
+    assert [use._replace(moment=0) for use in log.take_new()] == [
+        FileUse("stepped", step=1),
+        FileUse("saved", last, digest_of(tmp_path / last), step=3),
     ]
     assert log.take_new() == []
 

@@ -74,11 +74,12 @@ def test_a_spare_takes_the_rank_and_the_checkpoint_of_a_lost_machine(room, start
     assert re.search("attempt 1 runs.*lab1: the connection is lost.*attempt 2 runs", journal.read_text(), re.DOTALL)
 
 
-def test_a_script_that_does_not_resume_is_stopped_and_keeps_its_checkpoint(room, start):
+def test_a_script_that_is_not_known_to_resume_is_not_restarted(room, start):
     job = start(f"--ssh lab1 --hosts 1:2 {PATIENT} train.py")
     job.shows("saved 3")
+    job.shows("a fault would end this job")
     room.switch_off(1)
-    job.ends(2, "has not loaded its checkpoint after the restart")
+    job.ends(2, "is not restarted, because it is not known to resume")
     assert int((job.folder / "progress").read_text()) >= 3
     job.shows("manyhands launch --restart-with=RESUME --ssh lab1 .* train.py")
 
@@ -95,7 +96,7 @@ def test_a_range_starts_without_a_machine_and_takes_it_in_later(room, start):
 
 
 def test_a_job_that_trains_elsewhere_waits_for_its_first_machine_and_fetches_the_results(room, start):
-    job = start(f"--ssh lab3,lab1,lab2 --hosts 2 --not-here --copy {PATIENT} train.py --auto")
+    job = start(f"--ssh lab3,lab1,lab2 --hosts 2 --not-here --copy {PATIENT} --restart-with= train.py --auto")
     job.shows(r"\[lab3\] saved 3")
     (log,) = room.folder.glob("home0/manyhands-jobs/.manyhands-*/checkpoints.jsonl")
     assert until(lambda: log.read_text().count('"progress"') >= 2)  # the news of a save comes later than its line
@@ -122,7 +123,7 @@ def test_a_checkpoint_that_the_user_has_deleted_is_gone_on_all_machines(room):
 
 
 def test_a_machine_that_sleeps_is_lost_and_its_script_ends_when_it_wakes(room, start):
-    job = start("--ssh lab1 --hosts 1:2 --wait 9999 --timeout 20 --skip-checks train.py --auto")
+    job = start("--ssh lab1 --hosts 1:2 --wait 9999 --timeout 20 --skip-checks --restart-with= train.py --auto")
     job.shows("saved 3")
     job.shows(r"\[lab1\] rank 1")
     sleepers = room.processes_on(1)
@@ -165,10 +166,11 @@ def test_a_machine_with_a_stale_module_is_refused_also_if_yours_does_not_train(r
     for folder, scale in ((room.work, 1), (room.as_seen_by(3, room.work), 2)):
         (folder / "stale").mkdir(parents=True)
         (folder / "stale" / "data.py").write_text(f"scale = {scale}")
+        (folder / "stale" / "base.yaml").write_text(f"scale: {scale}")
         (folder / "stale" / "train.py").write_text("import data")
     with terminals_in(room.folder) as start_elsewhere:
-        for options in ("", "--not-here"):
+        for options, names in {"": "data.py", "--not-here": "base.yaml, data.py"}.items():
             words = room.command(f"--ssh lab3 {options} --wait 9999 --timeout 9999 train.py")
             job = start_elsewhere(f"env --chdir={room.work}/stale {words}", "")
             job.ends(2, "--skip-checks")
-            job.shows("error: .*differ.*: data.py")
+            job.shows(f"error: .*differ.*: {names}")

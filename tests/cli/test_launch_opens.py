@@ -8,7 +8,7 @@ import pytest
 
 from manyhands.cli.script_process import reach_children
 from manyhands.clusters.launch import place
-from manyhands.clusters.launch.checkpoint_log import CheckpointLog
+from manyhands.clusters.launch.checkpoint_log import CheckpointLog, EarlierSaves
 
 pytestmark = pytest.mark.slow
 
@@ -41,13 +41,22 @@ def run_rank(script, folder):
 def test_the_launcher_learns_of_each_load_and_save(name, load, save, log, tmp_path):
     file, path = tmp_path / "out" / name, os.path.join("out", name)
     file.write_bytes((2).to_bytes(8, "little") + b"{}")
-    log.expect([path])
+    log.expect(EarlierSaves([path], [path], must_load=True))
     assert run_rank(f"FILE = {str(file)!r}\n{load}\n{save}", tmp_path) == 0
     assert [use.action for use in log.take_new() if use.path == path] == ["loaded", "written"]
 
 
+def test_a_script_without_steps_is_stopped_before_it_replaces_a_checkpoint_that_it_has_not_read(log, tmp_path):
+    (tmp_path / "last.pkl").write_text("300")
+    log.expect(EarlierSaves(["last.pkl"], ["last.pkl", "arguments.pkl"], must_load=True))
+    script = "import time; time.sleep = str; open('arguments.pkl', 'w'); open('arguments.pkl'); open('last.pkl', 'w')"
+    assert run_rank(script, tmp_path) == 2
+    assert [use.action for use in log.take_new()] == ["written", "forgot"]
+    assert (tmp_path / "last.pkl").read_text() == "300"
+
+
 def test_caches_and_logs_are_no_saves_and_a_test_for_a_file_is_left_alone(log, tmp_path):
-    log.expect([])
+    log.expect(EarlierSaves([], []))
     script = (
         "import genericpath, os, tempfile\n"
         "tempfile.TemporaryFile(dir='out')\n"

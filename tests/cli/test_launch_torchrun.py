@@ -182,6 +182,39 @@ def test_a_program_runs_once_for_each_cpu_and_fails_after_its_last_restart(start
     assert set(re.findall(rf"of {determine_local_world_size('cpu')}, start (\d)", host.output)) == set("012")
 
 
+FORGETFUL = """
+import os, pathlib, time, torch
+
+torch.optim.SGD([torch.ones(1, requires_grad=True)]).step()
+os.system("echo $TORCHELASTIC_RESTART_COUNT > state.h5")  # as a library does it in C
+print("saved")
+while not os.path.exists("fail"):
+    time.sleep(0.05)
+raise SystemExit("an accident")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+def test_each_restart_that_the_user_has_asked_for_keeps_the_earlier_checkpoint(start):
+    host = start("--max-restarts 2 train.py", FORGETFUL)
+    host.allow("fail")
+    host.ends(2, "an accident")
+    assert sorted(file.read_text().strip() for file in host.folder.rglob("state.h5")) == ["0", "1", "2"]
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+def test_a_range_restarts_no_script_that_is_not_known_to_resume(start):
+    flags = f"--nnodes 1:2 --rdzv-backend c10d --rdzv-endpoint localhost:{ports.free_port()}"
+    first = start(f"{flags} train.py", FORGETFUL)
+    first.shows("saved")
+    start(f"{flags} train.py", FORGETFUL).ends(2, "would have to restart for this host")
+    first.allow("fail")
+    first.ends(2, "is not restarted after its first step")
+    assert first.output.count("saved") == 1
+
+
 @pytest.mark.slow
 @pytest.mark.linux
 def test_the_node_rank_orders_the_hosts(start):

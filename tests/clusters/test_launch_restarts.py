@@ -1,18 +1,22 @@
 """The decisions between two attempts of ``manyhands launch --ssh``. tests/cli/test_launch_night.py has whole jobs."""
 
+import os
+import time
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
-from manyhands.clusters.launch.checkpoint_log import WARM_UP, CheckpointLog, FileUse
+from manyhands.clusters.launch.checkpoint_log import CheckpointLog, FileUse
 from manyhands.clusters.launch.checkpoint_watch import CheckpointWatch
 from manyhands.clusters.launch.earlier_files import EARLIER
 from manyhands.clusters.launch.place import ScriptStopped
 from manyhands.clusters.launch.progress import SavedProgress
 from manyhands.clusters.launch.ssh.host_list import SshHost
+from manyhands.clusters.launch.ssh.record import JobRecord
 from manyhands.clusters.launch.ssh.restarts import MOST_FAILURES, STABLE, AttemptEnding, Decision, RestartRule
 from manyhands.clusters.launch.ssh.seats import Seats
-from manyhands.clusters.launch.supervision import Cause
+from manyhands.clusters.launch.supervision import Cause, Caution
 from manyhands.utils.system.launcher import MANAGED_FILE
 
 HOSTS = {name: SshHost(name) for name in "abcde"}
@@ -117,9 +121,9 @@ START = [("saved", "features.pt", 0), ("written", "config.bin", 0), ("stepped", 
 
 def test_caches_settings_and_reports_are_no_checkpoints():
     progress = progress_after(*START)
-    assert not progress.has_saved
+    assert not progress.checkpoints
     progress = progress_after(*START, ("written", "metrics.json", 5), ("written", "trainer_state.json", 5))
-    assert [use.path for use in progress.checkpoints] == ["trainer_state.json"]
+    assert progress.checkpoints == ["trainer_state.json"]
 
 
 @pytest.mark.parametrize("trains_before_failing", [False, True])
@@ -148,60 +152,71 @@ def test_a_checkpoint_is_finished_when_the_training_goes_on():
     assert progress.finished_saves == 1
 
 
+def test_only_a_script_with_the_checkpoints_of_manyhands_is_known_to_resume():
+    assert not progress_after(*START[:-1]).is_at_risk
+    assert progress_after(("loaded", "last.pt", 0), *START, ("saved", "last.pt", 5)).is_at_risk
+    assert not progress_after(("managed", "", 0), *START).is_at_risk
+
+
+def write(files):
+    for name, text in files.items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(text)
+
+
+def texts_in(folder):
+    return {file.name: file.read_text() for file in Path().glob(folder) if file.is_file()}
+
+
+@pytest.fixture
+def watch(tmp_path, monkeypatch):
+    for folder in ("agent", "work"):
+        (tmp_path / folder).mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    monkeypatch.setenv(MANAGED_FILE, "")
+    return CheckpointWatch(SimpleNamespace(supervision=None, script="train.py"), tmp_path / "agent", print)
+
+
+def test_without_room_for_a_copy_only_a_script_starts_whose_user_has_said_how_it_resumes(watch, monkeypatch):
+    write({"last.pt": "300"})
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=5))
+    watch.begin_start(Caution.TRUSTS, ["last.pt"], 0)
+    for caution, option in {Caution.KEEPS_COPIES: "--skip-checks", Caution.MUST_RESUME: "--restart-with"}.items():
+        with pytest.raises(ScriptStopped, match=rf"no copy of last\.pt can be kept.*{option}"):
+            watch.begin_start(caution, ["last.pt"], 0)
+
+
+@pytest.mark.parametrize("action", ["forgot", "loaded"])
+def test_a_start_destroys_no_file_of_an_earlier_one_whatever_it_loads(action, watch, tmp_path):
+    night = {"last.pt": "900", "meta.json": "900", "state.h5": "900", "gone.pt": "800"}
+    write(night | {"train.log": "a", "best.pt": "700"})
+    watch.begin_start(Caution.MUST_RESUME, ["last.pt"], 1.0)
+    anew = {"last.pt": "0", "meta.json": "1000", "state.h5": "0"}
+    write(anew | {"train.log": "ab"})
+    os.remove("gone.pt")
+    CheckpointLog(tmp_path / "agent").add(FileUse(action))
+    watch.end_start()
+    in_place, kept = anew, night
+    if action == "forgot":
+        in_place, kept = night, {f"{name}.of-restart": text for name, text in anew.items()}
+    assert texts_in("*") == in_place | {"train.log": "ab", "best.pt": "700"}
+    assert texts_in(f"{EARLIER}/*/*") == kept
+
+
 @pytest.mark.parametrize(
-    ("uses", "resumes"),
+    ("present", "is_newer", "goes_on"),
     [
-        ([FileUse("loaded", "out/last.tmp")], True),
-        ([FileUse("loaded", "out/last.pt", "digest")], True),  # the script has renamed it
-        ([FileUse("loaded", "out/step-5/model.bin")], True),
-        ([FileUse("stepped", step=3), FileUse("loaded", "out/last.tmp", step=3)], True),  # after a warm-up
-        ([FileUse("written", "cache"), FileUse("written", "cache"), FileUse("loaded", "out/last.tmp")], True),
-        ([FileUse("managed")], True),
-        ([FileUse("loaded", "pretrained.pt", "other")], False),
-        ([FileUse("saved", "out/last.tmp"), FileUse("loaded", "out/last.tmp")], False),  # its initial weights
+        ("run1/step-40.pt", False, True),
+        ("run1/step-60.pt", True, True),  # the script has replaced it while the supervisor was dying
+        ("run1-old/step-40.pt", True, False),
+        ("run0/step-40.pt", False, False),  # of an earlier job
     ],
 )
-def test_a_script_resumes_if_it_begins_by_loading_an_earlier_checkpoint(uses, resumes):
-    progress = SavedProgress([FileUse("saved", "out/last.tmp", "digest"), FileUse("written", "out/step-5")], 1.0)
-    for use in uses:
-        progress.note(use)
-        assert not progress.has_forgotten
-    progress.note(FileUse("stepped", step=WARM_UP + 1))
-    assert (progress.resumes, progress.has_forgotten) == (resumes, not resumes)
-
-
-@pytest.mark.slow
-def test_a_trial_needs_room_for_a_copy_unless_the_script_is_known_to_resume(tmp_path, monkeypatch):
-    (tmp_path / "last.pt").write_text("300")
+def test_a_job_begins_anew_if_its_checkpoints_are_renamed(present, is_newer, goes_on, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv(MANAGED_FILE, "")
-    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=5))
-    settings, log = SimpleNamespace(supervision=None, restarts=True, script="train.py"), CheckpointLog(tmp_path)
-    watch = CheckpointWatch(settings, tmp_path, print)
-    watch.begin_start(is_first_host=True)
-    for use in (FileUse("loaded", "last.pt"), FileUse("stepped", moment=1.0), FileUse("saved", "last.pt", step=5)):
-        log.add(use)
-    watch.begin_start(is_first_host=True)
-    with pytest.raises(ScriptStopped, match=r"might overwrite .*last\.pt, and no copy can be kept.*--skip-checks"):
-        watch.begin_start(is_first_host=True)
-
-
-def test_a_failed_trial_destroys_neither_the_earlier_checkpoint_nor_its_own(tmp_path, monkeypatch):
-    """The script may have resumed in a way that the launcher cannot see. Its own save is then the newer one."""
-    (agent := tmp_path / "agent").mkdir()
-    (work := tmp_path / "work").mkdir()
-    monkeypatch.chdir(work)
-    monkeypatch.setenv(MANAGED_FILE, "")
-    watch = CheckpointWatch(SimpleNamespace(supervision=None, restarts=True, script="train.py"), agent, print)
-    for content in ("step 900", "step 1000"):
-        watch.begin_start(is_first_host=True)
-        (work / "last.pt").write_text(content)
-        for use in (
-            FileUse("stepped", "", "", 1, 1.0),
-            FileUse("saved", "last.pt", step=5),
-            FileUse("stepped", step=6),
-        ):
-            CheckpointLog(agent).add(use)
-    watch.end_start()
-    assert (work / "last.pt").read_text() == "step 900"
-    assert [file.read_text() for file in (work / EARLIER).glob("*/*")] == ["step 1000"]
+    write({present: ""})
+    record = JobRecord(["train.py"], may_be_twin=False)
+    record.note(FileUse("stepped", step=1, moment=time.time() + (-100 if is_newer else 100)))
+    record.note(FileUse("saved", os.path.join("run1", "step-40.pt"), step=40))
+    record.forget_deleted_checkpoints()
+    assert record.progress.has_begun == goes_on

@@ -71,6 +71,7 @@ def _watch_script(place: Place | None, opens: OpenRecorder | None) -> None:
     files.install()
     if opens:
         opens.count_steps, opens.on_write = lambda: steps.count, files.log_next_step
+        steps.after_next(lambda _: opens.check_resumed())
     if place.hosts > 1 and SKIPS_CHECKS not in os.environ and torch.distributed.is_available():
         from manyhands.clusters.launch.same_model import ModelCheck
 

@@ -33,20 +33,27 @@ from manyhands.clusters.launch import last_words
 from manyhands.clusters.launch.checkpoint_watch import CheckpointWatch
 from manyhands.clusters.launch.descriptions import describe_hosts
 from manyhands.clusters.launch.gate import Entrance
-from manyhands.clusters.launch.place import HOST_SIZES, check_for_stop
+from manyhands.clusters.launch.place import ASK_FOR_RESTARTS, HOST_SIZES, ScriptStopped, check_for_stop
 from manyhands.clusters.launch.running_saves import wait_for_saves
 from manyhands.clusters.launch.settings import JOIN_TIMEOUT, LAST_CALL, HostSettings
 from manyhands.clusters.launch.stalls.state import forget_states
-from manyhands.clusters.launch.store import HEARTBEAT_LIFE, JOB, JobStore, LocalTimeBackend, PlacedNode, listen, serve
-from manyhands.clusters.launch.supervision import Cause, TimedFailure
+from manyhands.clusters.launch.store import (
+    BEGUN,
+    HEARTBEAT_LIFE,
+    JOB,
+    JobStore,
+    LocalTimeBackend,
+    PlacedNode,
+    listen,
+    serve,
+)
+from manyhands.clusters.launch.supervision import STABLE, Cause, Caution, TimedFailure
 from manyhands.utils.errors import RunError
 from manyhands.utils.system import network, signals, terminal
 from manyhands.utils.system.processes import cause_of_end, end_with_children
 
 ATTEMPTS = 3
 """a host gives up if its script fails so often in a row, among the same hosts"""
-STABLE = 600
-"""seconds after which a running script has shown that its earlier failures were accidents"""
 
 
 class ScriptFailure(TimedFailure):
@@ -162,6 +169,7 @@ class HostAgent(LocalElasticAgent):
         self._members: list[tuple[str, int]] = []
         self._failures, self._attempts, self._started = 0, ATTEMPTS, 0.0
         self._watch = CheckpointWatch(settings, folder, say)
+        self._is_at_risk = False
 
     def run_script(self) -> None:
         """Returns when the script has succeeded; raises RunError if this host gives up."""
@@ -227,9 +235,12 @@ class HostAgent(LocalElasticAgent):
             self._failures, self._attempts = 0, 2 * ATTEMPTS  # if all scripts fail, a newcomer gives up first
         self._members, self._started = self.rounds.members, time.monotonic()
         forget_states(self._folder)
-        self._watch.begin_start(is_first_host=worker_group.group_rank == 0)
         if supervision := self._settings.supervision:
+            role = supervision.role
+            self._watch.begin_start(role.caution, role.checkpoints, role.since)
             supervision.tell_start(worker_group.workers[0].world_size)
+        elif self._settings.restarts:
+            self._prepare_restart(is_first_host=worker_group.group_rank == 0)
         script = self._settings.script
         if self._settings.is_alone:
             self._say(f"starting {script} in {self._settings.devices}")
@@ -247,6 +258,28 @@ class HostAgent(LocalElasticAgent):
                 self._end_ranks_without_ctrl_c()
             return pids
 
+    def _prepare_restart(self, *, is_first_host: bool) -> None:
+        """Raises ScriptStopped unless the script may start. Hosts may share a disk, so only the first searches it."""
+        self._watch.end_start()
+        self._share_progress()
+        progress, begun = self._watch.progress, self._job.read(BEGUN)
+        if begun and not self._settings.restarts_any_script:
+            reason = f"is not restarted after its first step, because it is not known to resume. {ASK_FOR_RESTARTS}"
+            self._job.end(f"the script {reason}")
+            raise ScriptStopped(f"{self._settings.script} {reason}")
+        caution = Caution.KEEPS_COPIES if begun else Caution.TRUSTS
+        if progress.has_own_checkpoints:
+            caution = Caution.NONE
+        since = begun or progress.first_start
+        self._watch.begin_start(caution, progress.checkpoints, since if is_first_host else 0.0)
+
+    def _share_progress(self) -> None:
+        """A host that joins later must know it too."""
+        progress = self._watch.progress
+        if progress.is_at_risk != self._is_at_risk:
+            self._is_at_risk = progress.is_at_risk
+            self._job.write(BEGUN, (progress.first_step or progress.first_start) if self._is_at_risk else None)
+
     def _end_ranks_without_ctrl_c(self) -> None:
         """On Windows, torchrun would send Ctrl-C, which reaches all programs in the console, including this one."""
         assert isinstance(self._pcontext, SubprocessContext)
@@ -262,7 +295,7 @@ class HostAgent(LocalElasticAgent):
                 wait_for_saves(self._folder, self._pcontext.pids().values(), self._settings.grace, self._say)
             result: RunResult = super()._monitor_workers(worker_group)
         self._watch.look()
-        self._watch.check_resumed()
+        self._share_progress()
         check_for_stop(self._folder, self._settings.script)
         if time.monotonic() - self._started > STABLE:
             self._failures = 0

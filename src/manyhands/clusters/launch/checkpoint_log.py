@@ -3,22 +3,22 @@
 import hashlib
 import json
 import os
-from collections.abc import Iterable
+import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-Action = Literal["saved", "written", "loaded", "stepped", "managed", "began", "sharded", "fetched"]
+Action = Literal["started", "saved", "written", "loaded", "forgot", "stepped", "managed", "began", "sharded", "fetched"]
 """
+- ``started``: the agent starts the script.
 - ``saved``: ``torch.save`` has ended. ``written``: the script is about to replace a file in another way.
-- ``stepped``: it has ended one of its first steps, or the first one after a save.
+- ``loaded``: it has opened one of its `EarlierSaves`. ``forgot``: it had to, and is stopped because it has not.
+- ``stepped``: it has ended its first step, or the first one after a save.
 - ``managed``: `distribute` or an integration keeps its checkpoints.
 - In a supervisor's record, the path can also be a host: rank 0 ``began`` there, a rank has ``sharded`` a checkpoint
   there, or these shards were ``fetched``.
 """
 
-WARM_UP = 10
-"""steps within which a script that resumes has loaded. It may take a few to set up its optimizer, or to compile."""
 SAMPLE = 2**20
 """bytes at each end of a file that make its digest. PyTorch's archives end with a checksum of each tensor."""
 
@@ -33,11 +33,33 @@ class FileUse(NamedTuple):
     step: int = 0
     """the number of steps that the process had ended"""
     moment: float = 0.0
-    """of a step, as of `time.time`"""
+    """of a start or a step, as of `time.time`"""
 
     @property
     def is_write(self) -> bool:
         return self.action in ("saved", "written")
+
+
+class EarlierSaves(NamedTuple):
+    """The files that earlier starts of the script have left, by their `FileUse.path`."""
+
+    seen: list[str]
+    """those that the script was seen to save"""
+    candidates: list[str]
+    """all from which it may resume"""
+    must_load: bool = False
+    """whether it must open one of these before it steps, and before it replaces one that was seen"""
+
+
+def logged_path(name: str, start_folder: str) -> str:
+    """Return the `FileUse.path` of a file; empty if it is a loader's data."""
+    if getattr(sys.modules.get("torch.utils.data"), "get_worker_info", lambda: None)():
+        return ""
+    try:
+        path = Path(os.path.realpath(name))
+    except (OSError, ValueError):  # the script's own call has the error for that
+        return ""
+    return str(path.relative_to(start_folder) if path.is_relative_to(start_folder) else path)
 
 
 def digest_of(file: str) -> str:
@@ -68,7 +90,8 @@ class CheckpointLog:
         return self._expected_file.exists()
 
     def add(self, use: FileUse) -> None:
-        with self._file.open("ab", buffering=0) as log:  # in a single write, so that the ranks' lines do not mix
+        """Add a line in a single write, so that the ranks' lines do not mix. A full disk must not end the job."""
+        with suppress(OSError), self._file.open("ab", buffering=0) as log:
             log.write(json.dumps(use).encode() + b"\n")
 
     def take_new(self) -> list[FileUse]:
@@ -88,9 +111,9 @@ class CheckpointLog:
     def clear(self) -> None:
         self._file.unlink(missing_ok=True)
 
-    def expect(self, paths: Iterable[str]) -> None:
-        """Name the files whose loading the ranks must log, however many others they read. Call this before they run."""
-        self._expected_file.write_text(json.dumps(list(paths)), encoding="ascii")
+    def expect(self, saves: EarlierSaves) -> None:
+        """Call this before the ranks run."""
+        self._expected_file.write_text(json.dumps(saves), encoding="ascii")
 
-    def expected(self) -> set[str]:
-        return set(json.loads(self._expected_file.read_bytes())) if self.is_followed else set()
+    def expected(self) -> EarlierSaves:
+        return EarlierSaves(*json.loads(self._expected_file.read_bytes())) if self.is_followed else EarlierSaves([], [])

@@ -7,10 +7,11 @@ from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
 
-from manyhands.clusters.launch.project import OWN_PREFIX, Entry
+from manyhands.clusters.launch.project import OWN_PREFIX
 
 EARLIER = f"{OWN_PREFIX}earlier"
 """in a mirror, or in the script's working folder. It has a subfolder for each occasion, and no job empties it."""
+BLOCK = 1 << 20
 
 
 class EarlierFiles:
@@ -27,21 +28,22 @@ class EarlierFiles:
     def copy(self, name: str) -> None:
         shutil.copy2(self._root / name, self._make_place(name))
 
-    def put_back(self, name: str) -> None:
-        """If another file has taken its place, that one is kept instead."""
-        file, copy = self._root / name, self._place_of(name)
-        if (present := Entry.of(file)) and not present.matches(Entry.of(copy)):
-            shutil.move(file, f"{copy}.of-restart")
-        file.parent.mkdir(parents=True, exist_ok=True)
-        shutil.move(copy, file)
+    def drop_copies(self, *, puts_back: bool) -> None:
+        """Delete the copies of the files that are still whole. The others stay, unless this ``puts_back`` them.
 
-    def drop_needless_copies(self) -> None:
-        """Delete the copies of the files that are still in their places, unchanged."""
+        A file that has taken the place of one of these is then kept instead.
+        """
         for name in self.names:
-            place = self._place_of(name)
-            copy = Entry.of(place)
-            if copy and copy.matches(Entry.of(self._root / name)):
+            file, place = self._root / name, self._place_of(name)
+            if not place.exists():
+                continue
+            if _is_whole_in(place, file):
                 place.unlink()
+            elif puts_back:
+                with suppress(FileNotFoundError):
+                    shutil.move(file, f"{place}.of-restart")
+                file.parent.mkdir(parents=True, exist_ok=True)
+                shutil.move(place, file)
             for folder in takewhile(lambda parent: parent != self._root, place.parents):
                 with suppress(OSError):  # other files are left
                     folder.rmdir()
@@ -54,3 +56,16 @@ class EarlierFiles:
 
     def _place_of(self, name: str) -> Path:
         return self.folder / Path(name).relative_to(Path(name).anchor)
+
+
+def _is_whole_in(copy: Path, file: Path) -> bool:
+    """Whether a file is unchanged, or has only grown at its end, as a log does."""
+    if not file.is_file():
+        return False
+    if file.stat().st_mtime_ns == copy.stat().st_mtime_ns and file.stat().st_size == copy.stat().st_size:
+        return True
+    with copy.open("rb") as old, file.open("rb") as new:
+        while block := old.read(BLOCK):
+            if new.read(len(block)) != block:
+                return False
+    return True

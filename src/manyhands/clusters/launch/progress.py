@@ -3,9 +3,8 @@
 import os
 import re
 import threading
-from collections.abc import Iterable
 
-from manyhands.clusters.launch.checkpoint_log import WARM_UP, FileUse
+from manyhands.clusters.launch.checkpoint_log import FileUse
 
 REPORT = re.compile(r"\.(out|txt|md|html|csv|tsv|jsonl?|ya?ml|png|jpe?g|gif|svg|pdf|mp4|wav|lock)$|\blog$|tfevents")
 CHECKPOINT = re.compile("checkpoint|ckpt|snapshot|state", re.IGNORECASE)
@@ -18,44 +17,42 @@ def is_report(path: str) -> bool:
 
 
 class SavedProgress:
-    """Follows the `CheckpointLog` of the host with rank 0. One thread may `note`, while another one asks.
+    """Follows the `CheckpointLog` of a host. One thread may `note`, while another one asks."""
 
-    ``checkpoints`` and ``first_step``: those of earlier starts.
-    """
-
-    def __init__(self, checkpoints: Iterable[FileUse] = (), first_step: float = 0.0) -> None:
+    def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._checkpoints = {use.path: use for use in checkpoints}
-        self.first_step = first_step
-        """the time at which the script has first stepped; 0 until then"""
+        self._checkpoints: dict[str, FileUse] = {}
+        self.first_start = self.first_step = 0.0
+        """the times at which the script has first been started, and has first stepped; 0 until then"""
         self.has_own_checkpoints = False
-        """whether `distribute` or an integration saves and loads for the script"""
+        """whether `distribute` or an integration saves and loads for the script. Only then is it known to resume."""
         self.finished_saves = 0
         """grows when the script has saved, and no further file of that checkpoint is expected"""
+        self.has_loaded = False
+        """whether a start has opened a file of an earlier one. That is no proof that the script resumes."""
         self._has_failed_to_resume = False
         self.begin_attempt()
 
     def begin_attempt(self) -> None:
-        self.earlier = self.checkpoints
-        """the `checkpoints` at the latest start"""
-        self.steps = 0
-        """since then, as far as the log tells"""
-        self._loads: list[FileUse] = []
+        self.has_forgotten = False
+        """whether the latest start was stopped, because it has opened no file of an earlier one"""
+        self._has_stepped = self._is_saving = False
         self._writes: set[tuple[str, str]] = set()
-        self._saves_at_start, self._is_saving = self.finished_saves, False
+        self._saves_at_start = self.finished_saves
 
     def note(self, use: FileUse) -> None:
         with self._lock:
             if use.is_write:
                 self._note_write(use)
-            elif use.action == "loaded" and use.step <= WARM_UP:
-                if self._writes.isdisjoint([("saved", use.path), ("written", use.path)]):
-                    self._loads.append(use)
+            elif use.action == "started":
+                self.first_start = self.first_start or use.moment
             elif use.action == "stepped":
                 if not self.first_step:
                     self._checkpoints, self.first_step = {}, use.moment
                 self.finished_saves += self._is_saving
-                self.steps, self._is_saving, self._has_failed_to_resume = use.step, False, False
+                self._has_stepped, self._is_saving, self._has_failed_to_resume = True, False, False
+            self.has_loaded |= use.action == "loaded"
+            self.has_forgotten |= use.action == "forgot"
             self.has_own_checkpoints |= use.action == "managed"
 
     def _note_write(self, use: FileUse) -> None:
@@ -70,28 +67,30 @@ class SavedProgress:
 
     def note_failed_resumption(self) -> None:
         """The user's arguments for resuming have failed. Perhaps there was nothing to resume from."""
-        self._has_failed_to_resume = not (self.steps or self.has_advanced or self.resumes)
+        self._has_failed_to_resume = not (self.has_trained or self.has_loaded)
 
     @property
-    def checkpoints(self) -> list[FileUse]:
-        """The files that the script has saved during its training, the newest last."""
+    def checkpoints(self) -> list[str]:
+        """The paths of the files that the script has saved during its training, the newest last."""
         with self._lock:
-            return [] if self.has_own_checkpoints else list(self._checkpoints.values())
+            return [] if self.has_own_checkpoints else list(self._checkpoints)
 
     @property
     def last_save(self) -> tuple[str, str] | None:
         """The path and the digest of the newest file that ``torch.save`` has written."""
-        saves = [(use.path, use.digest) for use in self.checkpoints if use.digest]
-        return saves[-1] if saves else None
-
-    @property
-    def has_saved(self) -> bool:
-        return self.has_own_checkpoints or bool(self.checkpoints)
+        with self._lock:
+            saves = [(use.path, use.digest) for use in self._checkpoints.values() if use.digest]
+        return saves[-1] if saves and not self.has_own_checkpoints else None
 
     @property
     def has_begun(self) -> bool:
         """Whether the script has anything to lose."""
-        return bool(self.first_step) or self.has_saved
+        return bool(self.first_step or self.has_own_checkpoints or self._checkpoints)
+
+    @property
+    def is_at_risk(self) -> bool:
+        """Whether it has begun, and is not known to resume."""
+        return self.has_begun and not self.has_own_checkpoints
 
     @property
     def may_have_saved(self) -> bool:
@@ -107,17 +106,6 @@ class SavedProgress:
         return self.finished_saves > self._saves_at_start
 
     @property
-    def resumes(self) -> bool:
-        """Whether the script has begun by loading one of its checkpoints. It may have renamed the file."""
-        saves = self.earlier or self.checkpoints
-        paths, digests = {save.path for save in saves}, {save.digest for save in saves if save.digest}
-        folders = tuple(path + os.sep for path in paths)  # a script may fill a folder, and then rename that
-        loads = self._loads.copy()
-        return self.has_own_checkpoints or any(
-            use.path in paths or use.digest in digests or use.path.startswith(folders) for use in loads
-        )
-
-    @property
-    def has_forgotten(self) -> bool:
-        """Whether the restarted script trains, and has loaded none of its earlier checkpoints."""
-        return bool(self.earlier) and (self.steps > WARM_UP or self.has_advanced) and not self.resumes
+    def has_trained(self) -> bool:
+        """Whether the script has stepped or saved since its latest start."""
+        return self._has_stepped or self.has_advanced

@@ -1,4 +1,4 @@
-"""``torch.save`` and ``torch.load`` in a launched script: a save is never cut, and the launcher learns of both."""
+"""``torch.save`` and ``torch.load`` in a launched script: a save is never cut, and the launcher learns of it."""
 
 import os
 import sys
@@ -6,19 +6,15 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import wraps
-from pathlib import Path
 from typing import Any
 
 import torch
 
-from manyhands.clusters.launch.checkpoint_log import WARM_UP, Action, CheckpointLog, FileUse, digest_of
+from manyhands.clusters.launch.checkpoint_log import CheckpointLog, FileUse, digest_of, logged_path
 from manyhands.clusters.launch.place import Place
 from manyhands.clusters.launch.running_saves import note_lasting_files
 from manyhands.clusters.launch.script_steps import StepCounter
 from manyhands.utils.system.whole_files import write_whole
-
-MOST_LOADS = 1000
-"""files whose loading a process logs: a dataset may have one for each sample"""
 
 
 def protect_saves(temporary_folder: str | None) -> None:
@@ -54,13 +50,11 @@ def _replace(name: str, function: Callable[..., Any]) -> None:
 
 
 class FileRecorder:
-    """Adds a rank's saves and loads to its host's `CheckpointLog`."""
+    """Adds a rank's steps and saves to its host's `CheckpointLog`."""
 
     def __init__(self, place: Place, steps: StepCounter) -> None:
         self._place, self._steps = place, steps
         self._log = CheckpointLog(place.folder)
-        self._expected = self._log.expected()
-        self._loaded: set[str] = set()
         self.on_load: Callable[[str, object], None] = lambda path, content: None
 
     def install(self) -> None:
@@ -70,15 +64,12 @@ class FileRecorder:
             path = self._path_of(f)
             usual_save(obj, f, *args, **kwargs)
             if path:
-                self._add("saved", path)
+                self._log_save(path)
                 self.log_next_step()
 
         def load(f: Any, *args: Any, **kwargs: Any) -> Any:
             content = usual_load(f, *args, **kwargs)
-            path = self._path_of(f)
-            if path and path not in self._loaded and (len(self._loaded) < MOST_LOADS or path in self._expected):
-                self._loaded.add(path)
-                self._add("loaded", path)
+            if not self._steps.count and (path := self._path_of(f)):
                 self.on_load(path, content)
             return content
 
@@ -92,23 +83,15 @@ class FileRecorder:
         self._steps.after_next(self._log_step)
 
     def _log_step(self, _: object) -> None:
-        with suppress(OSError):  # the agent is gone
-            self._log.add(FileUse("stepped", step=self._steps.count, moment=time.time()))
-        if self._steps.count <= WARM_UP:
-            self.log_next_step()
+        self._log.add(FileUse("stepped", step=self._steps.count, moment=time.time()))
 
     def _path_of(self, file: object) -> str:
         """Return the `FileUse.path` of a path or an open file; empty if it has none, or is a loader's data."""
         name = os.fspath(file) if isinstance(file, os.PathLike) else getattr(file, "name", file)
-        if not isinstance(name, str) or torch.utils.data.get_worker_info():
-            return ""
-        path = Path(os.path.realpath(name))
-        with suppress(ValueError):
-            path = path.relative_to(self._place.start_folder)
-        return str(path)
+        return logged_path(name, self._place.start_folder) if isinstance(name, str) else ""
 
-    def _add(self, action: Action, path: str) -> None:
+    def _log_save(self, path: str) -> None:
         file = os.path.join(self._place.start_folder, path)
-        with suppress(OSError):  # the file or the agent is gone
+        with suppress(OSError):  # the file is gone
             if os.path.isfile(file):
-                self._log.add(FileUse(action, path, digest_of(file), self._steps.count))
+                self._log.add(FileUse("saved", path, digest_of(file), self._steps.count))

@@ -1,4 +1,4 @@
-"""Sees the files that a launched script uses without ``torch.save`` and ``torch.load``.
+"""Sees the files that a launched script opens, and stops one that must resume before it begins anew.
 
 Python's audit events show each file that is opened or renamed. They do not show what safetensors does, so its functions
 are wrapped. This imports no torch.
@@ -8,17 +8,17 @@ import os
 import re
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import PurePath
 from typing import Any
 
-from manyhands.clusters.launch.checkpoint_log import WARM_UP, Action, CheckpointLog, FileUse
+from manyhands.clusters.launch.addresses import name_some
+from manyhands.clusters.launch.checkpoint_log import CheckpointLog, FileUse, logged_path
 from manyhands.clusters.launch.place import Place
 from manyhands.utils.system.files import is_of_system
 from manyhands.utils.system.import_hooks import after_import
 
 MOST_PATHS = 1000
-"""that a process logs for each action"""
+"""that a process logs"""
 OF_TOOLS = ("__pycache__", "site-packages", "wandb", "torchinductor_", "manyhands-")
 """how the names of folders begin that hold no checkpoints. Hidden ones hold none either."""
 TEMPORARY = re.compile(r"tmp\w{8}")
@@ -30,8 +30,10 @@ class OpenRecorder:
 
     def __init__(self, place: Place) -> None:
         self._place, self._log = place, CheckpointLog(place.folder)
-        self._expected = self._log.expected()
-        self._logged: dict[Action, set[str]] = {"written": set(), "loaded": set()}
+        self._earlier = self._log.expected()
+        self._unread = set(self._earlier.candidates)
+        """empty once the script has opened one of them"""
+        self._written: set[str] = set()
         self._foreign_folders = (place.folder + os.sep, sys.prefix + "/lib")
         self.count_steps: Callable[[], int] = lambda: 0
         self.on_write: Callable[[], None] = lambda: None
@@ -62,28 +64,36 @@ class OpenRecorder:
             return usual_open(filename, *args, **kwargs)
 
         names["serialize_file"] = serialize_file
-        if any(path.endswith(".safetensors") for path in self._expected):
+        if any(path.endswith(".safetensors") for path in self._unread):
             names["safe_open"] = safe_open
 
+    def check_resumed(self) -> None:
+        """Stop the script if it had to load an earlier save by now, and no process of this host has."""
+        if not (self._earlier.must_load and self._unread):
+            return
+        self._unread = set()
+        if not (self._log.is_managed or any(use.action == "loaded" for use in self._log.take_new())):
+            self._log.add(FileUse("forgot"))
+            saves = name_some(sorted(self._earlier.seen or self._earlier.candidates))
+            self._place.stop_script(
+                f"has not loaded what its unfinished job has left ({saves}), so it was stopped, and these files are as "
+                "they were. Say how it resumes with --restart-with; an empty --restart-with= runs it as it is"
+            )
+
     def _note_write(self, file: object) -> None:
-        if (path := self._path_of(file)) and (path in self._logged["written"] or self._is_new("written", path)):
-            self._add(FileUse("written", path, step=self.count_steps()))
+        if not (path := self._path_of(file)):
+            return
+        if self._unread and path in self._earlier.seen:
+            self.check_resumed()
+        if path in self._written or len(self._written) < MOST_PATHS:
+            self._written.add(path)
+            self._log.add(FileUse("written", path, step=self.count_steps()))
             self.on_write()
 
     def _note_read(self, file: object) -> None:
-        is_full = len(self._logged["loaded"]) >= MOST_PATHS
-        if self.count_steps() > WARM_UP or (is_full and not self._expected) or not (path := self._path_of(file)):
-            return
-        is_there = os.path.exists(os.path.join(self._place.start_folder, path))
-        if is_there and (path in self._expected or self._is_new("loaded", path)):
-            self._add(FileUse("loaded", path, step=self.count_steps()))
-
-    def _is_new(self, action: Action, path: str) -> bool:
-        paths = self._logged[action]
-        if path in paths or len(paths) >= MOST_PATHS:
-            return False
-        paths.add(path)
-        return True
+        if self._unread and (path := self._path_of(file)) in self._unread and path not in self._written:
+            self._unread = set()
+            self._log.add(FileUse("loaded", path))
 
     def _path_of(self, file: object) -> str:
         """Return the `FileUse.path`; empty for a descriptor, a loader's data, or a file of a library or the system."""
@@ -91,18 +101,7 @@ class OpenRecorder:
             return ""
         if name.endswith((".py", ".pyc", ".so")) or name.startswith(self._foreign_folders) or is_of_system(name):
             return ""
-        if getattr(sys.modules.get("torch.utils.data"), "get_worker_info", lambda: None)():
-            return ""
-        try:
-            path = PurePath(os.path.realpath(name))
-        except (OSError, ValueError):  # the call itself has the error for that
-            return ""
-        if path.is_relative_to(self._place.start_folder):
-            path = path.relative_to(self._place.start_folder)
-        elif any(map(TEMPORARY.match, path.parts)):
+        path = PurePath(logged_path(name, self._place.start_folder))
+        if not path.name or (path.is_absolute() and any(map(TEMPORARY.match, path.parts))):
             return ""
         return "" if any(folder.startswith((".", *OF_TOOLS)) for folder in path.parts[:-1]) else str(path)
-
-    def _add(self, use: FileUse) -> None:
-        with suppress(OSError):  # the agent is gone
-            self._log.add(use)

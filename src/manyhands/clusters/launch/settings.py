@@ -7,6 +7,7 @@ from ipaddress import ip_address
 
 from manyhands.clusters.launch.addresses import endpoint
 from manyhands.clusters.launch.agent_options import AgentOptions
+from manyhands.clusters.launch.place import SKIPS_CHECKS
 from manyhands.clusters.launch.store import JOB
 from manyhands.clusters.launch.supervision import Supervision
 from manyhands.utils.system import device, network
@@ -60,6 +61,11 @@ class HostSettings:
     def restarts(self) -> bool:
         """Whether the agent may start the script more than once."""
         return self.is_elastic or bool(self.agent.max_restarts)
+
+    @property
+    def restarts_any_script(self) -> bool:
+        """Whether the user has asked for restarts, even of a script that is not known to resume."""
+        return self.agent.max_restarts is not None or SKIPS_CHECKS in os.environ
 
     @property
     def is_alone(self) -> bool:

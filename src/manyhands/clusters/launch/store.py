@@ -28,6 +28,8 @@ from manyhands.utils.system import network
 
 JOB = "manyhands"
 """torchrun's name for the job; each job has its own store"""
+BEGUN = "begun"
+"""the name of a value: when a script that is not known to resume has begun to train"""
 HEARTBEAT_LIFE = timedelta(seconds=15)
 """after this time, torchrun forgets a silent host"""
 VERSIONS = {"manyhands": VERSION, "PyTorch": torch.__version__.partition("+")[0]}

@@ -17,6 +17,8 @@ from manyhands.utils.system import signals
 from manyhands.utils.system.threads import in_background
 
 VARIABLE = "MANYHANDS_SUPERVISION"
+STABLE = 600
+"""seconds after which a running script has shown that its earlier failures were accidents"""
 _telling = threading.Lock()
 others_have_ended = threading.Event()
 """set on the first host, which then need not keep its store for a host that is lost"""
@@ -44,9 +46,11 @@ class Caution(StrEnum):
     """How far a start of the script is trusted with the checkpoints of earlier ones."""
 
     NONE = "none"
+    TRUSTS = "trusts"
+    """copies are kept if the disk has room. The user has said how the script resumes, or it has not trained yet"""
     KEEPS_COPIES = "keeps copies"
     MUST_RESUME = "must resume"
-    """copies are kept too, and the script is stopped if it trains from its beginning"""
+    """copies are kept too, and the script is stopped before it trains from its beginning"""
 
 
 class TimedFailure(RunError):
@@ -78,9 +82,9 @@ class Role(NamedTuple):
     is_replaceable: bool
     """whether the job could go on without one of its hosts"""
     caution: Caution
-    checkpoints: list[FileUse]
-    first_step: float
-    """these two are what `SavedProgress` knows of earlier starts"""
+    checkpoints: list[str]
+    since: float
+    """these two say which files earlier starts have left; see `CheckpointWatch.begin_start`"""
 
 
 class Supervision(NamedTuple):
@@ -104,8 +108,7 @@ class Supervision(NamedTuple):
         if not (file := os.environ.pop(VARIABLE, "")):
             return None
         fields, *rest = json.loads(Path(file).read_bytes())
-        role = Role(*fields)
-        return cls(role._replace(checkpoints=[FileUse(*save) for save in role.checkpoints]), *rest)
+        return cls(Role(*fields), *rest)
 
     def end_with_keeper(self) -> None:
         """Let this process get SIGTERM if its keeper is killed. Nobody else could stop it then.

@@ -36,7 +36,6 @@ class Attempt:
         self._is_cut_short = False
         """whether it was stopped while all was well"""
         self._failures: dict[KeeperConnection, HostFailure] = {}
-        self.caution = Caution.NONE
         self.processes = 0
         """of all hosts; 0 until the script runs"""
         for connection in connections:
@@ -77,10 +76,13 @@ class Attempt:
     def start(self, added_arguments: Sequence[str], caution: Caution, *, is_replaceable: bool) -> None:
         """Start the first host before the others, because they need the port of its store."""
 
-        progress, self.caution = self._record.progress, caution
-        first_role = Role("", 0, self._job.key, is_replaceable, caution, progress.checkpoints, progress.first_step)
-        keeps_own = caution != Caution.NONE and self._job.original  # otherwise, all may work in one folder
-        other_role = first_role._replace(caution=Caution.KEEPS_COPIES if keeps_own else Caution.NONE, checkpoints=[])
+        progress = self._record.progress
+        since = progress.first_step or progress.first_start
+        first_role = Role("", 0, self._job.key, is_replaceable, caution, progress.checkpoints, since)
+        other_caution = Caution.KEEPS_COPIES if caution == Caution.MUST_RESUME else caution  # rank 0 may load for all
+        if not self._job.original:  # all may work in one folder
+            other_caution = Caution.NONE
+        other_role = first_role._replace(caution=other_caution, checkpoints=[])
 
         def start_host(place: int, arguments: list[str]) -> None:
             connection = self.connections[place]
@@ -139,8 +141,7 @@ class Attempt:
     @property
     def lost(self) -> list[KeeperConnection]:
         """The hosts whose machines were lost, after `stop`."""
-        failures = self._failures.items()
-        return [host for host, failure in failures if failure.cause == Cause.LOST and failure.moment == -inf]
+        return [host for host, failure in self._failures.items() if failure.is_loss]
 
     def ending(self) -> AttemptEnding:
         """Return, after `stop`, what has ended the attempt. Of several failures, the earliest is the cause."""

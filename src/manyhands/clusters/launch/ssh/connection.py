@@ -74,6 +74,11 @@ class HostFailure(NamedTuple):
     last_words: str = ""
     """of the script"""
 
+    @property
+    def is_loss(self) -> bool:
+        """Whether the machine has gone, or has shut down."""
+        return self.cause == Cause.LOST and self.moment == -inf
+
 
 class Patience(NamedTuple):
     """The seconds of silence after which a host counts as lost. None stands for no limit."""
@@ -125,12 +130,6 @@ class KeeperConnection:
         if self._ending and (self._ending.moment == -inf or not self.told_failure):
             return self._ending
         return self.told_failure
-
-    @property
-    def is_lost(self) -> bool:
-        """Whether the machine has gone, or has shut down."""
-        failure = self.failure
-        return bool(failure and failure.cause == Cause.LOST and failure.moment == -inf)
 
     @property
     def complaints(self) -> str:

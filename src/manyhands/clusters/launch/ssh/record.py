@@ -1,5 +1,8 @@
 """What a new supervisor needs to go on with a job. It stays on the user's machine until the job has finished."""
 
+import glob
+import os
+import re
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from hashlib import sha256
@@ -49,7 +52,7 @@ class JobRecord(ExitStack):
             for use in log.take_new():
                 self.note(use)
             self._log = log
-            self.progress.begin_attempt()  # the user may have changed the script since
+            self.progress.begin_attempt()
         return self
 
     def note(self, use: FileUse) -> None:
@@ -61,9 +64,14 @@ class JobRecord(ExitStack):
         elif use.action == "fetched":
             self.holders = self.holders - {use.path}
         self.progress.note(use)
-        if self._log and use.action != "loaded":
-            with suppress(OSError):  # a full disk must not end the job
-                self._log.add(use)
+        if self._log and use.action not in ("started", "loaded", "forgot"):
+            self._log.add(use)
+
+    def forget_deleted_checkpoints(self) -> None:
+        """`clear` the record if the user has deleted or renamed its checkpoints, to begin anew."""
+        paths = self.progress.checkpoints
+        if paths and not any(_is_there(path, self.progress.first_step) for path in reversed(paths)):
+            self.clear()
 
     def clear(self) -> None:
         """Forget the job, because it has finished, or the user has deleted its checkpoints."""
@@ -74,3 +82,12 @@ class JobRecord(ExitStack):
     def _remove_if_empty(self) -> None:
         with suppress(OSError):
             self.folder.rmdir()
+
+
+def _is_there(checkpoint: str, since: float) -> bool:
+    """A script may have replaced a checkpoint by one with a higher number, after the record's last entry."""
+    with_any_numbers = re.sub(r"\d+", r"\\d+", re.escape(checkpoint))
+    similar = glob.iglob(re.sub(r"\d+", "*", glob.escape(checkpoint)))
+    return os.path.exists(checkpoint) or any(
+        re.fullmatch(with_any_numbers, path) and os.lstat(path).st_mtime > since for path in similar
+    )

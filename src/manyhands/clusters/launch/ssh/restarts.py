@@ -4,10 +4,8 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from manyhands.clusters.launch.ssh.host_list import SshHost
-from manyhands.clusters.launch.supervision import Cause
+from manyhands.clusters.launch.supervision import STABLE, Cause
 
-STABLE = 600
-"""seconds after which a running script has shown that its earlier failures were accidents"""
 STRIKES = {Cause.FAILED: 3, Cause.REFUSED: 3, Cause.KILLED: 5}
 """failures in a row after which a job gives up, by the cause of the last one"""
 MOST_FAILURES = 20

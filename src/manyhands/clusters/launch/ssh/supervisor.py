@@ -1,7 +1,5 @@
 """The life of a job under ``--ssh``: take the machines that answer, run an attempt, and repeat that after a loss."""
 
-import glob
-import re
 from collections.abc import Callable, Sequence
 from contextlib import closing
 
@@ -19,6 +17,8 @@ from manyhands.clusters.launch.ssh.restarts import AttemptEnding, Decision, Rest
 from manyhands.clusters.launch.supervision import Cause, Caution
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system import shell, signals, terminal
+
+SAY_HOW = "Say how it resumes with --restart-with; an empty --restart-with= restarts it as it is"
 
 
 class Supervisor:
@@ -42,7 +42,8 @@ class Supervisor:
             self._say(f"connecting to {names_of(others, most=4)}")
         else:
             self._journal.warn(f"{self._job.hosts[0].name} is this machine, so the job has no other host")
-        self._forget_deleted_checkpoints()
+        if self._job.here:
+            self._record.forget_deleted_checkpoints()
         if self._record.progress.has_begun:
             self._journal.say(f"this job has not finished last time. To begin anew, delete {self._record.folder}")
         try:
@@ -61,7 +62,7 @@ class Supervisor:
         try:
             self._fetch_results()
             if self._copier and self._first_processes:
-                self._copier.note_results(self._checkpoints)
+                self._copier.note_results(self._record.progress.checkpoints)
         except (UserError, RunError) as error:
             self._journal.warn(str(error))
             return str(error)
@@ -79,11 +80,10 @@ class Supervisor:
             decision = self._rule.decide(ending, can_spare_host=can_spare_host)
             if decision == Decision.END:
                 raise RunError(ending.message)
-            progress = self._record.progress
-            if progress.steps and not progress.has_saved and self._job.restart_arguments is None:
+            if self._lacks_way_to_resume and self._record.progress.has_trained and ending.cause != Cause.GROWING:
                 raise RunError(
-                    f"{ending.message}. The script is not restarted, because manyhands has seen no checkpoint of it. "
-                    "Say how it resumes with --restart-with; an empty --restart-with= restarts it as it is"
+                    f"{ending.message}. The script is not restarted, because it is not known to resume from a "
+                    f"checkpoint. {SAY_HOW}"
                 )
             if ending.host and decision == Decision.RESTART_WITHOUT_HOST:
                 self._seats.bench(ending.host)
@@ -94,8 +94,8 @@ class Supervisor:
     # ---- one attempt
 
     @property
-    def _checkpoints(self) -> list[str]:
-        return [save.path for save in self._record.progress.checkpoints]
+    def _lacks_way_to_resume(self) -> bool:
+        return self._job.restart_arguments is None and self._record.progress.is_at_risk
 
     def _run_attempt(self, connections: Sequence[KeeperConnection]) -> AttemptEnding:
         attempt = Attempt(self._job, connections, self._output, self._news, self._record)
@@ -104,12 +104,12 @@ class Supervisor:
             self._update_files(connections)
             if not attempt.is_over:
                 added_arguments = self._arguments_for_restart()
-                caution = Caution.NONE if added_arguments else self._caution()
+                caution = self._caution(added_arguments)
                 is_replaceable = self._machines.attempts > 1 or len(self._job.hosts) > self._job.counts[0]
                 self._record.progress.begin_attempt()
                 attempt.start(added_arguments, caution, is_replaceable=is_replaceable)
                 self._watch(attempt)
-                if lost := [connection.host for connection in connections if connection.is_lost]:
+                if lost := [other.host for other in connections if other.failure and other.failure.is_loss]:
                     self._journal.warn(f"lost {names_of(lost)}; stopping the script on the other machines")
         except KeyboardInterrupt:
             if connections[0].is_started:
@@ -137,26 +137,24 @@ class Supervisor:
             return arguments
         return ()
 
-    def _caution(self) -> Caution:
-        """A user who repeats the command may want to begin anew. A restart must never do that by itself."""
-        if self._job.restart_arguments == [] or self._record.progress.resumes:
+    def _caution(self, added_arguments: Sequence[str]) -> Caution:
+        """Copies are kept until the user's word is borne out, because the script has opened an earlier save."""
+        progress = self._record.progress
+        if progress.has_own_checkpoints:
             return Caution.NONE
-        is_restart = self._first_processes and self._job.restart_arguments is None
-        return Caution.MUST_RESUME if is_restart else Caution.KEEPS_COPIES
-
-    def _forget_deleted_checkpoints(self, *, has_fetched: bool = False) -> None:
-        """The user has deleted or renamed them to begin anew. One with a higher number may be newer than the record."""
-        patterns = [re.sub(r"\d+", "*", glob.escape(path)) for path in self._checkpoints]
-        if (self._job.here or has_fetched) and patterns and not any(map(glob.glob, set(patterns))):
-            self._record.clear()
+        if self._lacks_way_to_resume:
+            return Caution.MUST_RESUME
+        if self._job.restart_arguments and not added_arguments:
+            return Caution.KEEPS_COPIES
+        return Caution.NONE if progress.has_loaded else Caution.TRUSTS
 
     def _update_files(self, connections: Sequence[KeeperConnection]) -> None:
         if not self._copier or not all(map(self._fetch, connections)):
             return
         if not self._first_processes:
-            self._forget_deleted_checkpoints(has_fetched=True)
+            self._record.forget_deleted_checkpoints()
         if others := [connection for connection in connections if connection.host != self._job.here]:
-            self._copier.update(others, self._checkpoints)
+            self._copier.update(others, self._record.progress.checkpoints)
 
     def _fetch(self, connection: KeeperConnection) -> bool:
         """Bring home the results of rank 0, or the shards of another host. Returns False if the host has ended."""
@@ -165,7 +163,7 @@ class Supervisor:
         is_first = host == self._seats.members[0]
         if host == self._job.here or not (is_first or host in self._machines.holders):
             return True
-        if has_answered := self._copier.fetch(connection, self._checkpoints, "" if is_first else SHARD):
+        if has_answered := self._copier.fetch(connection, self._record.progress.checkpoints, "" if is_first else SHARD):
             self._record.note(FileUse("fetched", host.destination))
         return has_answered
 
@@ -174,10 +172,16 @@ class Supervisor:
         self._news.wait_until(lambda: attempt.is_over or attempt.processes)
         if attempt.processes:
             self._check_size(attempt.processes)
+
+        def is_over() -> bool:
+            if self._lacks_way_to_resume and (self._job.is_persistent or self._record.progress.checkpoints):
+                self._journal.warn_once(
+                    f"a fault would end this job, as the script is not known to resume from a checkpoint. {SAY_HOW}"
+                )
+            return attempt.is_over
+
         while not attempt.is_over:
-            self._news.wait_until(lambda: attempt.is_over, PAUSE)
-            if attempt.caution == Caution.KEEPS_COPIES and self._record.progress.has_forgotten:
-                self._journal.warn_once("the script has not loaded its earlier checkpoint, so it has begun again")
+            self._news.wait_until(is_over, PAUSE)
             if not attempt.is_over and self._should_grow(attempt):
                 return
 
@@ -200,13 +204,10 @@ class Supervisor:
         if not newcomers or attempt.is_over:
             return False
         progress = self._record.progress
-        if progress.has_begun and not progress.has_own_checkpoints:
-            if self._job.restart_arguments is None and progress.checkpoints and not progress.resumes:
-                self._journal.warn_once(
-                    f"{names_of(newcomers)} could join, but the script is not known to resume from its checkpoint, so "
-                    "it is not restarted for that. Next time, say how it resumes, with --restart-with"
-                )
-                return False
+        if self._lacks_way_to_resume:
+            self._journal.warn_once(f"{names_of(newcomers)} could join, but that needs a restart. {SAY_HOW}")
+            return False
+        if progress.is_at_risk:
             self._journal.warn_once(f"{names_of(newcomers)} can join after the script's next checkpoint")
             if not progress.checkpoints:
                 return False
@@ -235,8 +236,8 @@ class Supervisor:
             )
 
     def _how_to_go_on(self) -> str:
-        command, progress = list(self._job.command), self._record.progress
-        if self._job.restart_arguments is None and progress.has_begun and not progress.resumes:
+        command = list(self._job.command)
+        if self._lacks_way_to_resume:
             command.insert(2, "--restart-with=RESUME")
             return (
                 f"to go on, replace RESUME with your script's argument for that, or with nothing: {shell.join(command)}"
