@@ -2,6 +2,8 @@
 
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import compress
+from math import prod
 
 import torch
 from torch import Tensor
@@ -18,6 +20,7 @@ from manyhands.updates.eden_coder import EdenCoder
 from manyhands.updates.effects import note_effect
 from manyhands.updates.exchange import Carrier, ChunkedMean, Update, WholeCarrier
 from manyhands.updates.statistics import attach, detach, join, split
+from manyhands.utils.system.tensors import mark_unused
 
 CODED_STEPS = "update/draws"
 """the kept tensor that counts the gradients that have travelled coded"""
@@ -39,6 +42,8 @@ class Compressor:
     """whether this node counts, for all workers, the means in which the compression has saved no bytes"""
     learner: Learner | None = None
     """the learner that has the task's model, if the node has all of it"""
+    masked: frozenset[Tensor] = frozenset()
+    """the parameters of a script whose zeros eden must keep. All ranks must change this before the same pass"""
     codes_after_pass: bool = False
     """whether eden waits for the end of the next backward pass in a real process, to show how much it slows one"""
 
@@ -127,6 +132,19 @@ class Compressor:
             if mean.sends_decoded and self.is_lead:
                 self.meter.count(uncompressed=1)
         self._hold_errors(stream)
+
+    def without_unused(self, mean: Tensor, unused: Sequence[bool], stream: str) -> Tensor:
+        """Return a mean gradient in which the ``unused`` parameters have none.
+
+        What it had there belongs to earlier steps, and so returns to the residual.
+        """
+        mean, sizes = mean.clone(), list(map(prod, self.storage.layout.shapes))
+        residual = self.storage.kept.get(f"{stream}/residual")
+        for number in compress(range(len(sizes)), unused):
+            if residual is not None:
+                residual.split(sizes)[number].add_(mean.split(sizes)[number].to(residual.device))
+            mark_unused(mean.split(sizes)[number])
+        return mean
 
     async def _whole_mean(self, vector: Tensor, coder: Coder, over: MeanOver, calls: WholeCarrier) -> Tensor:
         """Return the mean by the compression's own method."""

@@ -61,6 +61,7 @@ from manyhands.updates.exchange import Carrier, Started, Update, WholeCarrier, d
 from manyhands.updates.statistics import join, split
 from manyhands.utils import seeds
 from manyhands.utils.errors import RunError
+from manyhands.utils.system.tensors import without_gradient
 
 Role = Literal["worker", "server"]
 Stateful = TypeVar("Stateful", bound=nn.Module | torch.optim.Optimizer)
@@ -560,10 +561,13 @@ class Node(ClusterCalls):
             vector = self.storage.spill.hold(vector)  # it waits for the slowest worker
             return await self.all_reduce(vector, collective)
         vector, statistics = split(vector, 0 if is_exact else self.layout.statistics_in(vector.numel()))
+        unused = await self._unused_by_all(vector, collective) if self.setup.may_leave_unused and not is_exact else []
         mean = None
         async for place, numbers in self._mean_pieces(Update(vector), collective, stream, decay, over):
             mean = put(numbers, place, mean, len(vector))
         assert mean is not None
+        if any(unused):
+            mean = self.compressor.without_unused(mean, unused, stream)
         return join(mean, await self.all_reduce(statistics, collective)) if len(statistics) else mean
 
     async def mean_in_chunks(
@@ -803,6 +807,17 @@ class Node(ClusterCalls):
         if self.setup.groups or self.setup.synced or self.weighting.global_mean or not isinstance(collective, Native):
             return False
         return self.compressor.is_exact or self.compressor.gradient_coder() is not None
+
+    async def _unused_by_all(self, gradient: Tensor, collective: Collective) -> list[bool]:
+        """Return for each parameter whether no worker has used it. A compression loses the sign of -0.0."""
+        if len(gradient) != self.layout.parameters:
+            return []
+        shapes = self.layout.shapes
+        is_used = gradient.new_ones(len(shapes))
+        if not gradient.is_meta:
+            is_used[without_gradient(gradient, shapes)] = 0
+        shares = await self.all_reduce(is_used, collective)
+        return [] if shares.is_meta else (shares == 0).tolist()
 
     async def _mean_on_wire(self, gradient: Tensor, collective: Collective = NATIVE) -> Tensor:
         if self.compressor.wire is None or len(self.workers) == 1 or not self.compressor.is_exact:

@@ -27,6 +27,8 @@ class NodeSetup:
     """the parameters that weight decay applies to; None if the optimizer does not ask"""
     uses_all: bool = True
     """whether every step gives all parameters a gradient; otherwise the optimizer skips those without one"""
+    may_leave_unused: bool = False
+    """whether the strategy compresses gradients, in which no worker may have used some parameter"""
     own_update: Literal["", "task", "strategy"] = ""
     """whose code takes the steps of `Node.learn` and `Node.train`, if any"""
     synced: SyncedGradient | None = None

@@ -43,7 +43,7 @@ from manyhands.nodes.weighting import Weighting
 from manyhands.optim.optimizers import decay_mask
 from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.next_token import next_token_of_shares
-from manyhands.tasks.profile import LossFit
+from manyhands.tasks.profile import Feature, LossFit
 from manyhands.tasks.sampler import BatchShare, Sampler, TurnSampler
 from manyhands.tasks.sources import Columns, Items
 from manyhands.tasks.task import Task
@@ -290,11 +290,14 @@ class Runtime:
         """Return the part of a node's setup that is the same for all ranks."""
         experiment, spec, samples = self.experiment, self.experiment.specification, self.experiment.split.sizes
         needs_mask = spec.chosen_optimizer.needs_decay_mask and not experiment.placement.divided
+        traits = learner.traits
+        may_leave_unused = not traits.known and (traits.draws or Feature.UNUSED in traits.features)
         return NodeSetup(
             samples_per_worker=samples,
             accumulated=min(experiment.placement.accumulated, *filter(None, samples)),
             decay_mask=decay_mask(learner.module).to(learner.device) if needs_mask else None,
-            uses_all=learner.traits.known,
+            uses_all=traits.known,
+            may_leave_unused=spec.strategy.sends_gradients and may_leave_unused,
             own_update=self._own_update(),
             tester=None if experiment.placement.divided else learner,
             has_secret_noise=experiment.has_secret_noise and not learner.initial_weights.is_meta,
