@@ -437,7 +437,7 @@ def small_moves(_):
 
 
 def with_epochs(_):
-    """Plain passes before ``run.backward``, and only plain passes. Each is compared with a run that has `no_sync`."""
+    """Plain passes before ``run.backward``, and only plain passes. Each is compared with a run that gives `steps`."""
 
     def train(strategy, kind, by_epochs):
         model = network()
@@ -447,7 +447,7 @@ def with_epochs(_):
         for number in range(3):
             x, y = batch(number)
             optimizer.zero_grad()
-            with nullcontext() if by_epochs or kind == "plain" else run.no_sync():
+            with nullcontext() if kind == "plain" else run.no_sync():
                 F.cross_entropy(run.model(x.requires_grad_()), y).backward()
             if kind == "adversarial":
                 optimizer.zero_grad()

@@ -209,15 +209,6 @@ def within(block):
     return step
 
 
-def clips(backward):
-    def step(script):
-        backward(script, script.loss())
-        nn.utils.clip_grad_norm_(script.model.parameters(), 100)
-        script.optimizer.step()
-
-    return step
-
-
 def has_a_closure(script):
     def closure():
         script.optimizer.zero_grad()
@@ -272,11 +263,6 @@ LOOPS = {
         {"strategy": LOSSLESS, "step": accumulate(syncs=True)},
         {"strategy": LOSSLESS},
         {"strategy": LOSSLESS, "step": accumulate(syncs=False)},
-    ),
-    "instead of loss.backward(), or give distribute `steps`": (
-        {"options": BY_EPOCHS, "step": clips(lambda script, loss: loss.backward())},
-        {"options": BY_EPOCHS, "step": clips(announce)},
-        {"options": BY_STEPS, "step": clips(lambda script, loss: loss.backward())},
     ),
     "use local-sgd:period=50, or all-reduce without options": (
         TWO_PASSES | {"strategy": LOSSLESS},

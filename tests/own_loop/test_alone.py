@@ -178,9 +178,11 @@ def test_other_frozen_weights_must_be_loaded_by_the_script():
 @pytest.mark.parametrize("kind", ["told", "untold", "number"])
 def test_a_scaler_that_distribute_lacks_gets_a_warning(kind, capsys):
     scaler = torch.amp.GradScaler("cpu", enabled=kind != "number")
-    run, _ = start("diloco", scaler=scaler if kind == "told" else None)
+    run, optimizer = start("diloco", scaler=scaler if kind == "told" else None)
     for _ in range(2):
         run.backward(scaler.scale(loss_of(run.model) * 1024.0))
+        scaler.step(optimizer)
+        scaler.update()
     assert capsys.readouterr().err.count("`scaler`") == (kind == "untold")
 
 
@@ -287,17 +289,6 @@ def test_a_step_with_gradients_that_were_not_exchanged(strategy, passes):
         optimizer.step()
     run.model.require_backward_grad_sync = True
     train(run, optimizer, 1)
-
-
-def test_with_epochs_a_plain_pass_is_not_exchanged_after_clipping():
-    def clipped_step(run, optimizer):
-        loss_of(run.model).backward()
-        nn.utils.clip_grad_norm_(run.model.parameters(), 100.0)
-        optimizer.step()
-
-    with pytest.raises(UserError, match="give distribute `steps` instead of `epochs`"):
-        clipped_step(*start())
-    clipped_step(*start(steps=1, **BY_STEPS))
 
 
 def test_a_step_needs_no_exchange_only_if_it_has_no_gradient():

@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from ddp_scripts import IMPORTED
 from hosts import on_hosts, own_rank
+from manyhands.clusters.launch.place import SKIPS_CHECKS
 from manyhands.own_loop import choosing
 from manyhands.own_loop.balance.epoch import divide
 from manyhands.own_loop.balance.speeds import Measurement, ShareSearch
@@ -91,6 +92,8 @@ def script(habit, shares=(), strategy="all-reduce", new_model=new_model, total=T
             if (habit == "skips" and len(indices) != size) or ("skips smaller" in habit and len(indices) < size):
                 continue
             clock.work(indices)
+            if habit == "talks":
+                dist.all_reduce(indices.sum())
             for part in indices.split(8) if habit == "cuts" else [indices]:
                 (loss_of(model, part) * (len(part) / size if habit == "sums" else 1)).backward()
             if habit == "collects samples" and (collected := collected + len(indices)) < 2 * size:
@@ -206,10 +209,28 @@ def test_where_that_shows_too_late_the_script_stops_with_one_line(habit, shares,
 
 @slow
 @pytest.mark.parametrize("shares", [(), (3, 1)])
-def test_a_summed_loss_is_named_and_loses_only_measured_shares(shares, tmp_path):
+def test_a_summed_loss_stops_the_script(shares, tmp_path):
+    for rank in on_hosts(tmp_path, script, "sums", shares, imported=IMPORTED):
+        assert rank.status == 1
+        assert "like a sum" in rank.printed
+        assert "--skip-checks" in rank.printed
+
+
+@slow
+@pytest.mark.parametrize("shares", [(), (3, 1)])
+def test_without_checks_a_summed_loss_loses_only_measured_shares(shares, tmp_path, monkeypatch):
+    monkeypatch.setenv(SKIPS_CHECKS, "1")
     for rank, stated in zip(on_hosts(tmp_path, script, "sums", shares, imported=IMPORTED), (24, 8), strict=True):
         assert len(rank.result[1][-1][-2]) == (stated if shares else 16)
         assert rank.printed.count("like a sum") == 1
+
+
+@slow
+def test_stated_shares_end_with_the_first_step_that_breaks_a_rule(tmp_path):
+    for rank, stated in zip(on_hosts(tmp_path, script, "talks", (3, 1), imported=IMPORTED), (24, 8), strict=True):
+        first, second = ([len(batch) for batch in epoch[:-1]] for epoch in rank.result[1])
+        assert first + second == [stated] + 33 * [16]
+        assert rank.printed.count("It gets equal batches") == 1
 
 
 class OfImages(nn.Module):
@@ -291,7 +312,8 @@ def with_synced_norm():
 
 
 @slow
-def test_sync_batch_norm_gives_the_weights_of_one_host(tmp_path):
+def test_sync_batch_norm_gives_the_weights_of_one_host(tmp_path, monkeypatch):
+    monkeypatch.setenv(SKIPS_CHECKS, "1")  # its stand-in counts as a batch norm that gets too few samples
     ranks = on_hosts(tmp_path, with_synced_norm, imported=IMPORTED)
     check(ranks, (24, 8), alone(normed_model))
     assert "all_reduce" not in ranks[0].printed

@@ -1,6 +1,7 @@
 """What "auto" gives an unchanged script. The link and the step's time are stated: a step takes 1 s."""
 
 import re
+import sys
 import time
 from dataclasses import replace
 from unittest.mock import patch
@@ -151,3 +152,28 @@ def conditions_with_a_slow_optimizer(seconds):
 def test_one_host_would_run_the_optimizer_only_once(tmp_path):
     conditions = on_hosts(tmp_path, conditions_with_a_slow_optimizer, 0.05, imported=IMPORTED)[0].result
     assert 0.05 <= conditions.update_seconds < conditions.alone_seconds <= 2 * conditions.step_seconds - 0.05
+
+
+def modules_in_a_late_step():
+    """Return those of manyhands that a step calls, after the choice and between two of the ranks' meetings."""
+    model = network()
+    with patch.object(choosing, "measure_link", lambda *_: WorkersLink(1e9, 0, 1e-6)):
+        net, optimizer = wrap(model, "auto"), adam(model)
+        for _ in range(30):
+            step(net, optimizer)
+    by_step = []
+    for _ in range(5):
+        by_step.append(called := set())
+        sys.setprofile(lambda frame, *_, called=called: called.add(frame.f_globals.get("__name__", "")))
+        step(net, optimizer)
+        sys.setprofile(None)
+    return {name for name in set.intersection(*by_step) if name.startswith("manyhands.")}
+
+
+def test_after_the_choice_of_ddp_a_step_passes_only_the_watcher_for_the_status_line(tmp_path):
+    modules = on_hosts(tmp_path, modules_in_a_late_step, imported=IMPORTED)[0].result
+    watchers = {name.rpartition(".")[2] for name in modules if ".watchers." in name}
+    assert watchers <= {"step_times", "slowed_passes", "watcher"}
+    assert not [name for name in modules if name.endswith(("overflows", "turns")) or ".strategies." in name]
+    assert "manyhands.own_loop.equal_weights" in modules
+    assert len(modules) <= 30

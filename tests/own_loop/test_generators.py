@@ -2,8 +2,6 @@
 
 import os
 import random
-import sys
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -12,7 +10,6 @@ from torch import nn
 
 from hosts import on_hosts, own_rank
 from manyhands import UserError, distribute
-from manyhands.own_loop.checkpoints import generators
 
 pytestmark = pytest.mark.usefixtures("nothing_stays")
 
@@ -72,14 +69,6 @@ def test_a_subclass_keeps_its_own_state_dict(tmp_path):
 def test_a_generator_without_a_state_is_refused(tmp_path):
     with pytest.raises(UserError, match="is a SystemRandom"):
         start().save(tmp_path, {"generator": random.SystemRandom()})
-
-
-def test_a_keras_that_keeps_its_seed_elsewhere_gets_a_warning(tmp_path, monkeypatch, capsys):
-    with start() as run, monkeypatch.context() as patch:
-        patch.setitem(sys.modules, "keras", SimpleNamespace(ops=None, __version__="9.0"))
-        patch.setattr(generators, "KERAS_GLOBALS", "keras.moved")
-        run.save(tmp_path)
-    assert "checkpoints lack the global seed of Keras 9.0" in capsys.readouterr().err
 
 
 def save_or_resume(seed):

@@ -164,14 +164,13 @@ def registers_a_hook_late():
 
 
 def masks_gradients():
-    """The gradient under a mask, and what was said before and after a later mask."""
+    """The gradients under a first and a later mask, and what was said."""
     net, said = wrap(model := network(), TWO_BITS), listening()
     model[0].weight.register_hook(torch.tril)
     step(net, optimizer := adam(model))
-    at_first = said()
     model[-1].weight.register_hook(torch.tril)
     step(net, optimizer)
-    return model[0].weight.grad, at_first, said()
+    return model[0].weight.grad, model[-1].weight.grad, said()
 
 
 def gradients_of_interleaved_models():
@@ -249,12 +248,12 @@ def test_only_lbfgs_and_a_hook_of_the_script_replace_the_compression(feature, ra
         assert_same_bits(ours, ranks[1][feature][0][0])
 
 
-def test_a_mask_keeps_its_zeros_and_a_later_one_gets_a_warning(ranks):
-    gradient, at_first, later = ranks[0]["mask"]
-    assert not gradient.triu(1).any()
-    assert gradient[8:].count_nonzero() > 180  # of 192
-    assert "mask" not in at_first
-    assert "apply the mask after backward()" in later
+def test_a_mask_keeps_its_zeros(ranks):
+    first, later, said = ranks[0]["mask"]
+    assert not first.triu(1).any()
+    assert first[8:].count_nonzero() > 180  # of 192
+    assert not later.triu(1).any()
+    assert "mask" not in said
 
 
 def test_the_messages_of_two_models_do_not_mix(ranks):

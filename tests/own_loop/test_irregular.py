@@ -75,7 +75,7 @@ def test_what_does_no_harm_is_not(ranks):
     assert "collective" not in remarks["moving average"]
 
 
-def test_with_epochs_plain_passes_count_only_without_run_backward(ranks):
+def test_passes_count_alike_with_epochs_and_with_steps(ranks):
     for rank in ranks:
         assert_close(*rank["with_epochs"], atol=0, rtol=0)
 

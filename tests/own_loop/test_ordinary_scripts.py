@@ -137,6 +137,16 @@ def in_averaged(run, model):
         return model.state_dict(), torch.jit.script(copy.deepcopy(model))
 
 
+def write(content):
+    torch.save(content, file := io.BytesIO())
+    return io.BytesIO(file.getvalue())
+
+
+def writes_in_averaged(run, model):
+    with run.averaged():
+        write(model.state_dict())
+
+
 def loads_and_evaluates(run, model):
     model.load_state_dict(build()[0].state_dict())
     evaluate(model)
@@ -152,11 +162,12 @@ HABITS = {
     "evaluates through the run": lambda run, model: evaluate(run.model),
     "saves": lambda run, model: model.state_dict(),
     "saves a part": lambda run, model: model[:1].state_dict(),
-    "pickles": lambda run, model: torch.save(model, io.BytesIO()),
+    "saves a copy": lambda run, model: write(copy.deepcopy(model.state_dict())),
     "saves after the block": lambda run, model: (in_averaged(run, model), model.state_dict()),
     "averages": in_averaged,
     "saves with the run": saves_and_loads,
-    "saves in one file": lambda run, model: (model.state_dict(), run.state_dict(), model.state_dict()),
+    "saves in one file": lambda run, model: (write(model.state_dict()), write(run.state_dict()), write(model)),
+    "writes in the block": writes_in_averaged,
     "evaluates a copy": lambda run, model: evaluate(copy.deepcopy(model)),
     "loads": loads_and_evaluates,
     "makes targets": lambda run, model: torch.no_grad()(model)(inputs(0)),
@@ -180,7 +191,7 @@ def train_with(habit, strategy, interval):
         ("evaluates through the run", "streaming-sgd", 2, "evaluates"),
         ("saves", "local-sgd:period=3", 2, "saves"),
         ("saves a part", "eager-diloco:period=3", 3, "saves"),
-        ("pickles", "local-sgd:period=3", 2, "saves"),
+        ("saves a copy", "local-sgd:period=3", 2, "saves"),
         ("saves after the block", "local-sgd:period=3", 4, "saves"),
         ("evaluates", "local-sgd:period=3", 3, None),
         ("saves", "all-reduce", 2, None),
@@ -195,6 +206,30 @@ def test_one_warning_if_a_script_uses_the_weights_of_one_worker(habit, strategy,
         assert first[0].startswith(f"the script {action} one worker's weights")
         assert "`with run.averaged():`" in first[0]
         assert "run.save()" in first[0]
+
+
+def write_at_rank_0(is_whole):
+    """Return the step that rank 0 reaches, and its error."""
+    model, optimizer = build()
+    try:
+        with distribute(model, optimizer, "local-sgd:period=9") as run:
+            for step in range(4):
+                if step == 2 and run.rank == 0:
+                    file = write(model if is_whole else {"model": model.state_dict()})
+                    loaded = torch.load(file, weights_only=not is_whole)
+                    assert_close(loaded.state_dict() if is_whole else loaded["model"], model.state_dict())
+                take_step(run, optimizer, step)
+    except (UserError, RunError) as error:
+        return step, str(error)
+    return None
+
+
+@pytest.mark.parametrize("is_whole", [False, True])
+def test_a_script_that_writes_the_weights_of_one_worker_is_stopped(is_whole, tmp_path):
+    step, error = on_hosts(tmp_path, write_at_rank_0, is_whole)[0].result
+    assert step == 2
+    assert "saves one worker's weights" in error
+    assert "--skip-checks" in error
 
 
 def pickle_at_the_end():

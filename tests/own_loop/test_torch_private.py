@@ -49,8 +49,9 @@ def test_a_pass_within_another_has_its_own_number_and_parameters():
 
 def test_a_scaler_leaves_its_traces():
     scaler, loss = torch.amp.GradScaler("cpu", init_scale=512), torch.ones(1, requires_grad=True).sum()
-    assert (private.has_scaled(scaler), private.last_factor(loss)) == (False, None)
-    assert (private.last_factor(scaler.scale(loss)), private.has_scaled(scaler)) == (512, True)
+    assert not private.has_scaled(scaler)
+    scaler.scale(loss)
+    assert private.has_scaled(scaler)
 
 
 def test_a_view_shares_version_and_storage():
@@ -148,12 +149,12 @@ def test_base_of():
     assert private.base_of(tensor[1:]) is tensor
 
 
-def test_has_gradient_hooks():
+def test_count_gradient_hooks():
     tensor = torch.zeros(2, requires_grad=True)
     tensor.register_post_accumulate_grad_hook(print)
-    assert not private.has_gradient_hooks(tensor)
+    assert private.count_gradient_hooks(tensor) == 0
     tensor.register_hook(print)
-    assert private.has_gradient_hooks(tensor)
+    assert private.count_gradient_hooks(tensor) == 1
 
 
 def test_compiles_ddp_itself():

@@ -17,6 +17,7 @@ from torch import nn
 
 from hosts import on_hosts, own_rank
 from manyhands import RunView, UserError, distribute
+from manyhands.clusters.launch.place import SKIPS_CHECKS
 from manyhands.own_loop.checkpoints.origins import LONGEST_ABSENCE, Origin, SavedRun, choose_run
 
 pytestmark = pytest.mark.usefixtures("nothing_stays")
@@ -86,8 +87,8 @@ def test_hosts_stop_if_they_cannot_tell(held):
         (20, {"lr": 0.5, "out": None}, None, True),
         (100, {"out": "other seed"}, "today", True),
         (100, {"lr": 0.5}, "today", True),
-        (20, {"out": "renamed"}, "today", False),
-        (20, {"lr": 0.5}, "today", False),
+        (20, {"out": "renamed"}, "today", True),
+        (20, {"lr": 0.5}, "today", True),
         (100, {}, None, False),  # a script that only evaluates
         (100, {"out": "runs/12345"}, "runs/12346", False),  # a job that was queued again
     ],
@@ -97,8 +98,7 @@ def test_another_experiment_is_refused_with_the_settings_of_both(step, settings,
     if is_refused:
         with pytest.raises(UserError, match=r"of another experiment: host a \(.* instead of .*choose another folder"):
             choose_run(held, present)
-    else:
-        assert choose_run(held, present).saved.step == step
+    assert choose_run(held, present, skips_checks=is_refused).saved.step == step
 
 
 def test_a_rate_may_follow_the_number_of_ranks():
@@ -126,10 +126,13 @@ def files(folder):
     return {file: file.read_bytes() for file in folder.glob("**/checkpoints/*.pt")}
 
 
-def test_a_changed_script_continues_with_a_warning_and_keeps_the_old_files(tmp_path, monkeypatch, capsys):
+def test_a_changed_script_continues_only_if_it_insists_and_keeps_the_old_files(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     train(10, lr=0.5)
     old = files(tmp_path)
+    with pytest.raises(UserError, match=SKIPS_CHECKS):
+        train(40)
+    monkeypatch.setenv(SKIPS_CHECKS, "1")
     assert [train(40)[0], train(40)[0]] == [10, 40]
     assert old.items() <= files(tmp_path).items()
     printed = capsys.readouterr().err
@@ -139,6 +142,7 @@ def test_a_changed_script_continues_with_a_warning_and_keeps_the_old_files(tmp_p
 
 
 def test_a_return_to_earlier_settings_loses_no_step(tmp_path, monkeypatch):
+    monkeypatch.setenv(SKIPS_CHECKS, "1")
     monkeypatch.chdir(tmp_path)
     assert [train(until, lr)[0] for until, lr in [(10, 0.1), (20, 0.5), (30, 0.1)]] == [0, 10, 20]
 

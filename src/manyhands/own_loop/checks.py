@@ -3,13 +3,12 @@
 import threading
 from collections.abc import Mapping, Sequence
 from itertools import chain, zip_longest
-from math import inf, log2
+from math import inf
 from numbers import Integral
 from os import PathLike
 from pathlib import Path
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.nn.parallel import DistributedDataParallel
@@ -20,7 +19,7 @@ from manyhands.optim.schedule import Constant, TrainingPlan
 from manyhands.own_loop.hints import LIBRARIES, Hints
 from manyhands.own_loop.steps.shards import fsdp_layers, is_sharded, reshard
 from manyhands.own_loop.suitability import Length, Usage, check_usage
-from manyhands.own_loop.torch_private import has_step_hooks, last_factor, local, original_name
+from manyhands.own_loop.torch_private import has_step_hooks, local, original_name
 from manyhands.strategies import Strategy, parse_strategy
 from manyhands.strategies.auto import AutoStrategy
 from manyhands.tasks.keras_models import WEIGHT_PATH, order_keras_weights, renumbered
@@ -80,14 +79,17 @@ def check_options(out: object, scaler: object, timeout: object, grace: object) -
         raise UserError(f"`out` must be the path of a folder, not {out!r:.40}")
     if not isinstance(scaler, GradScaler | None):
         raise UserError(f"`scaler` must be a torch.amp.GradScaler, not {scaler!r:.40}")
-    if not isinstance(timeout, int | float) or not 0 < timeout < inf:
-        raise UserError(f"`timeout` must be a number of seconds above 0, not {timeout!r:.40}")
+    _check_seconds("timeout", timeout)
     if grace is None:
         return
-    if isinstance(grace, bool) or not isinstance(grace, int | float) or not 0 < grace < inf:
-        raise UserError(f"`grace` must be a number of seconds above 0, not {grace!r:.40}")
+    _check_seconds("grace", grace)
     if threading.current_thread() is not threading.main_thread():
         raise UserError("only the main thread can catch SIGTERM: start the run there, or leave `grace` out")
+
+
+def _check_seconds(name: str, value: object) -> None:
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < inf:
+        raise UserError(f"`{name}` must be a number of seconds above 0, not {value!r:.40}")
 
 
 def flag(name: str, value: object) -> bool:
@@ -194,14 +196,6 @@ def not_optimized(model: nn.Module, optimizer: Optimizer) -> list[str]:
     """The names of the trainable parameters that the optimizer lacks."""
     optimized = set(parameters_of(optimizer))
     return [name for name, one in model.named_parameters() if one.requires_grad and one not in optimized]
-
-
-def looks_scaled(loss: Tensor) -> bool:
-    """Whether its last factor is a large power of two in a tensor, as from a GradScaler. Only good for a warning."""
-    factor = last_factor(loss)
-    if not isinstance(factor, Tensor) or factor.dtype != torch.float32 or factor.numel() != 1:
-        return False
-    return factor.item() >= 128 and log2(factor.item()).is_integer()
 
 
 def describe_tensors(model: nn.Module) -> list[str]:

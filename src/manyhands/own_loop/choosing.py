@@ -10,7 +10,7 @@ If the link changes later, a new trial runs with the present strategy. DiLoCo st
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import Any, NamedTuple
 
 from torch import Tensor
@@ -32,8 +32,8 @@ from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.steps.step import LoopStep
 from manyhands.own_loop.torch_private import count_compilations, local, tree_leaves
 from manyhands.own_loop.watchers.optimizer_kind import OptimizerKind
-from manyhands.own_loop.watchers.second_copies import why_replicas_must_be_equal
-from manyhands.own_loop.watchers.step_times import memory_at_peak
+from manyhands.own_loop.watchers.second_copies import may_keep_copy, optimizers_of, why_replicas_must_be_equal
+from manyhands.own_loop.watchers.step_times import leads_of, memory_at_peak
 from manyhands.strategies import parse_strategy
 from manyhands.strategies.auto import (
     CHOICES,
@@ -140,7 +140,14 @@ class StrategyChooser:
         if len(self._node.workers) > 1:
             self.link = measure_link(self._weights.ranks, self._weights.device, self._gradient_bytes)
             self._trial = self._strategy_of_trial(self.link)
+            self._problem = "" if self._follows_ddp else self._doubt_about_optimizers()
         self.begin_trial()
+
+    def _doubt_about_optimizers(self) -> str:
+        """Name one that may undo an exchange of weights. The script may have given the run only the one it wraps."""
+        optimizers = filter(may_keep_copy, [self._step.optimizer, *optimizers_of(set(self._weights.parameters))])
+        names = chain(*self._job.gather(CALL, [type(optimizer).__name__ for optimizer in optimizers]))
+        return next((f"{name}, which may keep a second copy of them" for name in names), "")
 
     def _bytes_of(self, parameters: Sequence[Tensor]) -> int:
         """Return the size of their gradients in all-reduce. A worker of several ranks sends float32."""
@@ -154,7 +161,7 @@ class StrategyChooser:
     def begin_trial(self) -> None:
         """Begin the trial, unless the choice is made. Call this again when a whole checkpoint is restored."""
         self._moments, self._changed_link, self._follower = [], None, None
-        if problem := self._problem or why_replicas_must_be_equal(self._step.optimizer, self._node.grid):
+        if problem := why_replicas_must_be_equal(self._step.optimizer, self._node.grid) or self._problem:
             self.keep_replicas_equal(problem)
         elif not self.choice and self._trial != ALL_REDUCE and not self._step.has_gradient:
             self._run(self._trial)
@@ -227,9 +234,7 @@ class StrategyChooser:
         """Ranks that average each gradient have the numbers after the next step. Others must wait for each other."""
         if not self._node.capabilities.keeps_replicas_equal:
             return partial(self._job.gather, CALL, numbers, may_take_long=True)
-        everybody = self._node.links.groups[range(self._node.grid.world)]
-        assert everybody
-        self._paces = self._paces or BackgroundGather(everybody, len(numbers))
+        self._paces = self._paces or BackgroundGather(self._node.group_of_all, len(numbers))
         self._paces.start(numbers)
         return self._paces.result
 
@@ -319,12 +324,11 @@ class StrategyChooser:
         return self._weights.tensors()[len(self._weights.parameters) :]
 
     def _buckets(self) -> tuple[tuple[float, float], ...]:
-        """See `DdpConditions.buckets`. A parameter without a gradient counts as the last."""
+        """See `DdpConditions.buckets`."""
         now = self._node.timer.timestamp()
         self._node.timer.catch_up()
-        moments = {parameter: timestamp.before(now) for parameter, timestamp in self._gradients.items()}
-        last, parameters = max(moments.values(), default=0), self._weights.parameters
-        leads = [(last - moments.get(parameter, last)) / 1e9 for parameter in parameters]
+        parameters = self._weights.parameters
+        leads = leads_of(parameters, self._gradients, now)
         if self._weights.is_divided and not self._follows_ddp:  # a worker of several ranks sends after the pass
             leads = [0.0] * len(leads)
         sizes = [self._sparse_bytes.get(parameter, parameter.nbytes) for parameter in parameters]

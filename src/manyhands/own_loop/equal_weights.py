@@ -8,7 +8,6 @@ each rank looks twice between two steps: right after the optimizer's update, and
 differ only if they do so both times. The ranks compare what they have seen at the end of a step, where all can meet.
 """
 
-import os
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
@@ -17,7 +16,6 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from manyhands.clusters.launch.place import OVERRULE, SKIPS_CHECKS
 from manyhands.clusters.processes import replicas
 from manyhands.clusters.processes.digests import sketch
 from manyhands.clusters.processes.notices import notify
@@ -28,7 +26,6 @@ from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.steps.weights import checksum_of_all
 from manyhands.own_loop.torch_private import local, tree_leaves
 from manyhands.own_loop.watchers.watcher import RunWarnings
-from manyhands.utils.errors import UserError
 from manyhands.utils.system.device import is_recording
 
 CALL = "the comparison of its weights"
@@ -54,7 +51,6 @@ class _Replica(NamedTuple):
     """the settings of its optimizers, by their description"""
     start: int | None
     """a checksum of the weights and the optimizers' states before the first pass"""
-    skips_checks: bool
 
 
 class ReplicaGuard:
@@ -120,12 +116,11 @@ class ReplicaGuard:
         node = self._node
         if not (is_look(node.done - self._doubted_at) and self._applies):
             return
-        node.timer.lap("compute", "between steps")
-        told = self._job.gather(CALL, tuple(self._replica()), may_take_long=True)
-        if not self._difference:
-            self._compare([_Replica(*replica) for replica in told])
+        with node.waiting_for_all():
+            told = self._job.gather(CALL, tuple(self._replica()), may_take_long=True)
+            if not self._difference:
+                self._compare([_Replica(*replica) for replica in told])
         self._after_update.clear()
-        node.timer.lap("waiting", "for all")
 
     def remind(self) -> None:
         """Repeat the warning at the end of the run, because nobody reads the lines of a whole night."""
@@ -150,7 +145,6 @@ class ReplicaGuard:
             updates=self._updates,
             settings=replicas.settings_of(list(self._optimizers)),
             start=self._start,
-            skips_checks=SKIPS_CHECKS in os.environ,
         )
 
     def _compare(self, told: Sequence[_Replica]) -> None:
@@ -163,10 +157,9 @@ class ReplicaGuard:
             name = names.get(self._weights.parameters[number], f"parameter {number}")
             self._difference = f"in step {self._node.done:,}, '{name}' differed between ranks {first} and {rank}"
             text = f"the ranks train different models: {self._difference}"
-            cause = self._cause({first: told[first], rank: replica}, number)
-            if cause and not any(other.skips_checks for other in told):
-                raise UserError(f"{text}, and {cause}. {OVERRULE}")
-            if self._job.place.local_rank == 0:
+            if cause := self._cause({first: told[first], rank: replica}, number):
+                self._warn.stop(f"{text}, and {cause}")
+            elif self._job.place.local_rank == 0:
                 self._warn(f"{text}. {UNKNOWN_CAUSE}")
             return
 

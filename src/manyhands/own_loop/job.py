@@ -2,6 +2,7 @@
 
 import atexit
 import io
+import os
 import socket
 import sys
 import threading
@@ -17,6 +18,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from manyhands.clusters.launch.place import SKIPS_CHECKS
 from manyhands.clusters.processes import interfaces
 from manyhands.clusters.processes.backend import give_up
 from manyhands.clusters.processes.connected_node import ConnectedNode
@@ -94,6 +96,8 @@ class ScriptJob:
         self._open = ExitStack()
         self._open.enter_context(restoring_switch_interval())
         self._leftovers: list[Connections] = []
+        self.skips_checks = SKIPS_CHECKS in os.environ
+        """whether any rank has been told to train on in spite of a failed check"""
         self.hints = OWN_LOOP
         """of the latest run"""
         self.has_said_condition = False
@@ -147,8 +151,11 @@ class ScriptJob:
         if theirs is None:
             form_group(self.place, self.store)
             atexit.register(_destroy_group)  # until then, the script may use it too
+        if self.skips_checks:
+            self.store.add(SKIPS_CHECKS, 1)
         with waiting():
-            self._group = dist.new_group(timeout=FOREVER, backend="gloo")
+            self._group = dist.new_group(timeout=FOREVER, backend="gloo")  # no rank gets it before all have asked
+        self.skips_checks = self.store.check([SKIPS_CHECKS])
 
     @classmethod
     def join(cls, timeout: float) -> "ScriptJob":

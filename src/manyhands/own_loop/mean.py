@@ -1,10 +1,8 @@
 """The mean of the workers' weights, for evaluations, for a library's checkpoints and for the end."""
 
 from collections.abc import Sequence
-from math import sqrt
 from typing import Literal, NamedTuple
 
-import torch
 from torch import Tensor
 
 from manyhands.learner.mesh import Ranks
@@ -13,10 +11,7 @@ from manyhands.own_loop.steps.flat import relative
 from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.steps.weights import checksum_of_all, crc_of
 from manyhands.own_loop.watchers.watcher import RunWarnings
-from manyhands.utils.system.tensors import exact_norm, to_float64
-
-DRIFT = 1e-4
-"""the relative distance between replicas that the rounding of unlike processors may explain"""
+from manyhands.utils.system.tensors import to_float64
 
 
 class _LastMean(NamedTuple):
@@ -112,17 +107,9 @@ class WorkersMean:
         return distance
 
     def _average_parameters(self, sums: list[int]) -> _LastMean:
-        node, weights = self._node, self._weights
-        distance = self._average(weights.own_parameters, node.workers, in_float64=False)
+        weights = self._weights
+        distance = self._average(weights.own_parameters, self._node.workers, in_float64=False)
         weights.join_parts()
-        if node.capabilities.keeps_replicas_equal:
-            vector = weights.flat()
-            norms = [exact_norm(vector[piece]) for piece in vector.pieces(weights.own_parameters)]
-            if sqrt(distance) > DRIFT * torch.stack(norms).norm():
-                self._warn(
-                    f"the ranks have different weights, which {node.strategy.name} never corrects, so the model gets "
-                    "their mean: if the script loads or changes weights, do the same at all ranks"
-                )
         return _LastMean(sums, distance, weights.checksums()[0])
 
     def _average(self, place: slice, ranks: Ranks, *, in_float64: bool) -> float:

@@ -234,14 +234,14 @@ def _usage(model: nn.Module, optimizer: Optimizer, grid: RankGrid, hints: Hints,
 
 
 def _doubts_about_period(node: ScriptNode) -> Iterator[str]:
-    if len(node.workers) > 1 and checks.meets_only_at_the_end(node.strategy, node.plan):
+    if len(node.workers) == 1:
+        return
+    if checks.meets_only_at_the_end(node.strategy, node.plan):
         yield (
             f"the workers exchange nothing before the last of their {node.plan.steps:,} steps: give a shorter period, "
             f"as in '{node.strategy.name}:period={min(50, node.plan.steps // 2)}'"
         )
-    elif len(node.workers) > 1 and (
-        warning := short_run_warning(node.strategy, node.plan.steps, node.plan.steps_per_epoch)
-    ):
+    elif warning := short_run_warning(node.strategy, node.plan.steps, node.plan.steps_per_epoch):
         yield warning
 
 

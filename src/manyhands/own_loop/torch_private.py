@@ -40,11 +40,6 @@ def pass_reaches(node: Node) -> bool:
     return torch._C._will_engine_execute_node(node)
 
 
-def last_factor(tensor: Tensor) -> object:
-    """The second factor, if the tensor is a product that autograd has recorded; otherwise None."""
-    return getattr(tensor.grad_fn, "_saved_other", None) if type(tensor.grad_fn).__name__ == "MulBackward0" else None
-
-
 # ---- tensors
 
 
@@ -65,9 +60,9 @@ def base_of(tensor: Tensor) -> Tensor | None:
     return tensor._base
 
 
-def has_gradient_hooks(tensor: Tensor) -> bool:
-    """Whether somebody has called its ``register_hook``."""
-    return bool(tensor._backward_hooks)
+def count_gradient_hooks(tensor: Tensor) -> int:
+    """The hooks that it has from ``register_hook``."""
+    return len(tensor._backward_hooks or ())
 
 
 def local(tensor: Any) -> Tensor:

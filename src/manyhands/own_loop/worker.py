@@ -1,7 +1,7 @@
 """One rank's part in the training of one model: all that happens between its steps, from the start to the end."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from math import fsum, isfinite, sqrt
 from pathlib import Path
 from statistics import fmean
@@ -32,8 +32,9 @@ from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.steps.overflows import Overflows
 from manyhands.own_loop.steps.states import StepEvent
 from manyhands.own_loop.steps.step import LoopStep
+from manyhands.own_loop.watchers.coded_gradients import EdenWatcher
 from manyhands.own_loop.watchers.mean_advice import MeanAdvice
-from manyhands.own_loop.watchers.mistakes import DdpWatcher, ReplicaWatcher, ScriptWatcher
+from manyhands.own_loop.watchers.mistakes import CollectivesWatcher, DdpWatcher, ReplicaWatcher
 from manyhands.own_loop.watchers.optimizer_kind import OptimizerKind
 from manyhands.own_loop.watchers.own_weights import OwnWeightsWatcher
 from manyhands.own_loop.watchers.probes import LoadWatcher
@@ -55,7 +56,6 @@ class Worker:
     """
 
     chooser_class = StrategyChooser
-    gradient_mean_class = GradientMean
     load_watcher_class = LoadWatcher
 
     def __init__(
@@ -99,7 +99,7 @@ class Worker:
         self.hooks = ExitStack()
         """on the script's objects, until the run finishes"""
 
-        self.warn = warn = RunWarnings(node.rank)
+        self.warn = warn = RunWarnings(node.rank, skips_checks=job.skips_checks)
         overflows = Overflows(node, optimizer, scaler, warn)
         self.scaler = overflows.scaler
         self._loads = self.load_watcher_class(node, optimizer, job.gather_if_all_come, warn, self.hooks)
@@ -109,18 +109,19 @@ class Worker:
             self.own_weights_watcher,
             self.replica_watcher,
             *self._watchers_of_wrappers(),
-            ScriptWatcher(job, node, overflows, warn),
+            EdenWatcher(job, node, warn),
+            CollectivesWatcher(node, warn),
             OptimizerCopyWatcher(node, optimizer, warn),
         ]
         self._step_timer = timer
         if timer:
             watchers.insert(0, timer)
             self.hooks.callback(timer.close)
-        self.step = LoopStep(
+        self.step = self._step_class(
             node,
             job,
             optimizer,
-            mean=self.gradient_mean_class(node),
+            mean=GradientMean(node),
             overflows=overflows,
             loads=self._loads,
             watchers=watchers,
@@ -136,6 +137,10 @@ class Worker:
         self.clock = RunClock(node)
         node.on_extension = self._restart_clock
         job.trainings.append(self)
+
+    @property
+    def _step_class(self) -> type[LoopStep]:
+        return LoopStep
 
     def _watchers_of_wrappers(self) -> list[StepWatcher]:
         return [DdpWatcher(self.job, self.node, self.hooks)] if len(self.node.workers) > 1 else []
@@ -242,6 +247,9 @@ class Worker:
     def _after_step(self) -> None:
         if self.job.grace:
             self.job.grace.after_step()
+        if self.done == 1:
+            with self.job.off_the_clock():
+                self.step.overflows.warn_of_untold_scaler()
         if is_coded(self.node) and self.node.compressor.is_exact and not self._stays_exact:
             self.warn.shown.append(f"a coded mean was wrong, so the means are exact from step {self.done:,} on")
             self.stay_exact("a coded mean was wrong")
@@ -268,13 +276,8 @@ class Worker:
     def _meet(self, call: str, value: Any) -> list[Any]:
         """Wait for the other ranks, and return the ``value`` of each. The wait counts as training time."""
         self.node.meter.read_losses()
-        is_timed = self.clock.is_running
-        if is_timed:
-            self.node.timer.lap("compute", "between steps")
-        told = self.job.gather(call, value)
-        if is_timed:
-            self.node.timer.lap("waiting", "for all")
-        return told
+        with self.node.waiting_for_all() if self.clock.is_running else nullcontext():
+            return self.job.gather(call, value)
 
     @contextmanager
     def _off_the_clock(self) -> Iterator[None]:

@@ -74,7 +74,8 @@ class CodedMean:
         """
         coder = self._node.compressor.gradient_coder()
         assert coder
-        coder = replace(coder, shapes=self._shapes, masked=self._masked)
+        masked = self._masked.union(self._numbers[parameter] for parameter in self._node.compressor.masked)
+        coder = replace(coder, shapes=self._shapes, masked=masked)
         numbers = [self._numbers[parameter] for parameter in parameters if self._local(parameter).numel()]
         strides = [_strides(tensor) for tensor in map(self._local, parameters) if tensor.numel()]
 

@@ -29,6 +29,7 @@ from manyhands.own_loop.balance.votes import Votes
 from manyhands.own_loop.checks import parameters_of
 from manyhands.own_loop.steps.hooks import uncompiled
 from manyhands.own_loop.torch_private import BatchNorm
+from manyhands.own_loop.watchers.watcher import OVERRULE
 from manyhands.own_loop.worker import Worker
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system.tensors import trainable
@@ -77,6 +78,8 @@ class Balancer(LoaderCallbacks):
             raise UserError(f"--shares has {len(stated)} numbers for {world} ranks: give one for each host or rank")
         self._shares: Shares = tuple(share for share in stated for _ in range(world // len(stated)))
         self._is_stated = self._has_divided = self._needs_votes = bool(stated)
+        self._insists = False
+        """whether stated shares hold although the script breaks a rule"""
         self._is_off = self._has_batch_norm = self._has_told_limit = False
         self._objection = ""
         """that the other ranks have yet to hear"""
@@ -116,6 +119,7 @@ class Balancer(LoaderCallbacks):
             self.give_up("no strategy can train its model")
         if worker:
             self._workers.append(worker)
+            self._insists = self._is_stated and worker.job.skips_checks
             if self._has_divided:
                 worker.guard.doubt(COUNTS_SAMPLES)
         norms = [layer for layer in wrapper.modules() if isinstance(layer, BatchNorm)]
@@ -138,12 +142,12 @@ class Balancer(LoaderCallbacks):
             return
         self._objection = reason
         if self._has_divided:
-            self._tell(reason, keeps_shares=self._is_stated)
+            self._tell(reason, keeps_shares=self._insists)
 
     def _tell(self, reason: str, *, keeps_shares: bool) -> None:
         if keeps_shares and reason not in self._told:
             notify_on_host(f"--shares may change the result of this script, because {reason}. To be sure, {BY_HAND}")
-        elif not keeps_shares and (self._is_stated or not self._told):
+        elif not keeps_shares and (self._insists or not self._told):
             notify_on_host(f"--balance cannot help this script, because {reason}. It gets equal batches: {BY_HAND}")
         self._told.add(reason)
 
@@ -156,8 +160,8 @@ class Balancer(LoaderCallbacks):
         stop_following()
 
     def lose_run(self, reason: str) -> None:
-        """Give up unless the shares are stated, because the ranks cannot meet without a run."""
-        if not self._is_stated:
+        """Give up, because the ranks can neither meet nor check each other without a run."""
+        if not self._insists:
             self.give_up(reason)
 
     def _at_exit(self) -> None:
@@ -367,6 +371,8 @@ class Balancer(LoaderCallbacks):
             objection = "its ranks have different learning rates"
         elif not objection and is_summed([report.output_gradients for report in reports]):
             objection = "its loss grows with the size of the batch, like a sum and unlike a mean"
+            if not self._workers[0].job.skips_checks:  # equal batches could not take back the wrong steps
+                raise UserError(f"--balance would change the result, because {objection}: {BY_HAND}. {OVERRULE}")
         if can_change and len({report.order for report in reports}) > 1:
             self.give_up("the loaders of its ranks have different seeds, lengths or batch sizes")
         elif not is_consistent:
@@ -375,7 +381,7 @@ class Balancer(LoaderCallbacks):
             if self._is_stated:
                 raise UserError(f"--shares cannot weight the batches of this script, because {objection}: {BY_HAND}")
             self._account.allows_repeats = False
-        if objection and self._is_stated:
+        if objection and self._insists:
             self._objection = ""
             self._tell(objection, keeps_shares=True)
         elif objection and (can_change or not self._has_divided):

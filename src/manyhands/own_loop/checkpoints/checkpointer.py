@@ -8,7 +8,7 @@ from typing import Any
 
 from manyhands.clusters.processes.notices import inform
 from manyhands.own_loop.checkpoints import checkpoint
-from manyhands.own_loop.checkpoints.generators import generators_in, global_generators, warn_of_unknown_keras
+from manyhands.own_loop.checkpoints.generators import generators_in, global_generators
 from manyhands.own_loop.checkpoints.history import SharedHistory, share_totals
 from manyhands.own_loop.checkpoints.origins import describe_optimizer, describe_out
 from manyhands.own_loop.checkpoints.replicas import State, summarize_replicas, without_replicas
@@ -73,7 +73,6 @@ class Checkpointer:
             yield RankSnapshot(step=self._worker.done, summary=summary, content=content)
 
     def _own_state(self) -> State:
-        warn_of_unknown_keras(self._worker.warn.for_all)
         state = checkpoint.state_of(self._worker)
         if self._worker.chooser:
             state["auto"] = self._worker.chooser.state_dict()

@@ -16,7 +16,6 @@ from manyhands.own_loop.torch_private import tree_map_only
 
 KERAS_GLOBALS, KERAS_GENERATOR = "keras.src.backend.common.global_state", "global_seed_generator"
 """where Keras keeps the generator for ``seed=None``. No public name leads to it"""
-TESTED_KERAS = "3.16"
 
 
 @dataclass(frozen=True)
@@ -68,15 +67,6 @@ def global_generators(device: torch.device) -> dict[str, RandomGenerator]:
     if KERAS_GLOBALS in sys.modules:
         generators["keras"] = _of_keras(sys.modules["keras"], sys.modules[KERAS_GLOBALS])
     return generators
-
-
-def warn_of_unknown_keras(warn: Callable[[str], None]) -> None:
-    """Warn if the script uses a Keras that keeps its global generator in another place. Keras 2 has no ``ops``."""
-    if hasattr(keras := sys.modules.get("keras"), "ops") and KERAS_GLOBALS not in sys.modules:
-        warn(
-            f"checkpoints lack the global seed of Keras {getattr(keras, '__version__', '')}, so a resumed script draws "
-            f"other numbers for seed=None: use Keras {TESTED_KERAS}, with which manyhands was tested"
-        )
 
 
 def _of_device(device: torch.device) -> RandomGenerator:

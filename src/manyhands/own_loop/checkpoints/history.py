@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from os.path import commonprefix
 from typing import Any
 
 from manyhands.nodes.ledger import NodeAccount
@@ -19,7 +20,7 @@ class SharedHistory:
     def news(self, account: NodeAccount) -> dict[str, Any]:
         """What this rank tells the others: its counters, and the `RunLogger.contents` that they do not have yet."""
         texts = self._logger.contents() if self._logger else []
-        known = _common_prefix_length(texts, self._texts)
+        known = len(commonprefix([texts, self._texts]))  # noqa: RUF071  it compares the items of lists too
         counts = {"samples": account.samples} | {name: getattr(account.ledger, name) for name in TRAFFIC}
         counts |= {purpose: size for purpose, (size, _) in account.ledger.overheads.items()}
         return {"known": known, "texts": texts[known:], "counts": counts, "figures": account.figures}
@@ -32,11 +33,6 @@ class SharedHistory:
             totals.update(told["counts"])
             figures.update(told["figures"])
         return {"texts": self._texts, "totals": dict(totals), "figures": dict(figures)}
-
-
-def _common_prefix_length(first: Sequence[str], second: Sequence[str]) -> int:
-    differences = (index for index, pair in enumerate(zip(first, second, strict=False)) if pair[0] != pair[1])
-    return next(differences, min(len(first), len(second)))
 
 
 def share_totals(account: NodeAccount, history: Mapping[str, Any], rank: int, world: int) -> None:

@@ -4,6 +4,7 @@ A save begins with an *unfinished* label beside the rank files. Renaming that la
 library lets us choose the path, it writes a hidden *draft*, whose files move to their place after the commit.
 """
 
+import hashlib
 import json
 import os
 import re
@@ -14,7 +15,6 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Self
-from zlib import crc32
 
 from manyhands.clusters.processes.notices import notify
 from manyhands.own_loop.checkpoints.origins import Origin, SavedRun
@@ -125,7 +125,7 @@ class LibraryCheckpoint:
             raise UserError(f"{name!r} is not a plain name inside the checkpoint {self.path.name}: rename that file")
         return self._folder / name
 
-    def contents(self) -> dict[str, int | None]:
+    def contents(self) -> dict[str, str | None]:
         """List its files, with a checksum for each that the label does not vouch for, such as a script's own."""
         committed = (self.ranks / LABEL).stat().st_mtime_ns if self._is_committed else None
 
@@ -135,7 +135,7 @@ class LibraryCheckpoint:
         paths = {name: self._folder / name for name in self._names()}
         return {name: _checksum(path) if may_differ(path) else None for name, path in paths.items()}
 
-    def differs(self, name: str, checksum: int | None) -> bool:
+    def differs(self, name: str, checksum: str | None) -> bool:
         """Whether its file is not the one in another host's `contents`."""
         return checksum is not None and checksum != _checksum(self._folder / name)
 
@@ -293,12 +293,9 @@ def _read_label(path: Path) -> SavedRun | None:
         return None
 
 
-def _checksum(path: Path) -> int:
-    checksum = 0
+def _checksum(path: Path) -> str:
     with path.open("rb") as file:
-        while chunk := file.read(2**22):
-            checksum = crc32(chunk, checksum)
-    return checksum
+        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def _move(source: Path, target: Path) -> None:

@@ -18,6 +18,7 @@ from typing import Any, Self
 from torch.optim import Optimizer
 
 from manyhands.own_loop.checks import initial_rate_of
+from manyhands.own_loop.watchers.watcher import OVERRULE
 from manyhands.utils.errors import UserError
 
 ID_LENGTH = 12
@@ -60,19 +61,13 @@ class Origin:
     def lineage(self) -> list[str]:
         return [self.run, *self.continues]
 
-    def differing_names(self, present: Self) -> list[str]:
-        """The settings in which this run differs from the present one."""
-        names = [
-            name for name in self.settings if name in present.settings and self.settings[name] != present.settings[name]
-        ]
-        if "lr" in names and self._has_scaled_rate(present):
-            names.remove("lr")
-        return names
-
     def differences(self, present: Self) -> list[str]:
-        """Those settings, with both values."""
-        names = self.differing_names(present)
-        return [f"{name}={self.settings[name]} instead of {present.settings[name]}" for name in names]
+        """The settings in which this run differs from the present one, with both values."""
+        return [
+            f"{name}={saved} instead of {present.settings[name]}"
+            for name, saved in self.settings.items()
+            if present.settings.get(name, saved) != saved and not (name == "lr" and self._has_scaled_rate(present))
+        ]
 
     def is_like(self, present: Self) -> bool:
         """Whether there are no `differences`, apart from a `SERIAL_NUMBER`."""
@@ -140,10 +135,10 @@ class RunChoice:
     warnings: Sequence[str]
 
 
-def choose_run(held: Sequence[Sequence[SavedRun]], present: Origin) -> RunChoice | None:
+def choose_run(held: Sequence[Sequence[SavedRun]], present: Origin, *, skips_checks: bool = False) -> RunChoice | None:
     """The run to continue; None if there is none. ``held``: what each rank has.
 
-    Raises UserError if it is unclear which run is meant.
+    Raises UserError if it is unclear which run is meant, or if that is another experiment and not ``skips_checks``.
     """
     by_step = sorted((saved for own in held for saved in own), key=lambda saved: (saved.step, saved.saved))
     ancestors = {run for saved in by_step for run in saved.origin.continues}
@@ -156,7 +151,14 @@ def choose_run(held: Sequence[Sequence[SavedRun]], present: Origin) -> RunChoice
     others = [saved for saved in runs if saved is not chosen and saved.run not in chosen.origin.replaces]
     warnings = [f"the checkpoints of another run stay unused: {saved.describe(present)}" for saved in others]
     is_everywhere = all(any(saved.run == chosen.run for saved in own) for own in held)
-    if doubt := _doubt(chosen, present, is_everywhere=is_everywhere):
+    doubt = _doubt(chosen, present, is_everywhere=is_everywhere)
+    stated = {name: value for name, value in present.settings.items() if value is not None}  # an evaluation has no out
+    if not (chosen.origin.is_like(replace(present, settings=stated)) or skips_checks):
+        raise UserError(
+            f"the checkpoints are of another experiment: {chosen.describe(present)}; to start a new training, choose "
+            f"another folder for its checkpoints; to continue that one, use its settings. {OVERRULE}"
+        )
+    if doubt:
         warnings.append(
             f"this run continues {doubt}: {chosen.describe(present)}; its checkpoints stay. To start a new training, "
             "choose another folder"
@@ -199,25 +201,9 @@ def _doubt(saved: SavedRun, present: Origin, *, is_everywhere: bool) -> str:
             f"only some hosts have checkpoints, and these have other settings: {saved.describe(present)}; to start a "
             "new training, move that folder away; to continue, use its settings, or copy it to all hosts"
         )
-    if _is_other_experiment(saved, present):
-        raise UserError(
-            f"the checkpoints are of another experiment: {saved.describe(present)}; to start a new training, choose "
-            "another folder for its checkpoints; to continue that one, use its settings"
-        )
     if saved.origin.differences(present):
         return "one with other settings, and takes over its optimizer"
     return "an old one that only some hosts have" if is_old_and_rare else ""
-
-
-def _is_other_experiment(saved: SavedRun, present: Origin) -> bool:
-    """Whether it is more than a new name for the saved run, or an edit of the script while that run goes on."""
-    if saved.origin.is_like(present):
-        return False
-    names, is_named = set(saved.origin.differing_names(present)), present.settings.get("out", "") is not None
-    if names - {"out"} and ("out" in names or not is_named):
-        return True
-    would_train_nothing = saved.is_at_end and saved.origin.length == present.length
-    return would_train_nothing and is_named  # without `out`, a script may only evaluate the saved run
 
 
 def _unclear(runs: Iterable[SavedRun], present: Origin) -> UserError:

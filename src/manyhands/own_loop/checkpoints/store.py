@@ -192,7 +192,7 @@ class CheckpointStore:
     def _choose(self, disks: Disks, held: Held, warn: Callable[[str], None]) -> RunChoice | None:
         """Choose the run to continue. Raises UserError if it is unclear which one is meant."""
         try:
-            choice = choose_run(held, self.origin)
+            choice = choose_run(held, self.origin, skips_checks=disks.job.skips_checks)
         except UserError as error:
             keep_out_unlike_folders(disks.job, _runs_in(held), str(error))
             raise

@@ -27,7 +27,6 @@ from manyhands.own_loop.drop_in.training import DropInTraining, say_unused
 from manyhands.own_loop.drop_in.worker import DropInWorker
 from manyhands.own_loop.hints import OWN_LOOP
 from manyhands.own_loop.job import ScriptJob, watch_exit
-from manyhands.own_loop.link import measure_link
 from manyhands.own_loop.safety import all_stay_plain
 from manyhands.own_loop.startup import RunOptions, start_run
 from manyhands.own_loop.steps.hooks import Arguments, uncompiled
@@ -158,7 +157,6 @@ def start_training(
         _prepare_choice(training, arguments, gradient_bytes)
     elif _streams(strategy):
         training = StreamingTraining(worker, logger, share_buffers)
-        training.link = measure_link(worker.weights.ranks, worker.weights.device, gradient_bytes)
     else:
         training = DropInTraining(worker, logger, share_buffers)
         if isinstance(strategy.compression, Eden):

@@ -20,16 +20,14 @@ from manyhands.own_loop.drop_in.states import Gradient, Phase
 from manyhands.own_loop.drop_in.training import DropInTraining
 from manyhands.own_loop.drop_in.weight_pair import WeightPair
 from manyhands.own_loop.first_weights import take_first_weights
-from manyhands.own_loop.link import WorkersLink
 from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.safety import COMPARES_GRADIENTS
 from manyhands.own_loop.steps.hooks import Arguments, Closure, uncompiled, with_closure, with_gradients
 from manyhands.own_loop.torch_private import at_end_of_pass, base_of, count_collectives
 from manyhands.own_loop.watchers.mistakes import WATCHED
-from manyhands.own_loop.watchers.second_copies import OptimizerCopyWatcher, why_replicas_must_be_equal
+from manyhands.own_loop.watchers.second_copies import OptimizerCopyWatcher, may_keep_copy, why_replicas_must_be_equal
 from manyhands.own_loop.watchers.watcher import StepView
 from manyhands.own_loop.worker import Worker
-from manyhands.utils.config.units import format_seconds, format_size
 from manyhands.utils.errors import RunError, UserError
 
 
@@ -47,13 +45,11 @@ class StreamingTraining(DropInTraining):
         self._trained_outside: set[nn.Module] = set()
         """the layers whose calls outside of the wrapper have been a part of a step's loss"""
         self._copy_watchers: dict[Optimizer, OptimizerCopyWatcher] = {}
-        """those that are not done"""
         self._pair: WeightPair | None = None
         self._gradient = Gradient.OWN
         self._trains_in_eval_mode = False
         self._collectives = 0
         """those of the script until the optimizer's present update"""
-        self.link: WorkersLink | None = None
 
     # ---- forward passes
 
@@ -184,7 +180,7 @@ class StreamingTraining(DropInTraining):
         self._node.timer.lap("waiting", "for all")
         self.worker.overheads.book()
         self._step.rebase([slice(0, len(self._weights.part))])
-        pair, self._phase = WeightPair(self.worker), Phase.STREAMING
+        pair, self._phase, self._has_saved_bytes = WeightPair(self.worker), Phase.STREAMING, True
         if self._is_in_forward:
             pair.hold("forward")
         return pair
@@ -201,7 +197,7 @@ class StreamingTraining(DropInTraining):
 
     def _follows(self, optimizer: Optimizer) -> bool:
         is_new, is_followed = optimizer not in self._optimizers, super()._follows(optimizer)
-        if is_new and is_followed:
+        if is_new and is_followed and may_keep_copy(optimizer):
             self._copy_watchers[optimizer] = OptimizerCopyWatcher(self._node, optimizer, self.worker.warn)
         return is_followed
 
@@ -243,9 +239,8 @@ class StreamingTraining(DropInTraining):
 
     def after_optimizer(self, optimizer: Optimizer) -> None:
         super().after_optimizer(optimizer)
-        if (watcher := self._copy_watchers.pop(optimizer, None)) and not watcher.is_done:
+        if (watcher := self._copy_watchers.get(optimizer)) and not watcher.is_done:
             watcher.after_step(StepView(self._node.done, has_overflowed=False, has_exchanged=False))
-            self._copy_watchers[optimizer] = watcher
         if optimizer not in self._optimizers:
             return
         self._passes.after_update()
@@ -282,12 +277,6 @@ class StreamingTraining(DropInTraining):
             self._pair.close()
             self._pair = None
         super().end()
-
-    def _comparison_with_ddp(self) -> str:
-        if self._phase is not Phase.STREAMING or not self.link:
-            return super()._comparison_with_ddp()
-        waiting = format_seconds(self._node.done * self.link.exchange_seconds)
-        return f"; DDP would have sent {format_size(self._ddp_bytes)}, and waited up to {waiting} for that"
 
 
 def _reached_by_backward(outputs: object) -> list[Tensor]:

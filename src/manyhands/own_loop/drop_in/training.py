@@ -8,7 +8,7 @@ such pass, and ranks meet only at the end of one, where DDP could hang too.
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 import torch
 import torch.distributed as dist
@@ -16,7 +16,6 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import LBFGS, Optimizer
 
-from manyhands.clusters.processes.account import Timestamp
 from manyhands.clusters.processes.ddp import GradientHook, count_gathered, count_numbers, sparse_bytes
 from manyhands.clusters.processes.exchanges import must_take_turns
 from manyhands.clusters.processes.notices import inform_on_host
@@ -27,13 +26,14 @@ from manyhands.own_loop.checks import parameters_of
 from manyhands.own_loop.drop_in.buffers import LARGE, EarlyStatistics, EqualBuffers
 from manyhands.own_loop.drop_in.snapshots import LoadedWeights
 from manyhands.own_loop.drop_in.states import Phase
+from manyhands.own_loop.drop_in.worker import AveragedStep
 from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.safety import COMPARES_GRADIENTS
 from manyhands.own_loop.steps.hooks import Arguments, LoopHooks, uncompiled
 from manyhands.own_loop.steps.shared_reducer import SharedProcessGroup
 from manyhands.own_loop.steps.states import StepEvent
 from manyhands.own_loop.torch_private import count_collectives
-from manyhands.own_loop.watchers.watcher import instances
+from manyhands.own_loop.watchers.second_copies import optimizers_of
 from manyhands.own_loop.worker import Worker
 from manyhands.updates.compression import Uncompressed
 from manyhands.utils.config.units import format_seconds, format_size
@@ -75,8 +75,6 @@ class DropInTraining(LoopHooks):
         self._phase = Phase.WRAPPED
         self._is_in_forward = False
         self._collectives_before_gradients = 0
-        self._last_gradient: Timestamp | None = None
-        """for a balancer on a single host, whose ledger has no waits between its ranks"""
         self._broadcast_bytes = 0
         """of the buffers in this step"""
         self._has_saved_bytes = False
@@ -130,10 +128,7 @@ class DropInTraining(LoopHooks):
         """Return those that a pass with compressed gradients may have to wait for. All ranks must call this."""
         early = set(self.statistics.buffers() if self.statistics and not self.reads_statistics else ())
         others = [buffer for buffer in buffers if buffer not in early]
-        if not self._equal_buffers:
-            everybody = self._node.links.groups[range(self._node.grid.world)]
-            assert everybody
-            self._equal_buffers = EqualBuffers(everybody)
+        self._equal_buffers = self._equal_buffers or EqualBuffers(self._node.group_of_all)
         return others if self._equal_buffers.differ(others) else []
 
     # ---- forward passes
@@ -149,17 +144,10 @@ class DropInTraining(LoopHooks):
         """Whether the coming forward pass is a matter for the run, and not for PyTorch alone."""
         if torch.is_grad_enabled() and self.worker.is_running and self._phase is Phase.WRAPPED:
             self._phase = Phase.AVERAGING
-            self._note_optimizers(optimizers := self._seek_optimizers())
+            self._note_optimizers(optimizers := optimizers_of(self._parameters))
             if self.balancer:
                 self.balancer.optimizers.update(optimizers)
         return self.worker.is_running
-
-    def _seek_optimizers(self) -> list[Optimizer]:
-        """Nothing leads from a parameter to its optimizer. A wrapper may have no groups or state of its own."""
-        optimizers = (
-            optimizer for optimizer in instances(Optimizer) if {"param_groups", "state"} <= set(vars(optimizer))
-        )
-        return [optimizer for optimizer in optimizers if not self._parameters.isdisjoint(parameters_of(optimizer))]
 
     def _note_optimizers(self, optimizers: list[Optimizer]) -> None:
         """The first gradient comes before any step hook."""
@@ -197,8 +185,6 @@ class DropInTraining(LoopHooks):
         is_first = not self._has_begun_pass
         if is_first:
             self._collectives_before_gradients = count_collectives()
-        if self.balancer and self._node.grid.workers == 1:
-            self._last_gradient = self._node.timer.timestamp()
         if parameter.grad is not None and parameter.grad.is_sparse:
             self._dense_bytes -= 0 if parameter in self._sparse_bytes else parameter.nbytes
             self._sparse_bytes[parameter] = sparse_bytes(parameter.grad)
@@ -216,17 +202,16 @@ class DropInTraining(LoopHooks):
                 if not self._node.done:
                     self._meet_after_first_pass()
                 if self.balancer:
-                    if self._last_gradient:
-                        self.balancer.clock.note_wait(self._node.timer, self._last_gradient)
+                    if self._node.grid.workers == 1:  # the ledger of a single host has no waits between its ranks
+                        self.balancer.clock.note_wait(self._node.timer, cast(AveragedStep, self._step).last_gradient)
                     self.balancer.after_backward(self.worker)
                 self._after_synced_pass()
                 self._node.updates.start()
 
     def _meet_after_first_pass(self) -> None:
-        self._node.timer.lap("compute", "gradient")
         are_read = bool(self.statistics and self.statistics.are_read)
-        self.reads_statistics = any(self.worker.job.gather("its first step", are_read, may_take_long=True))
-        self._node.timer.lap("waiting", "for all")
+        with self._node.waiting_for_all("gradient"):
+            self.reads_statistics = any(self.worker.job.gather("its first step", are_read, may_take_long=True))
 
     def _after_synced_pass(self) -> None:
         self._node.booked_collectives += count_collectives() - self._collectives_before_gradients
@@ -362,9 +347,7 @@ class DropInTraining(LoopHooks):
         node, ledger = self._node, self._node.account.ledger
         sent = format_size((ledger.bytes_sent - ledger.overhead_bytes) * node.grid.ranks_per_worker)
         waited = format_seconds((ledger.exposed + ledger.waiting) / 1e9)
-        return f"in {node.done:,} steps, this host has sent {sent} and waited {waited}{self._comparison_with_ddp()}"
-
-    def _comparison_with_ddp(self) -> str:
+        way = ", with the all-reduce of PyTorch's DDP"
         if self._has_saved_bytes:
-            return f"; DDP would have sent {format_size(self._ddp_bytes)}"
-        return ", with the all-reduce of PyTorch's DDP"
+            way = f"; DDP would have sent {format_size(self._ddp_bytes)}"
+        return f"in {node.done:,} steps, this host has sent {sent} and waited {waited}{way}"

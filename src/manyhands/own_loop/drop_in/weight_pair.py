@@ -175,20 +175,18 @@ class WeightPair:
 
         Other changes count as progress. So does what the shared weights had gained since they were shown.
         """
-        count, timer = len(self._weights.parameters), self._worker.node.timer
+        count = len(self._weights.parameters)
         parameters = sorted(number for number in self._changed if number < count)
         checksum = crc32(repr([(number, crc_of(self._seen[number])) for number in parameters]).encode())
         buffers = [(number, crc_of(self._seen[number])) for number in sorted(self._changed) if number >= count]
         own = checksum, self._has_replaced, buffers
-        timer.lap("compute", "between steps")
-        told = self._worker.job.gather_if_all_come("a change of the weights", json.dumps(own))
-        if told is None:
-            timer.lap("waiting", "for all")
-            self._worker.warn(UNEQUAL_CHANGE)
-            return False
-        checksums, have_replaced, all_buffers = zip(*map(json.loads, told), strict=True)
-        self._share_buffers(all_buffers)
-        timer.lap("waiting", "for all")
+        with self._worker.node.waiting_for_all():
+            told = self._worker.job.gather_if_all_come("a change of the weights", json.dumps(own))
+            if told is None:
+                self._worker.warn(UNEQUAL_CHANGE)
+                return False
+            checksums, have_replaced, all_buffers = zip(*map(json.loads, told), strict=True)
+            self._share_buffers(all_buffers)
         if len(set(checksums)) > 1:
             self._is_behind = True
             return True

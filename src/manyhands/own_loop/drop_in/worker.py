@@ -4,43 +4,44 @@ from collections.abc import Iterator
 
 from manyhands.clusters.processes.account import Timestamp
 from manyhands.own_loop.drop_in.choosing import DropInChooser
-from manyhands.own_loop.steps.ddp import GradientMean
-from manyhands.own_loop.steps.node import ScriptNode
+from manyhands.own_loop.steps.states import StepEvent, StepState
+from manyhands.own_loop.steps.step import LoopStep
 from manyhands.own_loop.watchers.probes import LoadWatcher
-from manyhands.own_loop.watchers.watcher import StepWatcher
+from manyhands.own_loop.watchers.watcher import StepView, StepWatcher
 from manyhands.own_loop.worker import Worker
 
 
-class MeanOfWrapper(GradientMean):
-    """Leaves the mean over all workers to the script's DDP, and only books its time."""
+class AveragedStep(LoopStep):
+    """A step whose gradients the script's DDP averages. The strategy has nothing to do in it, and gets no turn."""
 
-    def __init__(self, node: ScriptNode) -> None:
-        super().__init__(node)
-        self._last_gradient: Timestamp | None = None
-        """None unless that DDP averages the running pass"""
+    last_gradient: Timestamp
 
-    def begin(self, *, is_last: bool, over_workers: bool) -> None:
-        if over_workers:
-            self._last_gradient = self._node.timer.timestamp()
-            self.is_averaging = is_last
-        else:
-            self._last_gradient = None
-            super().begin(is_last=is_last, over_workers=False)
+    def begin_backward(self, *, is_last: bool) -> None:
+        self._is_last_pass = is_last
+        if self.state is StepState.IDLE:
+            self.node.begin_step(is_before_forward=False)
+            self._open_step()
+            self.state = StepState.ACCUMULATING
 
     def note_gradient(self) -> None:
-        if self._last_gradient:
-            self._last_gradient = self._node.timer.timestamp()
-        super().note_gradient()
+        self.last_gradient = self.node.timer.timestamp()
 
-    def finish(self) -> None:
-        """Count the time since the last gradient as exposed communication."""
-        super().finish()
-        if self._last_gradient and len(self._node.workers) > 1:
-            self._node.timer.lap_until(self._last_gradient, "compute", "gradient")
-            self._node.timer.lap("exposed", "gradient")
+    def handle(self, event: StepEvent) -> None:
+        """End the step with its last pass. The time since the last gradient counts as exposed communication."""
+        node = self.node
+        if event is StepEvent.BACKWARD_END and self._is_last_pass and len(node.workers) > 1:
+            node.timer.lap_until(self.last_gradient, "compute", "gradient")
+            node.timer.lap("exposed", "gradient")
+        elif event is StepEvent.OPTIMIZER_END:
+            node.timer.lap("compute", "gradient")
+            node.end_step(None)
+            self.state = StepState.IDLE
+            self._report_step(StepView(node.done, has_overflowed=False, has_exchanged=False))
 
 
 class LoadsWithoutProbes(LoadWatcher):
+    is_done = True
+
     def follow_strategy(self) -> None:
         """A `WeightPair` finds all that the script does to the weights."""
 
@@ -49,8 +50,11 @@ class DropInWorker(Worker):
     """Its script has a DDP on purpose, and does not name its optimizers."""
 
     chooser_class = DropInChooser
-    gradient_mean_class = MeanOfWrapper
     load_watcher_class = LoadsWithoutProbes
+
+    @property
+    def _step_class(self) -> type[LoopStep]:
+        return LoopStep if self.node.capabilities.has_shared_weights else AveragedStep
 
     def _watchers_of_wrappers(self) -> list[StepWatcher]:
         return []

@@ -205,7 +205,7 @@ class DistributedDataParallel(TorchDataParallel):
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
         """Let the script's hook average the gradients, in the place of the strategy."""
         self._step_aside(OWN_HOOK)
-        if self._hook and self._is_hook_registered:
+        if self._hook and self._hook.is_attached:
             self._hook.replacement = partial(hook, state)
         else:
             super().register_comm_hook(state, hook)
@@ -229,7 +229,7 @@ class DistributedDataParallel(TorchDataParallel):
         return hook
 
     def _require_no_hook(self, reason: str) -> None:
-        if self._hook and self._is_hook_registered:
+        if self._is_hook_registered:
             raise UserError(f"eden has begun, and cannot go on, because {reason}: use all-reduce without compression")
 
     def _step_aside(self, reason: str) -> None:

@@ -4,7 +4,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import fields, is_dataclass
-from typing import Any, Literal
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -12,8 +12,7 @@ from torch.optim import Optimizer
 
 from manyhands.own_loop.steps.scaler import pre_hook
 from manyhands.own_loop.steps.states import StepEvent
-from manyhands.own_loop.steps.weights import crc_of
-from manyhands.own_loop.torch_private import at_end_of_pass, tree_leaves, version_of
+from manyhands.own_loop.torch_private import at_end_of_pass, tree_leaves
 from manyhands.own_loop.worker import Worker
 from manyhands.utils.errors import UserError
 
@@ -28,10 +27,6 @@ class LoopHooks:
 
     A backward pass is *announced* by ``run.backward`` or a library, or else it is *plain*. As with DDP, the run follows
     a plain pass if the script has called ``run.model`` since its last step.
-
-    A script that gives ``epochs`` may mix plain passes with ``run.backward``, and then they only accumulate. So the run
-    follows its plain passes only once it has reached ``optimizer.step()`` without ``run.backward``. A worker of several
-    ranks cannot wait for that, because the script may clip its gradients.
     """
 
     def __init__(self, worker: Worker) -> None:
@@ -41,11 +36,6 @@ class LoopHooks:
         self._end_of_pass: weakref.ref[Callable[[], None]] | None = None
         """the callback of the running plain pass. Weak, because autograd drops it without a call if the pass fails"""
         self._has_begun_pass = self._awaits_closure = False
-        may_mix = worker.node.has_epochs and worker.weights.is_whole and not worker.chooser
-        self._followed: Literal["all", "announced", "undecided"] = "undecided" if may_mix else "all"
-        """the backward passes that the run follows"""
-        self._marks: dict[Tensor, tuple[int, int]] = {}
-        """of each parameter's gradient after its last pass, while that is undecided"""
         hooks, optimizer = worker.hooks, worker.optimizer
         hooks.enter_context(optimizer.register_step_pre_hook(uncompiled(self._before_step)))
         hooks.enter_context(optimizer.register_step_post_hook(uncompiled(self._after_step)))
@@ -65,8 +55,6 @@ class LoopHooks:
             if self.worker.is_paused:
                 self.worker.unpause_before_pass(is_forward=True)
             self._step.before_pass(is_forward=True)
-        if self._followed == "undecided" and self.worker.scaler and not self._step.exchanges_gradient:
-            self._followed = "all"  # they exchange nothing, and an overflow must end the step
 
     def after_forward(self, outputs: object) -> None:
         """Notice when a backward pass reaches these outputs.
@@ -86,8 +74,6 @@ class LoopHooks:
     def announced_pass(self, *, is_last: bool, loss: Tensor | None = None) -> Iterator[None]:
         """Follow the backward pass that the block runs, which is of this ``loss`` if that is known."""
         step, job = self._step, self.worker.job
-        if self.worker.node.has_epochs:
-            self._followed = "announced"
         self._abort_pass()
         if self.worker.is_paused:
             self.worker.unpause_before_pass(is_forward=False)
@@ -110,7 +96,7 @@ class LoopHooks:
 
     def _follow_plain_pass(self) -> bool:
         """Ask autograd to report the end of the running pass, as DDP does. False if the run does not follow it."""
-        if self._followed != "all" or self._is_last is None or self.worker.job.in_backward or self.worker.is_averaged:
+        if self._is_last is None or self.worker.job.in_backward or self.worker.is_averaged:
             return False
         if self._end_of_pass and self._end_of_pass():
             return True
@@ -127,12 +113,9 @@ class LoopHooks:
 
     def _note_gradient(self, parameter: Tensor) -> None:
         """Tell the step of a gradient. A plain pass begins with its first one; ``torch.autograd.grad`` adds none."""
-        if self._follow_plain_pass():
-            if not self._has_begun_pass:
-                self._step.begin_backward(is_last=bool(self._is_last))
-                self._has_begun_pass = True
-        elif self._followed == "undecided" and self._may_exchange_late and parameter.grad is not None:
-            self._marks[parameter] = _mark(parameter.grad)
+        if self._follow_plain_pass() and not self._has_begun_pass:
+            self._step.begin_backward(is_last=bool(self._is_last))
+            self._has_begun_pass = True
         self._step.note_gradient()
         if (chooser := self.worker.chooser) and chooser.is_in_trial:
             chooser.note_gradient(parameter)
@@ -148,24 +131,6 @@ class LoopHooks:
         """Forget a plain pass that has raised an error, because autograd has not reported its end."""
         self._has_begun_pass = False
         self._step.abort_backward()
-
-    @property
-    def _may_exchange_late(self) -> bool:
-        return self._is_last is not None and self._step.exchanges_gradient
-
-    def _exchange_late(self) -> None:
-        """Complete the gradient with a pass that adds zeros, because the script steps without ``run.backward``."""
-        gradients = {parameter: parameter.grad for parameter in self._marks if parameter.grad is not None}
-        if not gradients:
-            return
-        if self.worker.scaler or any(_mark(gradients[parameter]) != self._marks[parameter] for parameter in gradients):
-            raise UserError(
-                f"{self.worker.node.strategy.name} must exchange the gradients before you clip or unscale them: call "
-                "run.backward(loss) instead of loss.backward(), or give distribute `steps` instead of `epochs`"
-            )
-        with torch.enable_grad(), self.announced_pass(is_last=True):
-            torch.autograd.backward([0 * parameter.sum() for parameter in gradients])
-        self._followed = "all"
 
     # ---- the scaler and the optimizer
 
@@ -197,8 +162,6 @@ class LoopHooks:
         return wrapped
 
     def _begin_update(self) -> None:
-        if self._followed == "undecided" and self._is_last and self._may_exchange_late:
-            self._exchange_late()
         if self.worker.is_paused:
             self.worker.unpause(is_forward=False)
         self._step.handle(StepEvent.OPTIMIZER_STEP)
@@ -233,11 +196,6 @@ def with_gradients(outputs: object) -> Iterator[Tensor]:
             yield output
         elif is_dataclass(output):
             yield from with_gradients([getattr(output, field.name, None) for field in fields(output)])
-
-
-def _mark(gradient: Tensor) -> tuple[int, int]:
-    """Return a value that changes if the script clips the gradient. The version misses changes through ``.data``."""
-    return version_of(gradient), crc_of(gradient.detach().to_dense())
 
 
 _before_forward, _after_forward = uncompiled(LoopHooks.before_forward), uncompiled(LoopHooks.after_forward)

@@ -1,7 +1,8 @@
 """A node whose gradients and steps come from a script's loop."""
 
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import product
@@ -10,6 +11,7 @@ from typing import Any, TypeVar
 import numpy as np
 import torch
 from torch import Tensor
+from torch.distributed import ProcessGroup
 
 from manyhands.clusters.processes.connected_node import ConnectedNode
 from manyhands.learner.loss import Contrast, Objective
@@ -275,6 +277,20 @@ class ScriptNode(ConnectedNode):
         """Whether messages of an unfinished step or mean may be on their way."""
         mean = self.storage.pending_mean
         return self.start.has_sent or bool(self.storage.posted) or bool(mean and mean.has_left)
+
+    @contextmanager
+    def waiting_for_all(self, work: str = "between steps") -> Iterator[None]:
+        """Book the time so far as this ``work``, and that of the block as a wait for the other ranks."""
+        self.timer.lap("compute", work)
+        yield
+        self.timer.lap("waiting", "for all")
+
+    @property
+    def group_of_all(self) -> ProcessGroup:
+        """The run's group with all ranks, of which there must be several."""
+        group = self.links.groups[range(self.grid.world)]
+        assert group
+        return group
 
     def await_mean(self) -> None:
         """Wait for a mean that travels while the script computes, if there is one."""

@@ -3,16 +3,16 @@
 import gc
 
 import torch
-from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from manyhands.clusters.processes.exchanges import add_up
-from manyhands.own_loop.checks import looks_scaled, parameters_of
+from manyhands.own_loop.checks import parameters_of
 from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.steps.weights import values_of
 from manyhands.own_loop.torch_private import has_scaled, norms
 from manyhands.own_loop.watchers.watcher import RunWarnings, instances
+from manyhands.updates.compression import is_residual
 from manyhands.utils.errors import RunError
 
 UNTOLD_SCALER = (
@@ -84,9 +84,8 @@ class Overflows:
             raise RunError(self._describe())
         overflows = torch.tensor([float(not self.is_finite())], dtype=torch.float32, device="cpu")
         if len(node.workers) > 1:
-            node.timer.lap("compute", "gradient")
-            add_up(overflows, node.links.groups[node.workers])
-            node.timer.lap("waiting", "for all")
+            with node.waiting_for_all("gradient"):
+                add_up(overflows, node.links.groups[node.workers])
         return bool(overflows)
 
     def note_skip(self) -> None:
@@ -98,17 +97,11 @@ class Overflows:
         """Whether the model still has that gradient, and the scaler has yet to lower its factor."""
         return self.scale == self._skipped_scale and not self.is_finite()
 
-    def check_loss(self, loss: Tensor) -> None:
-        """Warn if a loss of the first step comes from a scaler that the run lacks."""
-        if not self._node.done and not self.scaler and self._node.rank == 0 and looks_scaled(loss):
-            self._warn(UNTOLD_SCALER)
-
     def warn_of_untold_scaler(self) -> None:
-        """Search the script for a scaler that the run lacks, if its factor would end up in the strategy's state."""
+        """After the first step, search for a scaler that the run lacks, if its factor is in a loss or in a residual."""
         node = self._node
-        remembers_gradients = node.strategy.sends_gradients and not node.compressor.is_exact
-        remembers_gradients &= not (node.capabilities.steps_with_mean_gradient and node.compressor.gradient_coder())
-        if node.rank == 0 and not self.scaler and remembers_gradients and _has_active_scaler():
+        has_residual = node.strategy.sends_gradients and any(map(is_residual, node.state))
+        if node.rank == 0 and not self.scaler and (node.account.unread or has_residual) and _has_active_scaler():
             self._warn(UNTOLD_SCALER)
 
     def _describe(self) -> str:

@@ -154,6 +154,7 @@ class LoopStep:
         self._ended: StepView | None = None
         """the step that the current transition has ended"""
         node.on_exchange = lambda: self._report_change(is_exchange=True)
+        self._follow_strategy()
 
     # ---- what the hooks call
 
@@ -169,10 +170,7 @@ class LoopStep:
                 self.state = transition.target
             if ended := self._ended:
                 self._ended = None
-                for watcher in self._watchers:
-                    if not watcher.is_done:
-                        watcher.after_step(ended)
-                self._on_end()
+                self._report_step(ended)
         except RuntimeError as error:
             self._others.explain(error)
             raise
@@ -190,7 +188,8 @@ class LoopStep:
     def begin_backward(self, *, is_last: bool) -> None:
         """Handle `BACKWARD`, and send what is held back. ``is_last``: whether the pass is outside of ``no_sync``."""
         self._is_last_pass = is_last
-        if is_recording(self._weights.device) and len(self.node.workers) > 1 and not self.can_be_recorded:
+        is_exact_mean = self.node.request.kind == "mean gradient" and self.node.compressor.is_exact
+        if is_recording(self._weights.device) and len(self.node.workers) > 1 and not is_exact_mean:
             raise UserError(
                 f"a CUDA graph would repeat this step without {self.node.strategy.name}: record only the model, with "
                 "torch.cuda.make_graphed_callables, or use all-reduce without compression"
@@ -211,7 +210,6 @@ class LoopStep:
 
     def note_loss(self, loss: Tensor) -> None:
         """Add the loss of a backward pass to that of the step. The script may have dropped the earlier passes."""
-        self.overflows.check_loss(loss)
         has_gradient = any(parameter.grad is not None for parameter in self._weights.parameters)
         if self._loss is None or self.state in OUTSIDE or not has_gradient:
             self._loss = loss.detach().float()
@@ -237,6 +235,9 @@ class LoopStep:
         """Tell the other ranks that a step has begun."""
         if self.node.request.kind == "step":
             raise self.node.cannot("takes a step without a new gradient")
+        for watcher in self._watchers:
+            if not watcher.is_done:
+                watcher.before_step()
         self._others.begin_step()
 
     def _check_gradient(self) -> Event | None:
@@ -445,20 +446,10 @@ class LoopStep:
         return self.state in (COMPLETE, OVERFLOWED, EXCHANGED) and not self._has_unsynced_gradient
 
     @property
-    def exchanges_gradient(self) -> bool:
-        """Whether the strategy must have the gradient of this step before the optimizer does."""
-        return self.node.request.kind not in ("local gradient", "nothing")
-
-    @property
-    def can_be_recorded(self) -> bool:
-        """Whether a step needs nothing but DDP's exact mean."""
-        return self.node.request.kind == "mean gradient" and self.node.compressor.is_exact
-
-    @property
     def can_sync_every_pass(self) -> bool:
         """Whether further backward passes may follow one that has completed the gradient, and lose nothing."""
         is_exact = self._can_add_after_exchange and self.node.compressor.is_exact
-        return is_exact or not self.exchanges_gradient
+        return is_exact or self.node.request.kind in ("local gradient", "nothing")
 
     def notice_loading(self, *, may_wait: bool = False) -> None:
         """If all ranks have loaded the same weights, measure progress from those. ``may_wait``: for the optimizer."""
@@ -471,6 +462,16 @@ class LoopStep:
         self.node.rebase(places)
         self._report_change(is_exchange=False)
 
+    def _report_step(self, step: StepView) -> None:
+        for watcher in self._watchers:
+            if not watcher.is_done:
+                watcher.after_step(step)
+        self._on_end()
+
+    def _follow_strategy(self) -> None:
+        for watcher in self._watchers:
+            watcher.follow_strategy()
+
     def _report_change(self, *, is_exchange: bool) -> None:
         for watcher in self._watchers:
             watcher.after_change(is_exchange=is_exchange)
@@ -481,7 +482,7 @@ class LoopStep:
         self.node.change_strategy(strategy, capabilities, offloads=offloads)
         if not has_first_weights:
             self.rebase([slice(0, len(self._weights.part))])
-        self._loads.follow_strategy()
+        self._follow_strategy()
         if was_coded or not self._weights.is_divided:
             self._mean.close()
 

@@ -10,8 +10,8 @@ from manyhands.strategies.subclasses import is_symmetric
 
 EXPENSIVE = 0.5
 """the bytes of the means, as a share of those of the exchanges, from which they deserve a warning"""
-WORTHWHILE = 0.8
-"""the share of the present traffic that another period may send at most"""
+SHORTEST_PERIOD = 0.75
+"""that is advised, as a share of the present one. Its exchanges still send less than these and `EXPENSIVE` means"""
 
 
 class MeanAdvice:
@@ -42,15 +42,11 @@ class MeanAdvice:
         if not is_routine or for_means <= EXPENSIVE * for_exchanges:
             return
         remedy = f"evaluate and save after multiples of {period:,} steps"
+        fitting = nearest_period(period, [*self._steps, *self._intervals])  # means that are free must stay so
         if is_auto:
             remedy = f"{node.hints.give_intervals}, or {remedy}"
-        else:
-            exchanges = node.done // period
-            exchange_bytes = for_exchanges / exchanges if exchanges else for_means / len(between)
-            # The means that are free with the present period must stay free.
-            fitting = nearest_period(period, [*self._steps, *self._intervals])
-            if fitting > 1 and exchange_bytes * (node.done // fitting) <= WORTHWHILE * (for_means + for_exchanges):
-                remedy = f"use period={fitting}, or {remedy}"
+        elif fitting >= SHORTEST_PERIOD * period:
+            remedy = f"use period={fitting}, or {remedy}"
         self._has_warned = True
         self._warn.for_all(
             "each evaluation or save between two exchanges sends all trainable weights in float32, so far "

@@ -1,6 +1,5 @@
 """Watchers for mistakes in a script that would spoil its run without a sign. Most look only at the first steps."""
 
-import os
 from collections.abc import Sequence
 from contextlib import ExitStack
 from math import inf
@@ -10,32 +9,23 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from manyhands.clusters.launch.place import OVERRULE, SKIPS_CHECKS
-from manyhands.clusters.processes.accumulation import SURVIVORS
 from manyhands.clusters.processes.digests import sketch
 from manyhands.clusters.processes.replicas import rounding_of, steps_of
 from manyhands.own_loop.hints import LIBRARIES
 from manyhands.own_loop.job import ScriptJob
 from manyhands.own_loop.steps.ddp import StandIn
 from manyhands.own_loop.steps.node import ScriptNode
-from manyhands.own_loop.steps.overflows import Overflows
 from manyhands.own_loop.steps.weights import values_of
-from manyhands.own_loop.torch_private import count_collectives, has_gradient_hooks, local
+from manyhands.own_loop.torch_private import count_collectives, local
 from manyhands.own_loop.watchers.watcher import RunWarnings, StepView, StepWatcher, instances
-from manyhands.updates.eden import bits_in_buckets
 from manyhands.utils.errors import UserError
 
 WATCHED = 20
 """the most steps in which the ranks compare their gradients, or count the script's own collective operations"""
-MASKS_GET_NOISE = (
-    "a parameter has a gradient hook. If it masks single weights, eden adds noise to their zeros: use all-reduce, and "
-    "register the hook before the first step or apply the mask after backward()"
-)
 OTHER_FIRST_WEIGHTS = (
     "the ranks begin with different weights, which most strategies never correct: "
     "initialise or load the model before you call distribute"
 )
-ACCUMULATES = "the script accumulates gradients, and each backward pass sends them: to save that traffic, {}"
 
 
 class ReplicaWatcher(StepWatcher):
@@ -91,15 +81,14 @@ class ReplicaWatcher(StepWatcher):
     def after_step(self, step: StepView) -> None:
         node, grid = self._node, self._node.grid
         start = (self._first_weights, self._earlier_steps) if step.number == 1 else (None, 0)
-        own = sum(map(float, self._norms.values())), SKIPS_CHECKS in os.environ, self._before_update, *start
-        node.timer.lap("compute", "between steps")
-        told = self._job.gather("its first step", own, may_take_long=True)
-        node.timer.lap("waiting", "for all")
-        norms, skips_checks, sketches, first_weights, earlier_steps = zip(*told, strict=True)
+        own = sum(map(float, self._norms.values())), self._before_update, *start
+        with node.waiting_for_all():
+            told = self._job.gather("its first step", own, may_take_long=True)
+        norms, sketches, first_weights, earlier_steps = zip(*told, strict=True)
         differ = grid.differ_between_workers(first_weights) and self._still_differ(sketches)
         if difference := self._difference_of_starts(earlier_steps, weights_differ=differ):
-            if differ and not (node.capabilities.keeps_replicas_equal or any(skips_checks)):
-                raise UserError(f"{difference}. {OVERRULE}")
+            if differ and not node.capabilities.keeps_replicas_equal:
+                self._warn.stop(difference)
             self._warn.for_all(difference)
         decides = all(0 < norm < inf for norm in norms)
         compared = norms[:: grid.ranks_per_worker] if grid.workers > 1 else norms
@@ -155,51 +144,34 @@ class DdpWatcher(StepWatcher):
                 self._hooks.enter_context(wrapper.register_forward_pre_hook(_refuse_training))
 
 
-class ScriptWatcher(StepWatcher):
-    """Looks for a scaler that the run lacks, what does not suit eden, and the script's own collective operations."""
+class CollectivesWatcher(StepWatcher):
+    """Counts the script's own collective operations, for which workers with their own weights must wait."""
 
-    def __init__(self, job: ScriptJob, node: ScriptNode, overflows: Overflows, warn: RunWarnings) -> None:
-        self._job, self._node, self._overflows, self._warn = job, node, overflows, warn
+    def __init__(self, node: ScriptNode, warn: RunWarnings) -> None:
+        self._node, self._warn = node, warn
         self._steps = 0
-        """that have ended in this process"""
-        self._collectives = self._counted_from = 0
-        """those on the script's process group until the end of that step"""
-        self._unmasked: list[Tensor] | None = None
-        """the parameters to which eden has given no mask in its first step"""
+        """that have ended in this process, since the workers have weights of their own"""
+        self._collectives = 0
+        """those on the script's process group until the end of the first such step"""
+
+    def follow_strategy(self) -> None:
+        self.is_done = self._node.strategy.joint_steps or len(self._node.workers) == 1
 
     def after_step(self, step: StepView) -> None:
         self._steps += 1
         if self._steps == 1:
-            self.is_done = len(self._node.workers) == 1
-            with self._job.off_the_clock():
-                self._overflows.warn_of_untold_scaler()
-        if bits_in_buckets(self._node.compressor.compression):
-            self._watch_coded_gradients()
-        if self._steps == 1 or self._node.strategy.joint_steps:  # they matter only if auto leaves such a strategy
-            self._collectives, self._counted_from = count_collectives(), self._steps
-        elif self._steps == self._counted_from + WATCHED:
-            self.is_done = True
+            self._collectives = count_collectives()
+        elif self._steps == 1 + WATCHED:
             self._adapt_to_collectives(count_collectives() - self._collectives)
-
-    def _watch_coded_gradients(self) -> None:
-        if self._unmasked is None:
-            has_masks, parameters = self._node.capabilities.steps_with_mean_gradient, self._node.shared.parameters
-            self._unmasked = [one for one in parameters if not (has_masks and has_gradient_hooks(one))]
-        if any(map(has_gradient_hooks, self._unmasked)):
-            self._warn(MASKS_GET_NOISE)
-        survivors = self._node.state.get(SURVIVORS)
-        accumulates = survivors is not None and survivors.float().mean() > 0.5  # a few may just lack an optimizer
-        if accumulates and (remedy := self._node.hints.accumulate):
-            self._warn.for_all(ACCUMULATES.format(remedy))
+        self.is_done = self._steps > WATCHED
 
     def _adapt_to_collectives(self, count: int) -> None:
         """On a slow link, they would queue behind our messages. So these wait for the backward pass, which has few."""
-        strategy = self._node.strategy
         if count >= WATCHED:
             self._node.swaps.holds_back = True
             self._warn.for_all(
                 f"the script has made {count:,} collective operations of its own in {WATCHED} steps; each costs a "
-                f"round trip and the wait for the slowest rank, which {strategy.name} would save: "
+                f"round trip and the wait for the slowest rank, which {self._node.strategy.name} would save: "
                 "gather metrics less often"
             )
 

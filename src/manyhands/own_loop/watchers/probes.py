@@ -1,7 +1,4 @@
-"""Notices weights that a script loads, as in a rollback. A strategy must not take them for progress.
-
-The hooks that a run puts on the model's layers are here too.
-"""
+"""Notices weights that a script loads, as in a rollback. A strategy must not take them for progress."""
 
 import json
 from collections.abc import Callable, Sequence
@@ -10,7 +7,7 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 
 from manyhands.own_loop.checks import parameters_of
@@ -52,7 +49,6 @@ class LoadWatcher(StepWatcher):
         """what `have_changed` has found at this rank"""
         self._loaded_at: int | None = None
         """the step after which the script has last called ``load_state_dict``"""
-        self.follow_strategy()
         watch_loading(self._weights, self._before_loading, hooks)
 
     def follow_strategy(self) -> None:
@@ -61,6 +57,7 @@ class LoadWatcher(StepWatcher):
             self.probes = None
         elif not self.probes:
             self.probes = WeightProbes(self._weights, parameters_of(self._optimizer))
+        self.is_done = not self.probes
 
     def after_step(self, step: StepView) -> None:
         if self.probes and not step.has_exchanged:  # otherwise the probes have just looked
@@ -128,9 +125,8 @@ class LoadWatcher(StepWatcher):
         None if they have added noise to weights that were equal, so that equal values are no sign of loading.
         """
         own = json.dumps([changed, list(map(crc_of, self._weights.parameters)), before_noise])
-        self._node.timer.lap("compute", "between steps")
-        told = self._gather("the loading of weights", own)
-        self._node.timer.lap("waiting", "for all")
+        with self._node.waiting_for_all():
+            told = self._gather("the loading of weights", own)
         if told is None:
             return [False] * len(changed)
         changes, sums, earlier = zip(*map(json.loads, told), strict=True)
@@ -150,7 +146,7 @@ def watch_loading(weights: SharedWeights, watcher: Callable[..., None], hooks: E
     shared = set(weights.parameters)
     for layer in weights.model.modules():
         if not isinstance(layer, torch.jit.ScriptModule) and shared & set(layer.parameters(recurse=False)):
-            hooks.enter_context(layer.register_load_state_dict_pre_hook(_LayerHook(watcher)))  # type: ignore[no-untyped-call]
+            hooks.enter_context(layer.register_load_state_dict_pre_hook(LayerHook(watcher)))  # type: ignore[no-untyped-call]
 
 
 class WeightProbes:
@@ -267,7 +263,9 @@ class WeightProbes:
         self.usual = self.usual.maximum(self._change.where(torch.tensor(is_routine, dtype=torch.bool, device="cpu"), 0))
 
 
-class _LayerHook:
+class LayerHook:
+    """Passes its arguments on to a ``watcher``."""
+
     def __init__(self, watcher: Callable[..., None]) -> None:
         self._watcher = watcher
 
@@ -276,38 +274,7 @@ class _LayerHook:
 
     def __reduce__(self) -> tuple[object, ...]:
         """A copy or a pickle of the model gets a built-in that ignores its arguments, and so needs no manyhands."""
-        return getattr, ("", "format")
-
-
-class StateHook(_LayerHook):
-    """Reports calls of ``state_dict``, and pickles of the layer. A copy, as for a moving average, does not count."""
-
-    def __call__(self, *_: object) -> None:
-        self._watcher()
-
-    def __reduce__(self) -> tuple[object, ...]:
-        self._watcher()
-        return super().__reduce__()
-
-    def __deepcopy__(self, memo: object) -> Callable[..., object]:
-        return "".format
-
-
-class EvaluationHook:
-    """Reports the forward passes in eval mode; if the model is trained in that mode, only those without gradients."""
-
-    def __init__(self, watcher: Callable[[], None], *, is_trained_in_eval_mode: bool) -> None:
-        self._watcher, self._is_trained_in_eval_mode = watcher, is_trained_in_eval_mode
-
-    def __call__(self, model: nn.Module, inputs: object) -> None:
-        if model.training or torch.compiler.is_compiling():
-            return
-        if not (self._is_trained_in_eval_mode and torch.is_grad_enabled()):
-            self._watcher()
-
-    def __reduce__(self) -> tuple[object, ...]:
-        """A copy or a pickle of the model gets a built-in that returns the inputs."""
-        return getattr, ({}, "get")
+        return getattr, ("", "__init__")
 
 
 def _spread_numbers(tensor: Tensor) -> Tensor:

@@ -4,7 +4,8 @@ A strategy exchanges only the model's own weights. If workers have different one
 """
 
 import gc
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
+from math import inf
 
 import torch
 import torch.distributed as dist
@@ -19,8 +20,10 @@ from manyhands.own_loop.steps.node import ScriptNode
 from manyhands.own_loop.torch_private import is_constructed, local, original_module, tree_leaves
 from manyhands.own_loop.watchers.watcher import RunWarnings, StepView, StepWatcher, instances
 
-LOOKS = (1, 2, 4, 8, 16, 32, 64, 128)
-"""the steps after which the optimizer's state is examined. Lookahead makes its copy only after a few"""
+LOOKS = 32
+"""the first steps, after which the optimizer's state is examined. Lookahead makes its copy only after a few"""
+WITHOUT_COPIES = ("torch", "transformers", "bitsandbytes", "accelerate", "lightning", "pytorch_lightning", "manyhands")
+"""the packages whose optimizers never put a copy of their own in the place of the weights"""
 NEAR = 0.5
 """the largest distance of a copy from its weights, as a share of their distance from their own mean"""
 
@@ -41,26 +44,48 @@ def why_replicas_must_be_equal(optimizer: Optimizer, grid: RankGrid) -> str:
     return ""
 
 
+def optimizers_of(parameters: Set[Tensor]) -> list[Optimizer]:
+    """Search for all that have some of these parameters. A wrapper may have no groups or state of its own."""
+    optimizers = (optimizer for optimizer in instances(Optimizer) if {"param_groups", "state"} <= set(vars(optimizer)))
+    return [optimizer for optimizer in optimizers if not parameters.isdisjoint(parameters_of(optimizer))]
+
+
+def may_keep_copy(optimizer: Optimizer) -> bool:
+    """Whether it takes its steps with code that we do not know."""
+    return type(optimizer).step.__module__.partition(".")[0] not in WITHOUT_COPIES
+
+
 class OptimizerCopyWatcher(StepWatcher):
-    """Warns of a copy in the optimizer. It does not refuse, because SAM and Prodigy do no harm with theirs."""
+    """Stops the run if the optimizer keeps giving the model its own copy of the weights, as Lookahead does.
+
+    Any other copy gets a warning, because SAM and Prodigy do no harm with theirs.
+    """
 
     def __init__(self, node: ScriptNode, optimizer: Optimizer, warn: RunWarnings) -> None:
         self._node, self._optimizer, self._warn = node, optimizer, warn
-        self.is_done = len(node.workers) == 1 or type(optimizer).__module__.startswith("torch.")
         self._steps = 0
         """that have ended in this process with weights of this worker's own"""
+        self._equal_copies: set[int] = set()
+        """their checksums. A first one may only be the start of an average"""
+
+    def follow_strategy(self) -> None:
+        are_equal = len(self._node.workers) == 1 or self._node.capabilities.keeps_replicas_equal
+        self.is_done = bool(are_equal) or not may_keep_copy(self._optimizer)
 
     def after_step(self, step: StepView) -> None:
-        node = self._node
-        if node.capabilities.keeps_replicas_equal:
-            return
         self._steps += 1
-        self.is_done = self._steps == LOOKS[-1]
-        if self._steps in LOOKS and _has_copy(self._optimizer):
-            self._warn.for_all(
-                f"{type(self._optimizer).__name__} keeps a second copy of the weights, which {node.strategy.name} does "
-                f"not exchange, so it may undo the exchanges: {node.hints.choose_optimizer}, or use all-reduce"
-            )
+        self.is_done = self._steps >= LOOKS
+        weights, distance = _nearest_copy(self._optimizer)
+        if distance == 0:
+            self._equal_copies.add(checksum(weights))
+        text = (
+            f"{type(self._optimizer).__name__} keeps a second copy of the weights, which {self._node.strategy.name} "
+            f"does not exchange, so it may undo the exchanges: {self._node.hints.choose_optimizer}, or use all-reduce"
+        )
+        if len(self._equal_copies) > 1:
+            self._warn.stop(text)
+        elif distance < NEAR * _spread(weights):
+            self._warn.for_all(text)
 
 
 def warn_of_model_copies(job: ScriptJob, node: ScriptNode, trained: Sequence[nn.Module], warn: RunWarnings) -> None:
@@ -78,18 +103,19 @@ def warn_of_model_copies(job: ScriptJob, node: ScriptNode, trained: Sequence[nn.
         )
 
 
-def _has_copy(optimizer: Optimizer) -> bool:
-    """Whether it has another tensor that is close to the most varied of its parameters."""
+def _nearest_copy(optimizer: Optimizer) -> tuple[Tensor, float]:
+    """Return the most varied of its parameters, and the distance to the nearest other tensor that it has."""
     parameters = parameters_of(optimizer)
     trained = [local(parameter).detach() for parameter in parameters if parameter.requires_grad]
     weights = max(trained, key=_spread, default=torch.zeros(1, dtype=torch.float32, device="cpu"))
-    limit, places = NEAR * _spread(weights), {local(parameter).data_ptr() for parameter in parameters}
-    return any(
-        tensor.reshape(weights.shape).to(weights).dist(weights) < limit
+    places = {local(parameter).data_ptr() for parameter in parameters}
+    distances = (
+        float(tensor.reshape(weights.shape).to(weights).dist(weights))
         for tensor in _tensors_of(optimizer)
         if type(tensor) is type(weights) and tensor.layout == torch.strided and tensor.numel() == weights.numel()
         if tensor.data_ptr() not in places
     )
+    return weights, min(distances, default=inf)
 
 
 def _tensors_of(optimizer: Optimizer) -> list[Tensor]:

@@ -3,7 +3,7 @@
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from statistics import fmean
@@ -103,8 +103,8 @@ class StepTimer(StepWatcher):
         self._is_closed, self._thread = False, threading.current_thread()
         self._memory = 0, 0, 0
         """the free, the used and the kept bytes of a GPU"""
-        self._gradients: dict[int, Timestamp] = {}
-        """when each parameter has last got a gradient in the watched step, by its id"""
+        self._gradients: dict[Tensor, Timestamp] = {}
+        """when each parameter has last got a gradient in the watched step"""
         self._leads: list[list[float]] = []
         """for each watched step, by parameter: the seconds from its gradient to the last one"""
         self._gradient_hooks = ExitStack()
@@ -167,7 +167,7 @@ class StepTimer(StepWatcher):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _note_gradient(self, parameter: Tensor) -> None:
-        self._gradients[id(parameter)] = self._node.timer.timestamp()
+        self._gradients[parameter] = self._node.timer.timestamp()
 
     def _is_pace_due(self) -> bool:
         if self._steps < FEWEST_STEPS:
@@ -207,10 +207,8 @@ class StepTimer(StepWatcher):
             self._costs.append(costs)
             self._settled_costs = self._settled_costs + 1 if is_settled else 0
 
-    def _book_gradients(self, gradients: dict[int, Timestamp], now: Timestamp) -> None:
-        moments = {key: timestamp.before(now) for key, timestamp in gradients.items()}
-        last = max(moments.values())
-        self._leads.append([(last - moments.get(id(parameter), last)) / 1e9 for parameter in self._parameters])
+    def _book_gradients(self, gradients: dict[Tensor, Timestamp], now: Timestamp) -> None:
+        self._leads.append(leads_of(self._parameters, gradients, now))
 
     def _after_warm_up(self) -> list[_StepCosts]:
         """Return the later steps, except those in which torch.compile has met a new shape."""
@@ -250,6 +248,13 @@ class StepTimer(StepWatcher):
             record["gpu"] = torch.cuda.get_device_properties(device).name
             record["free_memory"], record["used_memory"], record["kept_memory"] = self._memory
         self._write(record)
+
+
+def leads_of(parameters: Sequence[Tensor], gradients: Mapping[Tensor, Timestamp], now: Timestamp) -> list[float]:
+    """Return the seconds from each parameter's gradient to the last one. One without a gradient counts as the last."""
+    moments = {parameter: timestamp.before(now) for parameter, timestamp in gradients.items()}
+    last = max(moments.values(), default=0)
+    return [(last - moments.get(parameter, last)) / 1e9 for parameter in parameters]
 
 
 def memory_at_peak(device: torch.device) -> tuple[int, int]:

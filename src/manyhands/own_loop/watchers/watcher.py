@@ -3,9 +3,12 @@
 import gc
 from typing import NamedTuple, TypeVar
 
+from manyhands.clusters.launch.place import SKIPS_CHECKS
 from manyhands.clusters.processes.notices import notify
+from manyhands.utils.errors import UserError
 
 T = TypeVar("T")
+OVERRULE = f"If that is intended, give launch --skip-checks, or set {SKIPS_CHECKS}=1"
 
 
 class StepView(NamedTuple):
@@ -25,6 +28,12 @@ class StepWatcher:
     is_done = False
     """set this when further steps are of no interest"""
 
+    def follow_strategy(self) -> None:
+        """Set `is_done` for the node's present strategy, at the start and whenever ``auto`` has changed it."""
+
+    def before_step(self) -> None:
+        """Look at the model when the first backward pass of a step begins, before any gradient travels."""
+
     def after_step(self, step: StepView) -> None:
         """Look at a step that has ended, together with its exchange."""
 
@@ -35,8 +44,8 @@ class StepWatcher:
 class RunWarnings:
     """Shows each warning once, and keeps it for ``run.json``."""
 
-    def __init__(self, rank: int) -> None:
-        self._rank = rank
+    def __init__(self, rank: int, *, skips_checks: bool = False) -> None:
+        self._rank, self._skips_checks = rank, skips_checks
         self.shown: list[str] = []
 
     def __call__(self, warning: str) -> None:
@@ -48,6 +57,12 @@ class RunWarnings:
         """Warn of something that all ranks notice. Only the first shows it."""
         if self._rank == 0:
             self(warning)
+
+    def stop(self, reason: str) -> None:
+        """Raise UserError, because the result would be wrong. With ``--skip-checks``, only warn."""
+        if not self._skips_checks:
+            raise UserError(f"{reason}. {OVERRULE}")
+        self(reason)
 
 
 def instances(kind: type[T]) -> list[T]:
