@@ -141,9 +141,10 @@ class Compressor:
         mean, sizes = mean.clone(), list(map(prod, self.storage.layout.shapes))
         residual = self.storage.kept.get(f"{stream}/residual")
         for number in compress(range(len(sizes)), unused):
+            part = mean.split_with_sizes(sizes)[number]
             if residual is not None:
-                residual.split(sizes)[number].add_(mean.split(sizes)[number].to(residual.device))
-            mark_unused(mean.split(sizes)[number])
+                residual.split_with_sizes(sizes)[number].add_(part.to(residual.device))
+            mark_unused(part)
         return mean
 
     async def _whole_mean(self, vector: Tensor, coder: Coder, over: MeanOver, calls: WholeCarrier) -> Tensor:

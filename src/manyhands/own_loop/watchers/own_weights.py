@@ -28,7 +28,7 @@ class _StateHook(LayerHook):
         self._on_pickling()
         return super().__reduce__()
 
-    def __deepcopy__(self, memo: object) -> Callable[..., object]:
+    def __deepcopy__(self, memo: object) -> object:
         return "".__init__  # type: ignore[misc]
 
 

@@ -65,7 +65,7 @@ class OptimizerCopyWatcher(StepWatcher):
         self._node, self._optimizer, self._warn = node, optimizer, warn
         self._steps = 0
         """that have ended in this process with weights of this worker's own"""
-        self._equal_copies: set[int] = set()
+        self._equal_copies: set[object] = set()
         """their checksums. A first one may only be the start of an average"""
 
     def follow_strategy(self) -> None:
