@@ -40,7 +40,6 @@ PACKAGE = "src/manyhands/"
 ALSO_TESTED_IN = {
     "__init__.py": "test_public_surface test_lazy_imports",
     "__main__.py": "cli/test_main",
-    "_compat/": "compat/ stored/",
     "advice/": "cli/test_advise cli/test_plan cli/test_predict",
     "cli/": "studies/ test_bad_ test_advice_works test_wrong_input",
     "clusters/": "conformance/",

@@ -373,9 +373,9 @@ USES = (["train", "--resume", "out"], ["train", "--from", "out/run.json", "--out
 @pytest.mark.slow
 @pytest.mark.parametrize("argv", [*USES, ["report", "out"]], ids=" ".join)
 def test_a_run_of_a_newer_format(argv: list[str], stopped: RunFolder, refused: Refused) -> None:
-    edit(stopped, format=3)
+    edit(stopped, format=99)
     before = tree(Path("out"))
-    refused(argv, "format 3", "up to 2")
+    refused(argv, "format 99", "up to 3")
     assert tree(Path("out")) == before
     assert not Path("new").exists()
 
@@ -492,8 +492,8 @@ def test_a_run_that_was_killed_before_its_first_checkpoint(stopped: RunFolder) -
     ("pattern", "content", "words"),
     [
         ("checkpoints/*/tensors.safetensors", "", "its checkpoints are damaged"),
-        ("checkpoints/*/state.json", '{"format": 3}', "update manyhands"),
-        ("checkpoints/000001/state.json", '{"format": 3}', "update manyhands"),
+        ("checkpoints/*/state.json", '{"format": 99}', "update manyhands"),
+        ("checkpoints/000001/state.json", '{"format": 99}', "update manyhands"),
         ("checkpoints", None, "it has no checkpoint"),
         ("history.jsonl", '{"completed": 0\n', "history.jsonl is damaged"),
         ("history.jsonl", "", "its history.jsonl is incomplete"),

@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 import manyhands
+from earlier import as_of_release
 from manyhands import lab
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import ORDER, RunFolder
@@ -78,7 +79,7 @@ def test_the_run_is_described(tmp_path: Path) -> None:
     specification = specify(strategy=FedAvg(), partition=PARTITIONS.parse("portions:0.5,0.3,0.2"))
     folder = RunFolder(lab.train(specification, task=make_task(), out=tmp_path / "run"))
     run = folder.read_run()
-    assert (run["format"], run["name"], run["status"], run["error"]) == (2, "run", "finished", None)
+    assert (run["format"], run["name"], run["status"], run["error"]) == (3, "run", "finished", None)
     assert run["specification"]["task"] == "custom/net"
     assert Specification.from_json(run["specification"]).strategy == FedAvg()
     assert run["model"] == {"parameters": 58, "buffers": 0}
@@ -228,9 +229,7 @@ def test_a_run_goes_on_if_another_torch_prints_its_norms_differently(endings, tm
     print_norms(endings[0])
     with pytest.raises(KeyboardInterrupt):
         lab.train(specify(), task=make_task(Normed), out=tmp_path / "run", observer=stop_at(2))
-    stored = RunFolder(tmp_path / "run")  # only a run without a digest of its code needs the printed model
-    earlier = ("manyhands", "revisions", "files", "data", "model", "own")
-    stored.update_run(source={key: stored.read_run()["source"][key] for key in earlier})
+    as_of_release(tmp_path / "run", "0.6.0")  # only a run without a digest of its code needs the printed model
     print_norms(endings[1], eps=0.1)
     with pytest.raises(UserError, match="the model changed"):
         lab.resume(tmp_path / "run", task=make_task(Normed))

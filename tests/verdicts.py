@@ -18,8 +18,3 @@ def verdict_on(before, prepare_today, change_stored=lambda source: source):
     }
     stored = StoredRun(RunFolder(Path("no such run")), json.loads(json.dumps(record)))
     return verdict.verdict_on(stored, Fingerprint(prepare_today()))
-
-
-def without_digest(source):
-    """Return a fingerprint as releases before 0.7.0 have stored it."""
-    return {key: entry for key, entry in source.items() if key != "code"}

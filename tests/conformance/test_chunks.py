@@ -12,18 +12,15 @@ import cloudpickle
 import pytest
 import torch
 from pool import ProcessPool
-from table import Interrupt, Run, distance, specify, train
+from table import Run, distance, specify, train
 from torch import Tensor, nn
 from toys import Normed, Plain, toy
 
 from manyhands import Simulated, Task, lab
-from manyhands._compat.revisions import CHUNKED
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.runs.folder import RunFolder
 from manyhands.runs.format import FORMAT
 from manyhands.strategies import DiLoCo
 from manyhands.updates import chunks, compression, exchange
-from manyhands.utils.config.json_files import Json
 from manyhands.utils.system.spill import Spill
 
 pytestmark = pytest.mark.slow
@@ -181,22 +178,3 @@ def test_compressing_overlaps_with_sending_unless_the_profile_is_from_before(tmp
     nominal = DeviceProfile.load("nominal")
     compressing = sum(nominal.compression_ns("int8", compression.Use(kind, 2**23)) for kind in ("mean", "add")) / 1e9
     assert seconds(str(tmp_path / "serial.json")) - seconds("nominal") == pytest.approx(compressing * 8 / 9, rel=0.02)
-
-
-def test_a_stored_run_goes_on_with_its_times_of_compression(tmp_path: Path) -> None:
-    data = torch.ones(48, 2**9), torch.arange(48) % 2
-    task, specification = Task(model=lambda: nn.Linear(2**9, 2**10), train=data, test=data), diloco("bf16", 2)
-
-    def last_exchange(folder: Path, stored: Callable[[Json], None]) -> float:
-        with pytest.raises(KeyboardInterrupt):
-            lab.train(specification, task=task, out=folder, observer=Interrupt(2))
-        stored(record := RunFolder(folder).read_run())
-        RunFolder(folder).write_json("run.json", record)
-        *_, before, last = Run(lab.resume(folder, task=task)).history
-        return float(last["seconds"] - before["seconds"])
-
-    today = last_exchange(tmp_path / "today", lambda record: None)
-    earlier = last_exchange(tmp_path / "earlier", lambda record: record["source"]["revisions"].remove(CHUNKED))
-    share = (2**19 + 2**10 - 100_000) / 900_000
-    means = DeviceProfile.load("nominal").compression["bf16"]["mean"]
-    assert earlier - today == pytest.approx(share * (0.00131 - means[3]), rel=1e-3)

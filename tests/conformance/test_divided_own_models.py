@@ -4,7 +4,6 @@ import gc
 import threading
 from collections.abc import Callable
 from copy import deepcopy
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,15 +16,14 @@ from table import Interrupt, Run, distance, specify, train
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from earlier import as_of_release
 from manyhands import Specification, StartingPoint, Task, lab
-from manyhands._compat.revisions import IN_BLOCKS, REVISIONS
 from manyhands.learner.inspection import models
 from manyhands.learner.mesh import Mesh
 from manyhands.optim.optimizers import SGD, AdamW
 from manyhands.runs.folder import RunFolder
 from manyhands.trainer.placement import Architecture
 from manyhands.utils.errors import RunError, UserError
-from verdicts import without_digest
 
 pytestmark = pytest.mark.slow
 
@@ -163,12 +161,11 @@ def test_a_run_that_began_with_one_block_goes_on_with_it(tmp_path: Path, monkeyp
     task, specification = points(built(lambda: Stack(dense(), dense()))), setting("zero")
     with monkeypatch.context() as earlier:
         earlier.setattr(Architecture, "no_chain", "")
-        earlier.setitem(REVISIONS, IN_BLOCKS, replace(REVISIONS[IN_BLOCKS], concerns=lambda *_: False))
         whole = train(specification, task, tmp_path / "whole")
         with pytest.raises(KeyboardInterrupt):
             train(specification, task, tmp_path / "broken", observer=Interrupt(1))
     stopped = RunFolder(tmp_path / "broken")
-    stopped.update_run(source=without_digest(stopped.read_run()["source"]))
+    as_of_release(stopped.path, "0.1.0")
     assert Run(lab.resume(stopped.path, task=task)).files() == whole.files()
 
 

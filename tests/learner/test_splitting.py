@@ -6,12 +6,9 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from manyhands import Specification
-from manyhands._compat.revisions import REVISIONS
 from manyhands.learner.parallel.splitting import Splitting, can_split, divides_positions, ends_of
 from manyhands.plugins.zoo.models.llama import Gated, TransformerLayer, llama
-from manyhands.plugins.zoo.models.text import Residual, gpt
-from manyhands.strategies.tensor_parallel import TensorParallel
+from manyhands.plugins.zoo.models.text import Residual
 from manyhands.tasks.layers.protocols import ResidualBranch
 from manyhands.tasks.layers.vocabulary import EmbeddingShare, Head, HeadShare, TokenEmbedding
 from manyhands.tasks.tokens import IGNORED
@@ -108,14 +105,6 @@ def test_other_layers_may_need_all_positions() -> None:
     embedding, *rest = llama(4, 5, layers=1, width=8)
     assert not divides_positions([embedding, nn.Softmax(dim=1), *rest])
     assert not divides_positions(changed(Residual, lambda layer: setattr(layer, "norm", nn.GroupNorm(1, 4))))
-
-
-def test_only_runs_with_changed_layers_had_other_results() -> None:
-    specification, model = Specification(strategy=TensorParallel(), workers=2), gpt(4, 5, layers=1, width=8)
-    assert not REVISIONS[6].concerns(specification, None, model)  # type: ignore[arg-type]
-    with_forward(model[1])
-    assert REVISIONS[6].concerns(specification, None, model)  # type: ignore[arg-type]
-    assert not REVISIONS[6].concerns(Specification(), None, model)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("token", [5, -100])

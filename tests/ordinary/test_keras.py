@@ -11,6 +11,7 @@ from torch import nn
 from torch.optim.lr_scheduler import OneCycleLR, StepLR
 from torch.utils.data import ConcatDataset
 
+from earlier import as_of_release
 from manyhands import RunView, StartingPoint, Task, UserError, load_model, resume, train
 from manyhands.clusters.payload import Payload
 from manyhands.report.findings.speed import speed_table
@@ -408,11 +409,9 @@ def test_a_stored_run_that_has_divided_its_augmented_bytes_goes_on_like_that(ker
     dividing = replace(task, scale_inputs=True)
     with pytest.raises(KeyboardInterrupt):
         train(specify(), task=dividing, out=tmp_path / "old", observer=stop_after(1))
-    source = (folder := RunFolder(tmp_path / "old")).read_run()["source"]
-    del source["files"]["scale_inputs"], source["behaviour"]  # the releases with that fault stored neither
-    folder.update_run(source=source)
+    folder = RunFolder(tmp_path / "old")
+    as_of_release(folder.path, "0.5.0", lambda record: record["source"]["files"].pop("scale_inputs"))
     assert_same(trained(specify(), task, folder.path), trained(specify(), dividing, tmp_path / "whole"), tolerance=0)
-    assert "by 255" in str(RunView.read(folder.path).warnings)
 
 
 def test_the_fingerprint_has_the_settings_and_not_the_numbered_names(keras, cases):

@@ -10,14 +10,14 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from manyhands import RunView, StartingPoint, Task, UserError, compare, load_task, resume, train
+from earlier import as_of_release
+from manyhands import RunView, StartingPoint, Task, UserError, compare, lab, load_task, resume, train
 from manyhands.cli.main import main
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.task import Augmentation
 from manyhands.trainer.preparation import prepare
 from manyhands.trainer.recognition.fingerprint import Fingerprint
 from own_loop import DATA, Y, assert_same, mlp, specify, stop_after, trained
-from verdicts import without_digest
 
 pytestmark = [pytest.mark.slow, pytest.mark.near_side("no threshold concerns an augmentation")]
 
@@ -159,8 +159,6 @@ def test_a_stored_run_that_has_ignored_augment_goes_on_without_it(tmp_path):
     task = Task(model=mlp, **DATA)
     with pytest.raises(KeyboardInterrupt):
         train(specify(), task=task, out=tmp_path / "old", observer=stop_after(1))
-    folder = RunFolder(tmp_path / "old")
-    folder.update_run(specification=folder.read_run()["specification"] | {"augment": True})
-    folder.update_run(source=without_digest(folder.read_run()["source"]))
-    assert_same(trained(specify(augment=True), task, folder.path), trained(specify(), task, tmp_path / "new"), 0)
-    assert "applies --augment" in str(RunView.read(folder.path).warnings)
+    as_of_release(tmp_path / "old", "0.5.0", lambda record: record["specification"].update(augment=True))
+    run = RunView.read(lab.resume(tmp_path / "old", task=task))
+    assert run.history == train(specify(), task=task, out=tmp_path / "new").history

@@ -13,6 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader, default_collate
 from torchmetrics import MeanAbsoluteError
 
+from earlier import as_of_release
 from manyhands import Metric, RunView, Task, lab, load_model, train
 from manyhands.learner.lora import Lora
 from manyhands.nodes.faults import FAULTS
@@ -23,7 +24,6 @@ from manyhands.trainer.evaluating import final_state
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import LOSS
 from own_loop import DATA, X, Y, mlp, specify, stop_after
-from verdicts import without_digest
 
 pytestmark = pytest.mark.slow
 
@@ -93,8 +93,6 @@ def test_fewer_test_samples_come_from_all_clients(tmp_path):
     run = train(specify("fedavg", test_samples=16), task=TASK, out=tmp_path)
     shares = {"north": (X[:10], Y[:10]), "south": (X[40:46], 2 - Y[40:46])}
     assert RunView.read(run).evaluation["loss"] == lab.evaluate(run, task=TASK).loss == pooled(run, shares)
-    RunFolder(run).update_run(source=without_digest(RunView.read(run).record["source"]) | {"revisions": []})
-    assert lab.evaluate(run, task=TASK).loss == pooled(run, {"north": (X[:16], Y[:16])})
 
 
 def test_a_client_whose_targets_do_not_count_has_no_loss(tmp_path):
@@ -190,33 +188,15 @@ def test_a_stored_run_selects_in_one_direction(tmp_path, capsys):
     specification = specify(epochs=4, lr=0.5, keep="best")
     with pytest.raises(KeyboardInterrupt):
         train(specification, task=task(higher_is_better=True), out=tmp_path, observer=stop_after(4))
-    RunFolder(tmp_path).update_run(source=without_digest(RunFolder(tmp_path).read_run()["source"]))
+    as_of_release(tmp_path, "0.5.0")
     run = RunView.read(train(specification, task=task(), out=tmp_path))
     assert run.evaluation["loss"] == run.history[run.record["kept"]]["test_loss"]
-    assert "a higher 'error' is better, which is wrong" in capsys.readouterr().err
+    assert "may give other results" in capsys.readouterr().err
 
 
 def doubled(items):
     inputs, classes = default_collate(items)
     return 2 * inputs, classes
-
-
-def test_a_stored_run_keeps_one_collate_for_all_its_data(tmp_path):
-    items = list(zip(X, Y, strict=True))
-    given = {"model": mlp, "train": items, "collate": default_collate}
-    with pytest.raises(KeyboardInterrupt):
-        train(specify(), task=Task(test=items, **given), out=tmp_path, observer=stop_after(2))
-    RunFolder(tmp_path).update_run(source=without_digest(RunFolder(tmp_path).read_run()["source"]))
-    run = train(specify(), task=Task(test=DataLoader(items, 8, collate_fn=doubled), **given), out=tmp_path)
-    assert RunView.read(run).evaluation["loss"] == pooled(run, {0: (X, Y)})
-
-
-def test_a_stored_run_is_replayed_with_its_test_samples(tmp_path):
-    specification = specify("fedavg", test_samples=16, faults=(FAULTS.parse("crash:1@round:1"),))
-    run = train(specification, task=TASK, out=tmp_path / "run")
-    RunFolder(run).update_run(source=without_digest(RunView.read(run).record["source"]) | {"revisions": []})
-    lab.replay(run, task=TASK, out=tmp_path / "again")
-    assert RunView.read(tmp_path / "again").evaluation["loss"] == pooled(run, {"north": (X[:16], Y[:16])})
 
 
 def test_a_client_whose_collate_would_be_replaced_is_refused():

@@ -110,7 +110,7 @@ def test_a_whole_run_has_no_problems(tmp_path: Path) -> None:
     )
     assert len(run.history) == 3
     assert run.history[0]["train_loss"] is None
-    assert run.partition == PARTITION | {"format": 2}
+    assert run.partition == PARTITION | {"format": 3}
     assert run.evaluation == EVALUATION
     assert run.nodes == [{"rank": 0, "role": "worker", "samples": 3}]
 
@@ -189,7 +189,7 @@ def test_a_damaged_part_is_named_and_left_out(tmp_path: Path, name: str, content
         ("3", "must hold one JSON object"),
         ("{}", "missing required field `format`"),
         ('{"format": true}', "expected `int`, got `bool` .*format"),
-        ('{"format": 3}', "update manyhands"),
+        ('{"format": 99}', "update manyhands"),
         ('{"format": 1}', "missing required field `specification`"),
         ('{"format": 1, "specification": []}', "expected `object`, got `array` .*specification"),
         (

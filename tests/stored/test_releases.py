@@ -38,23 +38,17 @@ ARCHIVES = {file.name.removesuffix(".tar.xz"): file for file in sorted(Path(__fi
 WITH_SITES = [release for release in ARCHIVES if release not in (FIRST, SECOND)]
 BEGIN_AGAIN = [release for release in WITH_SITES if release != THIRD]
 """the releases whose runs begin again if a model changes a buffer late"""
-CORRECTED = {
-    (FIRST, "ad-psgd"): "two workers of ad-psgd at a time",
-    (FIRST, "all-reduce+uneven"): "ends an epoch after one pass",
-    (FIRST, "diloco+fragments"): "sends the fragments of DiLoCo",
-    (FIRST, "diloco+top-k"): "the time of compression",
-    (FIRST, "elastic-averaging"): "before the pull",
-    (FIRST, "fedasync"): "continue during evaluations",
-    (FIRST, "fedbuff"): "continue during evaluations",
-    (THIRD, "own+bytes_by_name"): "scales its inputs itself",
-    (THIRD, "own+constant_buffer"): "is seen to change",
-    (THIRD, "own+cumulative_norm"): "watches the state of torch's own layers",
-    (THIRD, "own+late_buffer"): "is seen to change",
-    (THIRD, "own+surrogate"): "keeps the backward pass",
+OTHER_WEIGHTS = {
+    *((FIRST, case) for case in ("ad-psgd", "all-reduce+uneven", "diloco+fragments", "elastic-averaging")),
+    *((THIRD, case) for case in ("own+cumulative_norm", "own+surrogate")),
 }
-"""the runs that a fix concerns, with words of the warning"""
-KEPT = ("the time of compression", "scales its inputs itself", "is seen to change")
-"""fixes after which a stopped run still ends with the same weights"""
+"""the stopped runs that end with other weights, because they go on with a correction"""
+OTHER_HISTORY = {
+    (FIRST, "diloco+top-k"),
+    *((THIRD, case) for case in ("own+bytes_by_name", "own+constant_buffer", "own+late_buffer")),
+}
+"""those that end with the same weights, but at other times"""
+GOES_ON = "goes on with today's behaviour"
 FAST = {
     *((FIRST, case) for case in ("gossip", "scaffold", "diloco+top-k", "local-sgd+scaled", "all-reduce+uneven")),
     *((SECOND, case) for case in ("all-reduce+momentum", "streaming-diloco")),
@@ -130,7 +124,7 @@ def assert_same_history(run: Path, expected: Path) -> None:
 
 
 @pytest.mark.parametrize(("release", "case"), stopped_runs())
-def test_a_stopped_run_ends_as_it_would_have_or_says_why_not(
+def test_a_stopped_run_goes_on_and_says_so_once(
     release: str, case: str, stored: Stored, enter: Enter, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run, whole = RunFolder(stored(release, f"{case}/stopped")), stored(release, f"{case}/whole")
@@ -142,20 +136,25 @@ def test_a_stopped_run_ends_as_it_would_have_or_says_why_not(
     lab.resume(run.path, trust=is_own, quiet=True)
     assert (run.read_run()["created"], run.read_history()[:2]) == (created, rows), "it has not begun again"
     assert run.is_finished()
-    warnings, correction = capsys.readouterr().err.splitlines(), CORRECTED.get((release, case))
-    warnings = [line for line in warnings if "has not helped" not in line]  # some runs are too short to learn
-    doubts = [line for line in warnings if "stored no digest" in line]
-    assert len(doubts) <= is_own
-    warnings = [line for line in warnings if line not in doubts]
-    if (release, case) == (THIRD, "own+surrogate"):
-        assert "without its native kernels" in warnings.pop()
-    assert [correction in line for line in warnings if correction] == [True] * bool(correction)
-    assert len(warnings) == bool(correction)
-    if correction in KEPT:
-        assert_same_weights(run.path, whole)
-    elif not correction and not read_specification(run).strategy.evaluates_while_training:
-        assert_same_weights(run.path, whole)
+    (warning,) = [line for line in capsys.readouterr().err.splitlines() if GOES_ON in line]
+    if (release, case) in OTHER_WEIGHTS | OTHER_HISTORY:
+        assert "may give other results" in warning
+    if (release, case) in OTHER_WEIGHTS or read_specification(run).strategy.evaluates_while_training:
+        return
+    assert_same_weights(run.path, whole)
+    if (release, case) not in OTHER_HISTORY:
         assert_same_history(run.path, whole)
+
+
+@pytest.mark.slow
+def test_a_run_that_is_stopped_again_does_not_repeat_the_warning(stored: Stored, capsys) -> None:
+    run = RunFolder(stored("0.6.0", "gossip/stopped"))
+    lab.resume(run.path, quiet=True)
+    assert capsys.readouterr().err.count(GOES_ON) == 1
+    assert json.loads((run.path / "run.json").read_text())["format"] == FORMAT
+    run.update_run(status="stopped")
+    lab.resume(run.path, quiet=True)
+    assert GOES_ON not in capsys.readouterr().err
 
 
 @pytest.mark.slow
@@ -216,7 +215,8 @@ def test_stopped_sites_continue_with_new_invitations(release: str, stored: Store
         assert [one.poll() for one in programs] == [0] * len(programs)
     assert (run.read_run()["created"], run.read_history()[:2]) == (created, rows), "it has not begun again"
     assert run.is_finished()
-    assert run.read_run()["warnings"] == RunFolder(whole / "server").read_run()["warnings"]
+    others = [warning for warning in run.read_run()["warnings"] if GOES_ON not in warning]
+    assert others == RunFolder(whole / "server").read_run()["warnings"]
     assert_same_weights(run.path, whole / "server")
     assert_same_history(run.path, whole / "server")
     for name in SITES:
@@ -245,7 +245,7 @@ def test_a_run_at_sites_is_replayed(
     enter(release)
     assert main(["train", "--replay", str(run), "--task", f"{OWN_TASKS}:all_sites", "--out", "again", "--quiet"]) == 0
     assert_same_weights(Path("again"), run)
-    assert capsys.readouterr().err == ""
+    assert ("may end with other weights" in capsys.readouterr().err) == (release != "0.6.0")
     assert contents(run) == before
 
 
@@ -263,7 +263,7 @@ def test_asynchronous_processes_that_were_killed_after_their_last_checkpoint_hav
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["gossip", "diloco", "local-sgd+scaled", "fedavg+stacked"])
-def test_a_run_of_the_first_release_is_repeated_and_retimed(
+def test_a_run_of_the_first_release_is_repeated_and_retimed_with_a_warning(
     case: str, stored: Stored, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     whole = stored(FIRST, f"{case}/whole")
@@ -272,18 +272,8 @@ def test_a_run_of_the_first_release_is_repeated_and_retimed(
     assert_same_weights(tmp_path / "again", whole)
     assert_same_history(tmp_path / "again", whole)
     assert_same_history(retime(whole, profile="nominal", out=tmp_path / "retimed"), whole)
-    assert capsys.readouterr().err == ""
+    assert capsys.readouterr().err.count("corrections up to version 0.6.0") == 2
     assert contents(whole) == before
-
-
-@pytest.mark.slow
-def test_a_corrected_run_is_repeated_and_retimed_with_a_warning(
-    stored: Stored, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    whole = stored(FIRST, "all-reduce+uneven/whole")
-    for command in (["train", "--from", str(whole), "--quiet"], ["retime", str(whole), "--network", "10G"]):
-        assert main([*command, "--out", str(tmp_path / command[0])]) == 0
-        assert capsys.readouterr().err.count("manyhands now ends an epoch after one pass") == 1
 
 
 @pytest.mark.slow
@@ -341,7 +331,7 @@ def test_a_report_shows_the_sample_images(release: str, stored: Stored, tmp_path
 def test_a_replay_knows_which_methods_were_corrected(
     stored: Stored, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with pytest.raises(UserError, match="its method was corrected: manyhands now averages two workers of ad-psgd"):
+    with pytest.raises(UserError, match="its method was corrected"):
         lab.replay(stored(FIRST, "ad-psgd+real/whole"), out=tmp_path / "refused")
     assert not (tmp_path / "refused").exists()
     run = stored(SECOND, "ad-psgd+real/whole")
@@ -352,7 +342,9 @@ def test_a_replay_knows_which_methods_were_corrected(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("release", "again"), [(FIRST, 1), (SECOND, 0), (THIRD, 0), (FOURTH, 0)])
+@pytest.mark.parametrize(
+    ("release", "again"), [(FIRST, 3), *((release, 0) for release in ARCHIVES if release != FIRST)]
+)
 def test_a_study_trains_only_the_corrected_runs_again(
     release: str, again: int, stored: Stored, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -362,17 +354,22 @@ def test_a_study_trains_only_the_corrected_runs_again(
     options = "--samples 32 --epochs 1 --workers 2 --cluster simulated --batch-size 4 --strategy local-sgd ad-psgd"
     assert main(["compare", "--task", task, *options.split(), "--jobs", "1", "--out", str(study)]) == 0
     assert len({*StudyView.read(study).folders} - {*old}) == again
-    assert "".join(capsys.readouterr()).count("again, because manyhands now averages") == again
+    assert "".join(capsys.readouterr()).count("again, because manyhands has made corrections") == again
     assert [contents(run) for run in old] == before
 
 
 @pytest.mark.slow
-def test_seeds_of_the_first_release_share_a_row_with_new_ones_unless_they_were_corrected(
+def test_seeds_of_an_earlier_release_share_a_row_with_new_ones_unless_they_were_corrected(
     stored: Stored, tmp_path: Path
 ) -> None:
-    for case, rows in (("gossip", 1), ("all-reduce+uneven", 2)):
-        old = stored(FIRST, f"{case}/whole")
-        new = lab.train(replace(read_specification(RunFolder(old)), seed=1), out=tmp_path / case)
+    for release, case, rows in (
+        (SECOND, "gossip", 1),
+        ("0.6.0", "scaffold", 1),
+        (FOURTH, "scaffold", 2),
+        (FIRST, "gossip", 2),
+    ):
+        old = stored(release, f"{case}/whole")
+        new = lab.train(replace(read_specification(RunFolder(old)), seed=1), out=tmp_path / f"{case}-{release}")
         assert len(collect_series([read_run(old), read_run(new)])) == rows
 
 
@@ -403,7 +400,7 @@ def test_profiles_predictions_and_benchmarks_open(release: str, unpacked: Path, 
         return json.loads((folder / name).read_text()) | {"format": FORMAT}
 
     assert read_prediction(folder) == as_stored("prediction.json")
-    assert BenchView.read(folder).record == as_stored("result.json")
+    assert BenchView.read(folder).record.items() >= as_stored("result.json").items()
     profile = DeviceProfile.load(str(folder / "profile.json"))
     assert profile.flops_per_second == as_stored("profile.json")["flops_per_second"]
     write_profile(profile, tmp_path / "profile.json")

@@ -4,11 +4,10 @@ import pytest
 import torch
 from torch import nn
 
+from earlier import as_of_release
 from manyhands import RunView, Specification, Task, lab, load_model
-from manyhands._compat import revisions
 from manyhands.nodes.layout import Layout
 from manyhands.report.findings.doubts import doubts_about
-from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedPer
 from manyhands.trainer.chosen_layers import chosen_layers, layer_warnings
 from manyhands.utils.errors import RunError, UserError
@@ -160,10 +159,7 @@ def test_a_stopped_run_of_an_earlier_release_keeps_its_linear_layer(tmp_path):
     whole = lab.train(earlier, task=task, out=tmp_path / "whole")
     with pytest.raises(KeyboardInterrupt):
         lab.train(earlier, task=task, out=tmp_path / "run", observer=stop)
-    record = RunFolder(tmp_path / "run").read_run()
-    del record["specification"]["strategy"]["personal_layers"]
-    record["source"]["revisions"].remove(revisions.CONVOLUTIONAL_HEADS)
-    RunFolder(tmp_path / "run").write_json("run.json", record)
+    as_of_release(tmp_path / "run", "0.5.0", lambda record: record["specification"]["strategy"].pop("personal_layers"))
     resumed = lab.train(specify("fedper"), task=task, out=tmp_path / "run")
     assert resumed.history == whole.history
     assert differing_layers(resumed, task) == {"gate.2"}

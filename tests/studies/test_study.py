@@ -17,6 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import forked
+from earlier import as_of_release
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import (
@@ -479,9 +480,7 @@ def test_a_study_that_cannot_begin_leaves_what_another_has_begun(
 def test_a_moved_folder_and_a_run_of_an_earlier_version(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = carry_out(PLANNED[:2], tmp_path / "study")
     run = runs_of(out)[0]
-    record = run.read_run()
-    del record["source"]  # as earlier versions wrote it
-    run.write_json("run.json", record)
+    as_of_release(run.path, "0.6.0")
     run.path.rename(out / "01-all-reduce")
     moved, shown = out.rename(tmp_path / "moved"), Shown()
     plan = StudyPlan(name="moved", specifications=tuple(PLANNED[:2]))

@@ -12,8 +12,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset
 
+from earlier import as_of_release
 from manyhands import Specification, Task, UserError, lab, load_model
-from manyhands._compat.revisions import ALIGNED_CLASSES
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks import task as task_module
 from manyhands.tasks.classes import Alignment
@@ -160,14 +160,12 @@ def test_a_stored_run_keeps_its_class_numbers(train: Any, tmp_path: Path, monkey
         whole = lab.train(SHORT, task=Task(model=model, **data), out=tmp_path / "whole")
         with pytest.raises(KeyboardInterrupt):
             lab.train(SHORT, task=Task(model=model, **data), out=tmp_path / "stored", observer=stop)
-    folder = RunFolder(tmp_path / "stored")
-    folder.update_run(source={key: entry for key, entry in folder.read_run()["source"].items() if key != "code"})
+    as_of_release(tmp_path / "stored", "0.5.0")
     stored = lab.resume(tmp_path / "stored", task=Task(model=model, **data))
     assert stored.history[-1]["test_loss"] == whole.history[-1]["test_loss"]
-    assert "matches the classes of datasets by their names" in RunFolder(stored).read_run()["warnings"][-1]
+    assert "may give other results" in RunFolder(stored).read_run()["warnings"][-1]
 
     new = lab.train(SHORT, task=Task(model=model, **data), out=tmp_path / "new")
-    assert ALIGNED_CLASSES in RunFolder(new).read_run()["source"]["revisions"]
     assert new.history[-1]["test_accuracy"] == 1
     assert new.history[-1]["test_loss"] < whole.history[-1]["test_loss"]
     assert lab.train(SHORT, task=Task(model=model, **data), out=new) == new

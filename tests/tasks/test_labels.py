@@ -15,6 +15,7 @@ from sklearn import metrics as sk
 from torch import Tensor, nn
 
 import manyhands as mh
+from earlier import as_of_release
 from manyhands import lab
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.reading import RunView
@@ -275,13 +276,14 @@ def test_a_study_says_that_the_untrained_model_meets_its_target(tmp_path: Path) 
 
 
 @pytest.mark.slow
-def test_runs_without_a_coding_are_recognised_until_an_accuracy_is_asked_for(tmp_path: Path) -> None:
+def test_a_run_from_before_the_coding_keeps_its_loss_as_its_metric(tmp_path: Path, monkeypatch) -> None:
     task, compare = task_of(FORMS["logit"]), partial(mh.compare, out=tmp_path, jobs=1, quiet=True)
-    (stored,) = compare([specify()], task=replace(task, codes_labels=False)).runs
+    with monkeypatch.context() as release:
+        release.setattr("manyhands.learner.inspection.labels._Search.scoring", lambda _: None)
+        (stored,) = compare([specify()], task=task).runs
+    assert stored.headline == LOSS
+    as_of_release(stored.folder, "0.5.0")
     assert lab.resume(stored.folder, task=task, quiet=True).history == stored.history
-    runs = compare([specify(), specify(strategy="fedprox")], task=task, target=0.5).runs
-    assert stored.folder in [run.folder for run in runs]
-    assert {run.headline for run in runs} == {LOSS}
     assert {run.headline for run in compare([specify()], task=task, target=0.9).runs} == {ACCURACY}
 
 

@@ -11,7 +11,6 @@ from safetensors.torch import save_file
 
 from briefed import without_summary
 from manyhands import RunView, Specification, load_task, train
-from manyhands._compat.legacy import Legacy
 from manyhands.cli.main import main
 from manyhands.optim.optimizers import AdamW
 from manyhands.plugins.zoo.datasets.catalogue import TEXTS
@@ -21,6 +20,7 @@ from manyhands.plugins.zoo.models.text import all_right, continue_text
 from manyhands.strategies import AllReduce
 from manyhands.tasks.next_token import next_character
 from manyhands.tasks.registry import outline_task
+from manyhands.trainer.stored_task import load_as_stored
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import ACCURACY, LOSS
 
@@ -160,18 +160,13 @@ def test_windows_of_the_plays() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("change", [pytest.param("speakers", marks=pytest.mark.real_data("shakespeare")), "accents"])
-def test_a_stored_run_keeps_its_clients_and_characters(change: str, tmp_path: Path) -> None:
+def test_a_stored_run_keeps_its_characters(tmp_path: Path) -> None:
     text = "Zoë née Müller\n" * 100
     for form in ("NFC", "NFD"):
         (tmp_path / f"{form}.txt").write_text(unicodedata.normalize(form, text), encoding="utf-8")
-    name = "shakespeare/lstm" if change == "speakers" else f"{tmp_path / 'NFD.txt'}/lstm"
-    specification, today = Specification(task=name), load_task(name)
-    record = {"specification": specification.to_json(), "source": {"revisions": []}}
-    stored = Legacy(record).restore_task(specification, None, None)
+    specification = Specification(task=(name := f"{tmp_path / 'NFD.txt'}/lstm"))
+    record = {"specification": specification.to_json(), "earlier_rules": ["accents"]}
+    today, stored = load_task(name), load_as_stored(record, specification, None)
     assert stored
     assert stored.name == name
-    if change == "speakers":
-        assert len(set(stored.groups.tolist())) == 1597
-    else:
-        assert today.train.digest == load_task(f"{tmp_path / 'NFC.txt'}/lstm").train.digest != stored.train.digest
+    assert today.train.digest == load_task(f"{tmp_path / 'NFC.txt'}/lstm").train.digest != stored.train.digest

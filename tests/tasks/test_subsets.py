@@ -9,10 +9,8 @@ import torch
 from torch import nn
 from torch.utils.data import Dataset, IterableDataset
 
+from earlier import as_of_release
 from manyhands import Specification, Task, lab, load_task
-from manyhands._compat import revisions
-from manyhands._compat.legacy import Legacy
-from manyhands.runs.folder import RunFolder
 from manyhands.tasks import subsets
 from manyhands.utils.errors import UserError
 
@@ -128,21 +126,26 @@ def test_mixed_data_keep_their_first_samples(labels, count):
     for data in ((INPUTS, labels), Unlisted(labels)):
         subset = task_of(data).subset(count)
         assert subset.train.inputs.equal(INPUTS[:count])
-        assert not subset.corrected
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [8, 100, 500, 2000])
 def test_the_bundled_digits_keep_their_first_samples(count):
-    assert not load_task("mnist-mini/logistic").subset(count).test_subset(count // 4).corrected
+    task = load_task("mnist-mini/logistic")
+    assert task.subset(count).train.digest == task.train.first(count).digest
+    assert task.test_subset(count // 4).test.digest == task.test.first(count // 4).digest
 
 
 @pytest.mark.slow
 def test_a_run_from_before_the_draw_keeps_its_first_samples(tmp_path):
-    task, options = task_of((INPUTS, SORTED)), Specification(strategy="single", epochs=1, samples=40, test_samples=40)
-    record = RunFolder(lab.train(options, task=task, out=tmp_path)).read_run()
-    assert revisions.SUBSETS in record["source"]["revisions"]
-    earlier = record | {"source": record["source"] | {"revisions": []}}
-    for stored, classes in ((record, 4), (earlier, 1)):
-        restored = lab.prepare(options, Legacy(stored).restore_task(options, replace(task), None)).task
-        assert len(restored.train.targets.unique()) == len(restored.test.targets.unique()) == classes
+    options = Specification(strategy="single", epochs=1, samples=40, test_samples=40)
+    task = replace(task_of((INPUTS, SORTED)), classes=4)
+    first = replace(task, train=(INPUTS[:40], SORTED[:40]), test=(INPUTS[:40], SORTED[:40]))
+    stored = lab.train(options, task=first, out=tmp_path / "stored")
+    as_of_release(stored, "0.6.0")
+    assert lab.evaluate(stored, task=task).loss == stored.history[-1]["test_loss"]
+    longer = replace(options, epochs=2)
+    assert (
+        lab.train(longer, task=task, out=stored).history
+        == lab.train(longer, task=first, out=tmp_path / "whole").history
+    )

@@ -8,9 +8,11 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
+from safetensors.torch import save
 from torch import nn
 
 import manyhands as mh
+from earlier import as_of_release
 from manyhands import lab
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.shapes import copy_of
@@ -66,17 +68,22 @@ def test_a_step_may_name_the_inner_model(tmp_path: Path) -> None:
     torch.testing.assert_close(weights(task, tmp_path / "a"), weights(mh.Task(model=network, **DATA), tmp_path / "b"))
 
 
-def test_a_stored_run_keeps_its_prefixes_and_still_loads(tmp_path: Path) -> None:
+def test_a_stored_run_with_prefixes_still_loads_and_grows(tmp_path: Path) -> None:
     task, compare = (
         mh.Task(model=parallel_network, **DATA),
         partial(mh.compare, [RUN], out=tmp_path / "study", quiet=True),
     )
-    (stored,) = compare(task=replace(task, unwraps=False)).runs
-    assert all(name.startswith("module.") for name in RunFolder(stored.folder).read_model())
-    assert [run.folder for run in compare(task=task).runs] != [stored.folder], "a study does not mix both forms"
+    (stored,) = compare(task=task).runs
+    as_of_release(stored.folder, "0.5.0", lambda record: record["source"].update(model="with the wrapper"))
+    state = {f"module.{name}": tensor.clone() for name, tensor in RunFolder(stored.folder).read_model().items()}
+    (stored.folder / "model.safetensors").write_bytes(save(state))
+    assert lab.evaluate(stored.folder, task=task).loss == pytest.approx(stored.history[-1]["test_loss"])
+    assert [run.folder for run in compare(task=task, unchanged=True).runs] != [stored.folder], (
+        "a study does not mix both forms"
+    )
     loaded = mh.load_model(stored.folder, task=task).module
     assert loaded.module(X).equal(loaded(X))  # type: ignore[operator]
     assert not hasattr(loaded.module, "module")
     assert F.cross_entropy(loaded(X), DATA["test"][1]).item() == pytest.approx(stored.history[-1]["test_loss"])
     assert "0.weight" in weights(task, tmp_path / "next", pretrained=str(stored.folder))
-    assert "module.0.weight" in weights(task, stored.folder, epochs=3)
+    assert "0.weight" in weights(task, stored.folder, epochs=3)

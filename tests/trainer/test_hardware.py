@@ -10,8 +10,6 @@ from torch import nn
 
 from emulated_gpu import emulated_gpu
 from manyhands import Specification, Task, lab
-from manyhands._compat import revisions
-from manyhands.clusters.simulated import simulation
 from manyhands.clusters.simulated.dry_run import dry_run
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.plugins.kernels.choice import FastKernels
@@ -202,18 +200,3 @@ def test_the_clock_follows_the_precision(on_a100, tmp_path):
         assert times[-1] == lab.dry_run(run, task=task).seconds
         assert times[-1] == dry_run(lab.outline(specification, task), profile=profile).seconds
     assert times[0] > times[1] > times[2]
-
-
-def test_a_stored_run_keeps_its_clock(on_a100, tmp_path, monkeypatch):
-    def stop(row):
-        if row["completed"] == 1:
-            raise KeyboardInterrupt
-
-    specification, task = on_a100
-    with monkeypatch.context() as release:
-        release.delitem(revisions.REVISIONS, revisions.GPU_CLOCK)
-        release.setattr(simulation, "clock_profile", lambda *_: DeviceProfile.load("a100"))
-        with pytest.raises(KeyboardInterrupt):
-            lab.train(specification, task=task, out=tmp_path, observer=stop)
-    *_, first, second = RunFolder(lab.resume(tmp_path, task=task)).read_history()
-    assert second["seconds"] == pytest.approx(2 * first["seconds"])

@@ -1,6 +1,5 @@
 """``--pretrained``: files of weights, and what a run inherits from the runs before it."""
 
-import json
 import shutil
 from collections import OrderedDict
 from collections.abc import Callable
@@ -14,6 +13,7 @@ from safetensors.torch import save_file, save_model
 from torch import nn
 
 import manyhands as mh
+from earlier import as_of_release
 from manyhands.runs.folder import RunFolder
 from manyhands.studies.networks import NetworkKind
 from manyhands.studies.retime import retime
@@ -205,16 +205,6 @@ def test_a_run_finds_its_weights_after_the_earlier_run_has_grown(name: str, tmp_
         train(run, pretrained=weights, rounds=5)
 
 
-def test_a_run_without_a_digest_is_told_where_its_weights_may_be(tmp_path: Path) -> None:
-    run = train(tmp_path / "b", pretrained=train(tmp_path / "a"))
-    record = RunFolder(run).read_run()
-    del record["pretrained_digest"], record["source"]["code"]
-    (run / "run.json").write_text(json.dumps(record))
-    with pytest.raises(mh.UserError, match=r"repeat its command with --pretrained \S*a.shorter.3-rounds,"):
-        train(run, pretrained=train(tmp_path / "a", rounds=4))
-    train(run, pretrained=tmp_path / "a/shorter/3-rounds")
-
-
 def test_a_run_of_an_earlier_release_goes_on_as_it_began(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def stop(row: dict[str, Any]) -> None:
         if row["completed"] == 2:
@@ -226,13 +216,11 @@ def test_a_run_of_an_earlier_release_goes_on_as_it_began(tmp_path: Path, monkeyp
         whole = train(tmp_path / "whole", pretrained=first)
         with pytest.raises(KeyboardInterrupt):
             train(tmp_path / "run", pretrained=first, observer=stop)
-    record = RunFolder(tmp_path / "run").read_run()
-    del record["generation"], record["earlier_runs"], record["source"]["code"]
-    (tmp_path / "run/run.json").write_text(json.dumps(record))
+    as_of_release(tmp_path / "run", "0.5.0", lambda record: [record.pop(key) for key in ("generation", "earlier_runs")])
 
     run = mh.resume(tmp_path / "run", task=TASK, quiet=True)
     assert read(run, "model.safetensors") == read(whole, "model.safetensors")
-    assert any("now draws new clients" in warning for warning in RunFolder(run).read_run()["warnings"])
+    assert any("may give other results" in warning for warning in RunFolder(run).read_run()["warnings"])
 
 
 # ---- privacy

@@ -15,6 +15,7 @@ import torch
 from torch import nn
 
 import manyhands as mh
+from earlier import as_of_release
 from manyhands import lab
 from manyhands.optim.schedule import Schedule
 from manyhands.runs.folder import RunFolder
@@ -272,19 +273,13 @@ def test_a_model_that_loads_its_weights_keeps_each_seed(tmp_path):
     assert folders(tmp_path, RUN, seeds=[1], task=task(model=loading)) != first[1:]
 
 
-def as_of_an_earlier_release(folder):
-    stored = RunFolder(folder).read_run()["source"]
-    kept = {key: stored[key] for key in ("manyhands", "revisions", "data", "model", "own")}
-    RunFolder(folder).update_run(source=kept | {"files": {"mine.py": folder.name[-8:]}})
-
-
 def test_a_run_without_a_digest_trains_again_unless_it_is_declared_unchanged_once(tmp_path, capsys):
     run = replace(RUN, strategy=Sleeping())
     (replaced,) = folders(tmp_path, run)
     SETTINGS["value"] = 2
     (shown,) = folders(tmp_path, run)
     for folder in (shown, replaced):
-        as_of_an_earlier_release(folder)
+        as_of_release(folder, "0.6.0")
     record = (shown / "run.json").read_bytes()
     for unchanged in (True, False):
         assert folders(tmp_path, run, unchanged=unchanged) == [shown]
@@ -454,3 +449,13 @@ def test_the_trials_of_a_tuning_are_kept_although_they_change_what_the_code_hold
 
     draw = counter()
     assert [trained(draw), trained(draw), trained(counter())] == [3, 3, 3]
+
+
+def test_other_sampling_is_a_change():
+    rows = torch.utils.data.TensorDataset(torch.zeros(20, 4), torch.arange(20) % 2)
+    tasks = [
+        mh.Task(model=nn.Linear(4, 2), train=torch.utils.data.DataLoader(rows, 8, drop_last=drops), test=rows)
+        for drops in (False, True)
+    ]
+    before, now = (lab.prepare(mh.Specification(strategy="fedavg", workers=2, batch_size=8), task) for task in tasks)
+    assert verdict_on(before, lambda: now).change == "the DataLoader changed"

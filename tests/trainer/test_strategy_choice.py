@@ -54,7 +54,7 @@ def test_the_same_call_keeps_the_choice_of_an_earlier_rule(tmp_path, monkeypatch
         lab.train(RUN, task=TASK, out=tmp_path / "named")
 
 
-def test_a_study_keeps_the_choice_of_an_earlier_rule_until_its_data_change(tmp_path, monkeypatch):
+def test_a_study_trains_all_seeds_with_the_choice_of_today_and_keeps_the_earlier_run(tmp_path, monkeypatch):
     def strategies_after_study(task, seeds):
         compare([RUN], task=task, seeds=seeds, out=tmp_path, jobs=1, quiet=True)
         runs = [RunView.read(file.parent) for file in tmp_path.glob("*/run.json")]
@@ -64,12 +64,8 @@ def test_a_study_keeps_the_choice_of_an_earlier_rule_until_its_data_change(tmp_p
     earlier = "all-reduce:compression=eden:1"
     monkeypatch.setattr(strategy_choice, "choose", lambda conditions: replace(choose(conditions), strategy=earlier))
     strategies_after_study(TASK, seeds=[0])
-    with pytest.raises(KeyboardInterrupt):
-        lab.train(replace(RUN, seed=1), task=TASK, out=tmp_path / "begun", observer=Interrupt())
     monkeypatch.setattr(strategy_choice, "choose", choose)
-    assert strategies_after_study(TASK, seeds=[0, 1]) == ["all-reduce", "all-reduce"]
-    other_data = Task(model=TASK.model, train=(-SAMPLES[0], SAMPLES[1]), test=SAMPLES)
-    assert strategies_after_study(other_data, seeds=[0]) == ["all-reduce", "all-reduce", "diloco"]
+    assert strategies_after_study(TASK, seeds=[0, 1]) == ["all-reduce", "diloco", "diloco"]
 
 
 def test_the_same_call_continues_the_run_and_the_start_shows_the_choice(tmp_path, capsys):

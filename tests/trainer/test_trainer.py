@@ -1,4 +1,4 @@
-"""The trainer tells a callback of each phase, and a new run needs no plug-in and no code for old releases."""
+"""The trainer tells a callback of each phase, and a new run needs no plug-in."""
 
 import inspect
 import subprocess
@@ -106,24 +106,6 @@ def test_train_is_the_first_frame_of_its_traceback_and_has_its_real_signature():
     assert (Path(first.filename).name, first.name) == ("lab.py", "train")
     kinds = {parameter.kind for parameter in inspect.signature(manyhands.train).parameters.values()}
     assert inspect.Parameter.VAR_KEYWORD not in kinds
-
-
-def test_a_new_run_executes_no_code_for_old_releases_but_its_revisions(tmp_path):
-    entered = set()
-
-    def note(frame, event, _):
-        caller = frame.f_back.f_globals.get("__name__", "") if frame.f_back else ""
-        module = frame.f_globals.get("__name__", "")
-        if event == "call" and module.startswith("manyhands._compat") and not caller.startswith("manyhands._compat"):
-            entered.add(frame.f_code.co_qualname)
-
-    lab.train(specify(), task=TASK, out=tmp_path / "imports", quiet=True)
-    sys.setprofile(note)
-    try:
-        lab.train(specify(), task=TASK, out=tmp_path / "run", quiet=True)
-    finally:
-        sys.setprofile(None)
-    assert entered == {"revisions_of"}
 
 
 @pytest.mark.slow

@@ -1,6 +1,5 @@
 """What a run and a study compute besides the training, with the defaults that users have. Nothing here is timed."""
 
-import json
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -10,6 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from earlier import as_of_release
 from manyhands import RunView, Specification, Task, compare, lab, train
 from manyhands.clusters.simulated import operations as recording
 from manyhands.clusters.simulated.dry_run import ModelInfo
@@ -136,16 +136,12 @@ def stop(row):
         raise KeyboardInterrupt
 
 
-def test_a_run_of_an_earlier_release_goes_on_with_pytorch_and_dense_evaluations(native_calls, tmp_path):
-    task, file = Task(model=dense, **DATA), tmp_path / "run.json"
+def test_a_run_of_an_earlier_release_goes_on_with_dense_evaluations(tmp_path):
+    task = Task(model=dense, **DATA)
     with pytest.raises(KeyboardInterrupt):
         train(RUN, task=task, out=tmp_path, observer=stop)
-    record = json.loads(file.read_text())
-    del record["evaluations"]
-    file.write_text(json.dumps(record))
-    native_calls.clear()
+    as_of_release(tmp_path, "0.1.0")
     run = RunView.read(train(RUN, task=task, out=tmp_path, quiet=True))
-    assert not native_calls
     assert [row["step"] for row in run.early if row["step"] > 30] == list(range(31, 60))
 
 

@@ -9,7 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.nn.functional import binary_cross_entropy_with_logits as bce
-from unusual_programs import SPLIT, X, Y, as_of_an_earlier_release, network, specify, task, weights_of
+from unusual_programs import SPLIT, X, Y, network, specify, task, weights_of
 
 import manyhands as mh
 from manyhands import lab
@@ -237,16 +237,6 @@ def test_a_loss_can_be_the_target_of_a_run_and_of_a_later_report(train):
     assert [Contents.read([run.folder], target).runs[0].headline for target in (0.3, 2, 0.95)] == [LOSS, LOSS, ACCURACY]
     stated = train(replace(own, metrics=ACCURACY))
     assert Contents.read([stated.folder], 0.3).runs[0].headline == ACCURACY
-
-
-@pytest.mark.parametrize("case", [SCORED["ignored"][:3], SCORED["outliers"][:3], UNSCORED["rates"]])
-def test_a_stored_study_is_scored_anew_and_its_run_still_opens(case, tmp_path):
-    own, compare = task_with(*case), partial(mh.compare, [specify()], jobs=1, quiet=True)
-    (stored,) = as_of_an_earlier_release(compare(task=replace(own, scores_pairs=False), out=tmp_path / "old").runs)
-    (again,), (fresh,) = (compare(task=own, out=tmp_path / out, unchanged=True).runs for out in ("old", "new"))
-    assert again.folder != stored.folder
-    assert again.history == fresh.history
-    assert mh.resume(stored.folder, task=own, quiet=True).history == stored.history
 
 
 def test_a_partition_by_classes_asks_for_them_if_the_loss_shows_none(tmp_path):

@@ -1,7 +1,6 @@
 """Code that was written for a model inside ``DataParallel`` or ``torch.compile``."""
 
 from collections import OrderedDict
-from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -9,7 +8,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.optim.lr_scheduler import StepLR
-from unusual_programs import as_of_an_earlier_release, assert_same_weights, specify, task, weights_of
+from unusual_programs import assert_same_weights, specify, task, weights_of
 
 import manyhands as mh
 from manyhands import lab
@@ -132,13 +131,3 @@ def test_a_wrapped_lightning_module_has_its_own_step(train):
 
     wrapped = task(lambda: WRAPPERS["_orig_mod."](Module()), optimizer=freezing("_orig_mod.network."))
     assert_same_weights(train(wrapped), train(task(Module, optimizer=freezing("network."))))
-
-
-def test_a_stored_study_without_the_wrapper_trains_only_your_method_again(tmp_path):
-    own = task(parallel_network)
-    compare = partial(
-        mh.compare, [specify(), specify(strategy=type("Mine", (FedAvg,), {})())], out=tmp_path, quiet=True
-    )
-    stored = as_of_an_earlier_release(compare(task=replace(own, shows_wrappers=False), jobs=1).runs)
-    again = compare(task=own, jobs=1, unchanged=True).runs
-    assert [old.folder == new.folder for old, new in zip(stored, again, strict=True)] == [True, False]

@@ -4,6 +4,7 @@ import torch
 from torch import nn
 
 import manyhands as mh
+from earlier import as_of_release
 from manyhands.runs.folder import RunFolder
 
 X = torch.randn(160, 6, generator=torch.Generator().manual_seed(0))
@@ -33,8 +34,7 @@ def assert_same_weights(run, other):
 
 
 def as_of_an_earlier_release(runs):
-    """Return the runs, whose records no longer have a digest of their code."""
+    """Return the runs, with the records of 0.6.0, which have no digest of their code."""
     for run in runs:
-        source = {key: value for key, value in run.record["source"].items() if key != "code"}
-        RunFolder(run.folder).update_run(source=source)
+        as_of_release(run.folder, "0.6.0")
     return runs

@@ -14,7 +14,6 @@ from manyhands import RunView, Specification, Task, lab
 from manyhands.learner.lora import Lora
 from manyhands.nodes.faults import FAULTS
 from manyhands.nodes.weighting import Weighting
-from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 from manyhands.updates.aggregation import AGGREGATIONS
 from manyhands.updates.compression import Coder, TopK
@@ -57,10 +56,6 @@ def statistics_of(specification: Specification, out: Path) -> Tensor:
     return torch.cat([saved["variance"], saved["steps"]])
 
 
-def revisions(out: Path) -> list[int]:
-    return list(RunFolder(out).read_run()["source"]["revisions"])
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "option"),
@@ -78,8 +73,6 @@ def test_an_option_for_updates_leaves_them_as_they_are(strategy: str, option: st
     plain = statistics_of(specify(strategy), tmp_path / "plain")
     specification = specify(f"{strategy}{',' if ':' in strategy else ':'}{option}")
     torch.testing.assert_close(statistics_of(specification, tmp_path / "run"), plain, rtol=1e-5, atol=0)
-    assert 1 in revisions(tmp_path / "run")
-    assert (1 in revisions(tmp_path / "plain")) == (strategy == "fedbuff")
     last, dry = RunView.read(tmp_path / "run").history[-1], lab.dry_run(specification, task=task())
     assert tuple(dry.rows[-1]) == (last["completed"], last["seconds"], last["bytes"])
 
@@ -103,7 +96,6 @@ def test_a_huge_variance_does_not_round_away_the_parameters(strategy: str, tmp_p
 def test_attacks_are_on_updates(fault: str, tmp_path: Path) -> None:
     plain = statistics_of(specify("fedavg"), tmp_path / "plain")
     assert torch.equal(statistics_of(specify("fedavg", fault), tmp_path / "run"), plain)
-    assert 1 in revisions(tmp_path / "run")
 
 
 @pytest.mark.parametrize("aggregation", ["krum:1", "multi-krum:1,3", "geometric-median"])

@@ -185,7 +185,7 @@ def _train(
             raise KeyboardInterrupt(how_to_resume(str(stop))) from None
     if folder != Path():  # of all processes under torchrun only the lead has one
         if repeated:
-            _warn_if_revised(repeated, folder)
+            _warn_if_corrected(repeated, folder)
         _show(folder, output, export([folder], training.export, folder.parent))
     return 0
 
@@ -198,15 +198,14 @@ def _has_finished(run: RunFolder, specification: Specification) -> bool:
     return specification.epochs in (None, stored.get("epochs")) and specification.rounds in (None, stored.get("rounds"))
 
 
-def _warn_if_revised(original: Path, folder: Path) -> None:
+def _warn_if_corrected(original: Path, folder: Path) -> None:
     """Say why a run may differ from the one that it has repeated, whose record is in the file ``original``."""
-    from manyhands._compat.revisions import revised
+    from manyhands.runs.corrections import corrections_in_words
 
-    if original.resolve() != (folder / "run.json").resolve():
-        now = RunFolder(folder).read_run().get("source", {}).get("revisions", ())
-        if change := revised(read_record(original, "run", RunRecord), now):
-            original = original.parent if original.name == "run.json" else original
-            terminal.warn([f"the results may differ from those of {original}, because {change}"], always=True)
+    is_other_run = original.resolve() != (folder / "run.json").resolve()
+    if is_other_run and (change := corrections_in_words(read_record(original, "run", RunRecord))):
+        original = original.parent if original.name == "run.json" else original
+        terminal.warn([f"the results may differ from those of {original}, because {change}"], always=True)
 
 
 def _speaks(specification: Specification) -> bool:

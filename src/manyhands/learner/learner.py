@@ -132,8 +132,6 @@ class Learner:
         """whether it must not skip a backward pass, because other workers wait in it"""
         self.eager = False
         """whether `autograd` must leave every layer to PyTorch, as the reference for a fast path"""
-        self.evaluates_eagerly = False
-        """whether native kernels must leave evaluations to PyTorch, as they did when a stored run began"""
         self._prepare()
 
     def _home_of(self, module: nn.Module) -> torch.device:

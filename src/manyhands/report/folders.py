@@ -113,10 +113,10 @@ def as_recognised(studies: Iterable[StudyView], runs: Sequence[RunView]) -> list
         planned = study.record.get("series", ())
         for place, series in enumerate(planned):
             seeds = [folder for name in series["seeds"] if (folder := (study.folder / name).resolve()) in views]
-            sources = [views[folder].record["source"] for folder in seeds if views[folder].behaviour is not None]
+            sources = [views[folder].record["source"] for folder in seeds if "source" in views[folder].record]
             shared = {"source": sources[0]} if sources else {}
             if sources and any(other["specification"] == series["specification"] for other in planned[:place]):
-                shared["source"] = sources[0] | {"arguments": {"namesake": str(place)}}
+                shared["source"] = sources[0] | {"variant": f"namesake {place}"}
             for folder in seeds:
                 views[folder] = replace(views[folder], record=_as_planned(views[folder].record, series) | shared)
     return [views[run.folder.resolve()] for run in runs]

@@ -36,8 +36,7 @@ def has_own_models(record: Json) -> bool:
     """Whether the clients in the run of this ``run.json`` have weights of their own."""
     if record.get("facts", {}).get("tested") == OWN_MODELS:
         return True
-    may_not_say = "revisions" not in (record.get("source") or {})  # the first release
-    return may_not_say and record["specification"]["strategy"]["name"] == "fedbn"
+    return "earlier_rules" in record and record["specification"]["strategy"]["name"] == "fedbn"  # 0.1.0 did not say
 
 
 def only_shared(folder: Path) -> str:

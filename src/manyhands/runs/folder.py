@@ -15,6 +15,7 @@ from itertools import chain, count, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from manyhands.runs.corrections import with_corrections
 from manyhands.runs.format import CheckpointRecord, HistoryRow, RunRecord
 from manyhands.runs.migrations import Kind, NewerFormatError, format_of, had_no_checksum, migrated, stamped
 from manyhands.utils.config.json_files import Json, check_type, parse_json, read_json, read_json_lines
@@ -400,7 +401,7 @@ def read_record(file: Path, what: Kind, kind: Any) -> dict[str, Any]:
         check_type(kind, record)
     except UserError as error:
         raise UserError(file, " is damaged", advice=f": {error}") from None
-    return record
+    return with_corrections(record) if what == "run" else record
 
 
 def require_task(record: Mapping[str, Any], place: Path) -> None:

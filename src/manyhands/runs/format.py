@@ -5,14 +5,14 @@ read are not checked.
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Literal, NotRequired, TypedDict
 
 from manyhands.utils.bounds import Count, Finite, NotNegative, Positive, Whole, WithinOne
 from manyhands.utils.observations import Observations, short_digest
 
-FORMAT = 2
+FORMAT = 3
 """of all stored files. `manyhands.runs.migrations` reads older ones; newer ones are refused"""
 SHORT_LAST_BATCH = "each epoch ends with a batch of only "
 """the beginning of a warning in ``run.json``, by which reports know it"""
@@ -72,10 +72,15 @@ class KernelsRecord(TypedDict):
 
 
 class EvaluationsRecord(TypedDict):
-    """See ``dense_evaluation`` and ``eager_evaluation`` in `manyhands.trainer.overrides`."""
+    """See ``dense_evaluation`` in `manyhands.trainer.overrides`."""
 
     dense: bool
-    eager: bool
+
+
+EarlierRule = Literal[
+    "first samples", "class numbers", "accents", "divided bytes", "guessed bytes", "one block", "linear head"
+]
+"""how an earlier release may have made the samples or the weights of a run; see `manyhands.trainer.stored_task`"""
 
 
 Evidence = Literal["written", "read", "earlier", "listed", "named"]
@@ -98,6 +103,8 @@ class CodeRecord(TypedDict):
     python: str
     roles: dict[str, DigestRecord]
     """such as ``the loss``"""
+    optional: NotRequired[list[str]]
+    """the roles that a later call may lack"""
     origin: str
     """the same for runs of one program, even if the earlier ones have changed what its code holds"""
 
@@ -112,37 +119,25 @@ class InputRecord(TypedDict):
     content: NotRequired[str]
 
 
-class RehearsalRecord(TypedDict, total=False):
-    """What a short trial of your code did. Only earlier releases have it, and reports tell their runs apart by it."""
-
-    size: dict[str, Any]
-    exact: Observations
-    rough: Observations
-
-
 class SourceRecord(TypedDict):
-    """See `manyhands.trainer.recognition.fingerprint`."""
+    """See `manyhands.trainer.recognition.fingerprint`. A digest is None if the run's release did not store it."""
 
     manyhands: str
-    revisions: NotRequired[list[int]]
-    other_revisions: NotRequired[list[int]]
-    """those that were known and did not concern the run; only from earlier releases"""
     files: dict[str, str]
     """digests of some settings of the task; earlier releases also have those of your code here"""
-    arguments: NotRequired[dict[str, str]]
-    """only from earlier releases"""
-    data: str
-    division: NotRequired[str]
-    model: str
+    data: str | None
+    division: str | None
+    sampling: str | None
+    model: str | None
     own: list[str]
-    names: NotRequired[dict[str, str]]
-    options: NotRequired[Observations]
-    versions: NotRequired[list[str]]
-    behaviour: NotRequired[Observations]
+    names: dict[str, str]
+    options: Observations
+    versions: list[str]
+    behaviour: Observations
     """the weights that the model has loaded. Earlier releases have one step of the task here"""
     code: NotRequired[CodeRecord]
-    machine: NotRequired[str]
-    rehearsal: NotRequired[RehearsalRecord]
+    variant: NotRequired[str]
+    """what else keeps runs apart in a report"""
 
 
 class RecognisedRecord(TypedDict):
@@ -400,7 +395,9 @@ class RunRecord(Formatted):
     has_default_metrics: NotRequired[bool]
     evaluations: NotRequired[EvaluationsRecord]
     source: NotRequired[SourceRecord]
+    known_corrections: NotRequired[Whole]
     corrections: NotRequired[list[str]]
+    earlier_rules: NotRequired[list[EarlierRule]]
     metrics: NotRequired[list[MetricRecord]]
     understood: NotRequired[UnderstoodRecord]
     nodes: NotRequired[list[NodeRecord]]
@@ -815,16 +812,13 @@ def without_memory(specification: Mapping[str, Any]) -> dict[str, Any]:
     return {**specification, "cluster": cluster}
 
 
-def identity(specification: Mapping[str, Any] | None, source: Mapping[str, Any] | None) -> str:
-    """A digest that two runs share if they have the same specification and source, whatever their files are called.
-
-    Empty for runs of earlier versions, which did not record their source.
-    """
-    if source is None:
-        return ""
-    parts = [source.get("revisions", []), source["data"], source["model"], sorted(source["files"].values())]
-    parts += sorted(source.get("arguments", {}).values())
-    parts += source.get("versions", [])
+def identity(
+    specification: Mapping[str, Any] | None, source: Mapping[str, Any], corrections: Sequence[str] = ()
+) -> str:
+    """A digest that two runs share if they agree in all of these, whatever their files are called."""
+    parts = [list(corrections), source["data"], source["model"], sorted(source["files"].values()), *source["versions"]]
+    if "variant" in source:
+        parts.append(source["variant"])
     return short_digest(json.dumps([specification, parts], sort_keys=True))
 
 

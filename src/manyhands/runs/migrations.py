@@ -1,23 +1,27 @@
 """Turns what earlier versions have stored into what this version would have stored.
 
-Every reader calls `migrated`, so other code only has defaults for fields that are missing. That changes only the
-content in memory, never the file. CONTRIBUTING.md says how to add a step.
+Every reader calls `migrated`, so other code knows only today's form. That changes the content in memory, never the
+file. What only the model or the data of a run can tell is left to `manyhands.trainer.stored_task`. CONTRIBUTING.md says
+how to add a step.
 
 Format 1 has two forms, which only their fields tell apart. In the *first form*, a run has no ``source`` and its
 specification no ``kernels``, and a checkpoint has no checksum. The later form differs from format 2 only by lacking
 options whose defaults do what it did, and by the digests of the package's own files.
 """
 
+import json
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from math import ceil, sqrt
+from math import sqrt
 from pathlib import Path
 from typing import Any, Literal
 
-from manyhands.runs.format import FORMAT, Formatted
+from manyhands.runs.format import FORMAT, EarlierRule, Formatted
 from manyhands.utils.config.json_files import Json, check_type
 from manyhands.utils.errors import UserError
+from manyhands.utils.measures import ACCURACY
+from manyhands.utils.observations import short_digest
 
 Kind = Literal[
     "run",
@@ -71,11 +75,6 @@ def migrated_specification(stored: Json) -> Json:
     """A specification in today's form. Outside a ``run.json`` it has no format, so its fields must tell its age."""
     stored = _after([_rename_executor, _stream_fragments], stored)
     return _after([_keep_methods, _keep_scaled_rate, _evaluate_untrained], stored) if _is_first(stored) else stored
-
-
-def with_eden_bits(strategy: str) -> str:
-    """Return the text of a strategy in today's form. Earlier versions left out the default bits of eden."""
-    return re.sub(r"\bcompression=eden(?=,|$)", "compression=eden:2", strategy)
 
 
 def with_former_options(strategy: Json) -> Json:
@@ -158,63 +157,6 @@ def _evaluate_untrained(specification: Json) -> Json:
 # ---- from format 1 to 2: runs
 
 
-_OTHER_MESSAGES = {
-    "ad-psgd": "averages two workers of ad-psgd at a time, atomically",
-    "elastic-averaging": "takes the gradient of elastic-averaging before the pull",
-}
-
-
-def changed_messages(run: Json) -> str:
-    """The correction after which the recorded order of a run's messages no longer fits its strategy, if any."""
-    return next((one for one in run.get("corrections", ()) if one in _OTHER_MESSAGES.values()), "")
-
-
-def _note_corrections(run: Json) -> Json:
-    """The first form had no revisions (`manyhands._compat.revisions`), so the run gets their words instead."""
-    if "source" in run or not _is_first(run["specification"]):
-        return run
-    samples = sum(node["samples"] for node in run["nodes"])
-    return run | {"corrections": list(_corrections(run["specification"], samples))}
-
-
-def _corrections(specification: Json, samples: int) -> Iterator[str]:
-    """The fixes since the first form that change the results of a run, each to follow the words "manyhands now"."""
-    strategy, optimizer = specification["strategy"], specification["optimizer"]
-    name, workers, period = strategy["name"], specification["workers"], strategy.get("period")
-    batch = specification["batch_size"] * specification["accumulate"]
-    has_rounds, compresses = "cohort" in strategy, strategy["compression"] != "none"
-    if name in _OTHER_MESSAGES:
-        yield _OTHER_MESSAGES[name]
-    if name in ("fedasync", "fedbuff", "elastic-averaging") or strategy.get("consistency", "sync") != "sync":
-        yield "lets asynchronous workers continue during evaluations"
-    if not has_rounds and ceil(samples / workers) % batch:
-        yield "ends an epoch after one pass over the data"
-    if type(period) is int and name != "elastic-averaging":
-        steps = ceil(samples / (workers * batch))
-        if steps % period or (name == "post-local-sgd" and period > 1):
-            yield "counts the steps of a period across epochs"
-    if strategy.get("combine") == "adasum" and (optimizer["name"] != "sgd" or _changes_gradients(optimizer)):
-        yield "combines the steps of the optimizers with Adasum, not the gradients"
-    if specification["warm_up"]:
-        yield "starts the warm-up at another rate"
-    if strategy.get("privacy", "none") != "none" and strategy["fraction"] < 1:
-        yield "chooses clients independently for differential privacy (the earlier ε was no bound)"
-    if strategy.get("deadline") or strategy.get("over_selection"):
-        yield "leaves no trace of a reply that came too late"
-    if strategy.get("cohort", "").startswith(("available", "diurnal")):
-        yield "lets clients drop out when their availability ends"
-    if name == "post-local-sgd" and compresses:
-        yield "keeps the compression errors of gradients and of weights apart"
-    if strategy.get("fragments", 1) > 1:
-        yield "sends the fragments of DiLoCo at other times"
-    if specification["cluster"]["name"] == "simulated" and (compresses or strategy.get("secure")):
-        yield f"simulates the time of {'compression' if compresses else 'secure aggregation'} differently"
-
-
-def _changes_gradients(sgd: Json) -> bool:
-    return any(sgd[option] for option in ("momentum", "weight_decay", "clip_norm"))
-
-
 def _migrate_specification(run: Json) -> Json:
     return run | {"specification": migrated_specification(run["specification"])}
 
@@ -252,11 +194,134 @@ def _rename_only_fragment(checkpoint: Json) -> Json:
     return checkpoint | {"tensors": renamed}
 
 
+# ---- from format 2 to 3: runs
+
+_UNKNOWN_SOURCE: Json = {
+    **dict.fromkeys(("data", "division", "sampling", "model")),
+    **{name: {} for name in ("files", "names", "options", "behaviour")},
+    "manyhands": "0.1.0",
+    "own": [],
+}
+_REPLACED_BY: dict[EarlierRule, int] = {"class numbers": 26, "accents": 28, "linear head": 50, "first samples": 52}
+"""Format 2 numbered its fixes, and listed under ``revisions`` those that made a difference to the run."""
+
+
+def _count_corrections(run: Json) -> Json:
+    """Only runs of 0.6.0 have a digest of their division. They know the first two `corrections.CORRECTIONS`."""
+    if "script" in run:
+        return run
+    return run | {"known_corrections": 2 if "division" in run.get("source", {}) else 0, "corrections": []}
+
+
+def _note_earlier_rules(run: Json) -> Json:
+    """Write down by which rules the run's release may have made its samples and its weights."""
+    return run if "script" in run else run | {"earlier_rules": _earlier_rules(run)}
+
+
+def _earlier_rules(run: Json) -> list[EarlierRule]:
+    source = run.get("source", {})
+    rules = [rule for rule, revision in _REPLACED_BY.items() if revision not in source.get("revisions", ())]
+    if "division" in source:  # 0.6.0
+        return [rule for rule in rules if rule == "first samples"]
+    if "revisions" not in source:  # 0.1.0
+        return [*rules, "one block", "divided bytes"]
+    if "arguments" not in source:  # the first state of 0.2.0
+        return [*rules, "guessed bytes"]
+    scaling = run.get("understood", {}).get("scaling") or {}
+    return [*rules, "divided bytes"] if scaling.get("divided_by_255") else rules
+
+
+def _forget_ignored_augment(run: Json) -> Json:
+    """Before revision 35, ``--augment`` did nothing to a task that was given as an object."""
+    specification = run["specification"]
+    if specification["task"].startswith("custom/") and 35 not in run.get("source", {}).get("revisions", ()):
+        return run | {"specification": specification | {"augment": False}}
+    return run
+
+
+def _complete_source(run: Json) -> Json:
+    """Give the fingerprint all of today's entries. What only reports can still use becomes one digest."""
+    if "script" in run:
+        return run
+    source = _UNKNOWN_SOURCE | run.get("source", {})
+    version = run["specification"]["strategy"].get("version")  # it was an option like any other
+    source.setdefault("versions", [] if version is None else [str(version)])
+
+    revisions, rehearsal = source.pop("revisions", []), source.pop("rehearsal", {})
+    traces = [source.pop("arguments", {}), rehearsal.get("exact"), [] if source["division"] else revisions]
+    if any(traces):
+        source["variant"] = short_digest(json.dumps(traces, sort_keys=True))
+    return run | {"source": source}
+
+
+def _complete_run(run: Json) -> Json:
+    """Before these were recorded, each run measured its accuracy, and evaluated densely in its first epochs."""
+    return run if "script" in run else {"metrics": [ACCURACY.to_json()], "evaluations": {"dense": True}} | run
+
+
+def _name_eden_bits(run: Json) -> Json:
+    specification = run["specification"]
+    if specification["strategy"]["compression"] != "eden":
+        return run
+    return run | {"specification": specification | {"strategy": specification["strategy"] | {"compression": "eden:2"}}}
+
+
+def _list_accelerators(run: Json) -> Json:
+    """A script's run had them only in words: "2 × A100" becomes ``["A100"]``."""
+    words = str(run.get("hardware", {}).get("accelerator") or "")
+    kinds = [re.sub(r"\d+ × ", "", name) for name in words.split(", ") if name]
+    return run | {"script": {"accelerators": kinds} | run["script"]}
+
+
+# ---- from format 2 to 3: other files
+
+
+def _name_eden_bits_of_script(state: Json) -> Json:
+    strategy = re.sub(r"\bcompression=eden(?=,|$)", "compression=eden:2", state["settings"]["strategy"])
+    return state | {"settings": state["settings"] | {"strategy": strategy}}
+
+
+def _complete_advice(advice: Json) -> Json:
+    """Say whether the times end at a target, and give each line of the chart a ``legend``."""
+    advice = {"ends_at_target": str(advice.get("work")).startswith("to "), **advice}
+    if chart := advice.get("by_bandwidth"):
+        advice["by_bandwidth"] = chart | {"settings": list(map(_with_legend, chart["settings"]))}
+    return advice
+
+
+def _with_legend(line: Json) -> Json:
+    legend = str(line["label"])
+    if line["workers"] > 1 and "×" not in legend and not legend.startswith(("one ", "best ")):
+        legend += f" ×{line['workers']}"
+    return {"legend": legend} | line
+
+
+def _complete_benchmark(result: Json) -> Json:
+    """Take the ``clock`` and the name of the ``profile`` from the words of its conditions."""
+    conditions = result["conditions"]
+    clock = "simulated" if conditions.get("cluster", "").startswith("simulated") else "real"
+    return {"clock": clock, "profile": conditions.get("profile", "").partition(" (")[0]} | result
+
+
 STEPS: dict[int, dict[Kind, Sequence[Step]]] = {
     1: {
-        "run": [_note_corrections, _migrate_specification, _forget_package_files],
+        "run": [_migrate_specification, _forget_package_files],
         "partition": [_rename_portraits],
         "checkpoint": [_rename_only_fragment],
+    },
+    2: {
+        "run": [
+            _count_corrections,
+            _note_earlier_rules,
+            _forget_ignored_augment,
+            _complete_source,
+            _complete_run,
+            _name_eden_bits,
+            _list_accelerators,
+        ],
+        "script state": [_name_eden_bits_of_script],
+        "advice": [_complete_advice],
+        "benchmark": [_complete_benchmark],
     },
 }
 """for each format, the steps that lead to the next one, in their order; other kinds of files have not changed"""

@@ -216,14 +216,14 @@ class RunView:
 
     @property
     def source(self) -> str:
-        """A digest of the run's code, data and model; empty for runs of earlier versions."""
+        """A digest of the run's data, model and corrections; empty for a script's run, or one that has not begun."""
         source = self.record.get("source")
-        return identity(None, source and source | {"arguments": {}})  # not all versions have recorded these
+        return identity(None, source, self.record.get("corrections", ())) if source else ""
 
     @property
-    def behaviour(self) -> Observations | None:
-        """What was observed of the run's model; None for runs of the first versions."""
-        observations: Observations | None = self.record.get("source", {}).get("behaviour")
+    def behaviour(self) -> Observations:
+        """What was observed of the run's model."""
+        observations: Observations = self.record.get("source", {}).get("behaviour", {})
         return observations
 
     @property

@@ -5,6 +5,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from manyhands.runs.corrections import corrections_in_words
 from manyhands.runs.folder import RunFolder, free_path
 from manyhands.runs.migrations import NewerFormatError
 from manyhands.runs.reading import StudyView
@@ -12,7 +13,7 @@ from manyhands.studies.planned import PlannedRun
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.growth import with_stored_length
 from manyhands.trainer.recognition.stored import StoredRun
-from manyhands.trainer.recognition.verdict import NO_DIGEST, RunVerdict, verdict_on
+from manyhands.trainer.recognition.verdict import RunVerdict, verdict_on
 from manyhands.trainer.specification import with_defaults
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
@@ -34,7 +35,7 @@ class KeptRuns:
     """
 
     def __init__(
-        self, out: Path, planned: Sequence[PlannedRun] = (), *, unchanged: bool = False, trials: bool = False
+        self, out: Path, planned: Sequence[PlannedRun], *, unchanged: bool = False, trials: bool = False
     ) -> None:
         self.out, self._unchanged, self._has_trials = out, unchanged, trials
         self.damaged: dict[Path, str] = {}
@@ -68,7 +69,8 @@ class KeptRuns:
             except UserError as error:
                 self.damaged[folder.path] = f"{error.problem}: the study leaves that folder as it is"
                 continue
-            stored.append(StoredRun(folder, record | {"specification": with_defaults(record["specification"])}))
+            if "source" in record:  # the run of a script has none
+                stored.append(StoredRun(folder, record | {"specification": with_defaults(record["specification"])}))
         shown: dict[Path, int] = {}
         with suppress(UserError):
             shown = {path: place for place, path in enumerate(StudyView.read(self.out).planned)}
@@ -102,9 +104,9 @@ class KeptRuns:
         same, declared = None, None
         for run in candidates:
             verdict = verdict_on(run, planned.fingerprint)
-            may_be_kept = verdict.change in ("", NO_DIGEST) or (self._unchanged and verdict.part == "code")
-            if may_be_kept and (correction := run.correction(planned.fingerprint)):
-                verdict = RunVerdict(correction, "options")
+            may_be_kept = not verdict.change or verdict.lacks_digest or (self._unchanged and verdict.part == "code")
+            if may_be_kept and (corrections := corrections_in_words(run.record)):
+                verdict = RunVerdict(corrections, "options")
             if not verdict.change:
                 same = same or Match(run)
                 if not self._unchanged or self.has_ended(run.folder):

@@ -8,11 +8,13 @@ from typing import Self
 
 from manyhands.plugins.tabular.defaults import with_clipping
 from manyhands.plugins.tabular.model import TableModel
+from manyhands.runs.corrections import corrections_in_words
 from manyhands.runs.format import identity, without_memory
 from manyhands.tasks.names import plain_name
 from manyhands.tasks.task import Task
 from manyhands.trainer.preparation import Preparations, prepare
 from manyhands.trainer.recognition.fingerprint import Findings, Fingerprint
+from manyhands.trainer.recognition.options import with_same_resources
 from manyhands.trainer.recognition.snapshot import CodeSnapshot
 from manyhands.trainer.recognition.stored import StoredRun
 from manyhands.trainer.recognition.verdict import verdict_on
@@ -80,8 +82,8 @@ class PlannedRun:
 
     def has_options_of(self, stored: StoredRun) -> bool:
         """Whether a stored run has just these options, with the same names."""
-        return stored.legacy.options(self.content) == self.content
+        return with_same_resources(stored.record["specification"], self.content) == self.content
 
     def why_not(self, stored: StoredRun) -> str:
         """Why a stored run with the same options is not this one: ``the data changed``; empty if it is."""
-        return verdict_on(stored, self.fingerprint).change or stored.correction(self.fingerprint)
+        return verdict_on(stored, self.fingerprint).change or corrections_in_words(stored.record)

@@ -17,11 +17,11 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from manyhands import lab
-from manyhands._compat.legacy import Legacy
 from manyhands.clusters.simulated.dry_run import DryRun, Follow, ModelInfo, Outline, dry_run
 from manyhands.clusters.simulated.operations import write_operations
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.runs.client_models import CLIENT_MODELS
+from manyhands.runs.corrections import corrections_in_words
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, HISTORY, WORKERS, RunFolder, disk_errors, new_run_path
 from manyhands.runs.format import EarlyRow, timestamp
@@ -95,7 +95,7 @@ def retime(
     seconds = {row.completed: row.seconds for row in result.rows}
     if missing := [row for row in history if row.get("completed") not in seconds]:
         raise UserError(f"{run} has a row for {missing[0].get('completed')}, but this version does not evaluate there")
-    if change := Legacy(record).revised(specification, experiment):
+    if change := corrections_in_words(record):
         warning = f"retimed although {change}: its history may not fit the new times"
         terminal.warn([f"{run} is {warning}"])
         record["warnings"] = list(dict.fromkeys([*record.get("warnings", ()), f"this run was {warning}"]))

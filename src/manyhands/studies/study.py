@@ -35,7 +35,7 @@ from manyhands.trainer.growth import Growth
 from manyhands.trainer.recognition.data import forget_readings
 from manyhands.trainer.recognition.snapshot import CodeSnapshot
 from manyhands.trainer.recognition.stored import StoredRun
-from manyhands.trainer.run_record import describe_copy, with_earlier_choice
+from manyhands.trainer.run_record import describe_copy
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.trainer import Trainer, describe_failure
 from manyhands.utils.errors import BusyError, RunError, UserError
@@ -106,7 +106,7 @@ def run_study(
 
     A run is known by its content: its options, its data and your code (`manyhands.trainer.recognition`). Finished
     runs in the folder stay as they are, and an interrupted one continues from its last checkpoint. A run is trained
-    again if a fix of manyhands concerns it (`manyhands._compat.revisions`). Runs that no longer belong to the study
+    again if a fix of manyhands may concern it (`manyhands.runs.corrections`). Runs that no longer belong to the study
     stay in the folder, but reports leave them out. So do damaged runs, which are trained again in a new folder.
 
     With ``unchanged``, runs are also kept if your code or a file that it reads has changed.
@@ -181,8 +181,7 @@ def task_to_time(name: str, partition: Partition, data_dir: Path | None) -> Task
 def _plan(study: StudyPlan, tasks: StudyTasks, out: Path) -> list[PlannedRun]:
     """The distinct runs of a study; raises UserError if one is impossible."""
     forget_readings(None, *study.specifications)
-    records = KeptRuns(out).stored
-    wanted = [_with_stored_choice(PlannedRun.of(one, tasks.of(one, out)), records) for one in study.specifications]
+    wanted = [PlannedRun.of(one, tasks.of(one, out)) for one in study.specifications]
     check_compared([(one.specification, one.task) for one in wanted])
     for one in wanted:
         one.fingerprint.warn_if_outdated()
@@ -225,23 +224,6 @@ def _reuse(runs: "Sequence[_Run]", kept: KeptRuns, retime: Retime | None) -> Non
     for run in runs:
         if not run.folder.path.exists() and (shorter := kept.shorter(run.planned)):
             run.grow_from(shorter)
-
-
-def _with_stored_choice(run: PlannedRun, records: Sequence[StoredRun]) -> PlannedRun:
-    """Plan a run of auto with the strategy that it has in the folder, even if the rule would now choose another."""
-    if run.specification.strategy.name != "auto" or _is_among(run, records):
-        return run
-    for record in records:
-        options = record.options_for(run.fingerprint)
-        if as_begun := with_earlier_choice(run.fingerprint.experiment(), options, record.record):
-            earlier = replace(run, fingerprint=PlannedRun.of(as_begun, run.preparations).fingerprint)
-            if not earlier.why_not(record):
-                return earlier
-    return run
-
-
-def _is_among(run: PlannedRun, records: Sequence[StoredRun]) -> bool:
-    return any(run.has_options_of(record) and not run.why_not(record) for record in records)
 
 
 def _load(name: str, augment: bool, data_dir: Path | None, out: Path) -> Task:

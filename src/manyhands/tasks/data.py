@@ -84,8 +84,6 @@ class Conversion:
                 parts[name] = conversion._joined(name, clients[name], datasets)
             else:
                 parts[name] = conversion._one(datasets[name], name)
-        if tables.columns:
-            tables = conversion._frames.with_orders(opened, self.has_step)
         return parts | {"train": replace(parts["train"], tables=tables)}
 
     @property

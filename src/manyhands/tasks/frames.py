@@ -74,10 +74,6 @@ class FrameConverter(ABC):
         """``tables`` with a schema for the ``training`` data of all clients, if their inputs are one DataFrame."""
 
     @abstractmethod
-    def with_orders(self, parts: Mapping[str, Mapping[str, Any]], has_step: bool) -> Tables:
-        """``tables`` with the `Encoding.orders` of the data, which are given by part and client."""
-
-    @abstractmethod
     def converted(self, data: tuple[Any, ...], name: str) -> tuple[Any, ...]:
         """Inputs and targets with the columns of the training data. With a schema, the inputs become a tensor."""
 

@@ -36,11 +36,6 @@ class AdaptedModel(nn.Module, ABC):
     def has_constraints(self) -> bool:
         """Whether a weight has a constraint, which only the optimizers of Keras apply."""
 
-    @property
-    @abstractmethod
-    def derives_values(self) -> bool:
-        """Whether a layer keeps values that it has computed from its weights, as Normalization does."""
-
     @abstractmethod
     def own_code(self) -> list[Callable[..., Any]]:
         """The user's classes and functions in the Keras model."""

@@ -23,11 +23,17 @@ def parts_with_code(task: Task) -> dict[str, Any]:
     }
     for metric in task.metrics:
         parts[f"the metric '{metric.name}'"] = metric
+    return {name: part for name, part in (parts | data_with_code(task)).items() if part is not None}
+
+
+def data_with_code(task: Task) -> dict[str, Any]:
+    """Return those `parts_with_code` that read samples or join them to batches."""
+    parts: dict[str, Any] = {}
     for name, source in sources_of(task).items():
         if isinstance(source, Items):
             parts[f"the {name} data"] = source.dataset
             parts[f"the {name} batches"] = source.collate
-    return {name: part for name, part in parts.items() if part is not None}
+    return parts
 
 
 def sources_of(task: Task) -> dict[str, Source]:

@@ -126,8 +126,6 @@ class Traits:
     """samples that can be evaluated at once"""
     logits_batch: int = 500
     """a further limit on a processor, for the logits of a large vocabulary"""
-    evaluation_flops: int | None = None
-    """the operations of a step on `FEW` samples in evaluation mode; only counted if the model has code of its own"""
     lr: float | None = None
     """the learning rate of the task's optimizer, if that is one of torch"""
     item_seconds: float = 0.0

@@ -118,7 +118,7 @@ def with_usual_augmentation(task: Task) -> Task:
     dataset, _, model = task.name.partition(":")[0].partition("/")
     if dataset in zoo().image_datasets and model in zoo().image_models:  # these know whether a flip keeps the class
         task = _make(AUGMENT_BUILT_IN, task)
-    return replace(task, augmentation=task.augmentation or augmentation, augment_option="applied")
+    return replace(task, augmentation=task.augmentation or augmentation, has_usual_augmentation=True)
 
 
 def hub_revision(task: Task) -> str | None:

@@ -201,21 +201,10 @@ class Encoding:
     """the schema, if it came from the task's DataFrames: other training data then get another"""
     earlier: bool = False
     """whether they are for a stored run of the releases without schemas"""
-    corrected: bool = False
-    """whether those releases and this one make different samples"""
-    revised: bool = False
-    """whether schemas of format 1 and later ones give different samples"""
     is_summed_up: bool = False
     """whether the schema was made from the task's files"""
-    omits_words: bool = False
-    """whether that schema lacks rare words of a single table, as it does from format 3 on"""
-    has_suspects: bool = False
-    """whether a column that only seems to name people keeps their rows together, as it does from format 3 on"""
     people: NDArray[np.int64] | None = field(default=None, compare=False, repr=False)
     """for each training sample, the number of its person, if some have several"""
-    orders: tuple[tuple[str, int, int, tuple[int, ...]], ...] = ()
-    """for each DataFrame whose columns had another order: its part of the data, the start and end of its rows there,
-    and that order"""
 
     @property
     def rows_of_a_person(self) -> int:

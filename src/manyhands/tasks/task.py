@@ -40,7 +40,7 @@ from manyhands.utils.measures import ACCURACY, LOSS, Measure
 
 __all__ = ["Augmentation", "Metric", "PerSample", "Samples", "Task", "Traits"]
 
-Correction = Literal["classes", "accents", "labels", "pairs", "wrappers", "kept wrappers", "subset"]
+Adjustment = Literal["classes", "labels", "pairs", "kept wrappers"]
 
 
 class Guess(tuple[Any, ...]):
@@ -148,34 +148,21 @@ class Task:
     # The task and the preparation of a run fill these in.
     clients: tuple[str, ...] = field(default=(), repr=False)
     """the names of the clients, if each has its own dataset; `groups` then has their numbers"""
-    inferred_clients: tuple[str, ...] = field(default=(), repr=False)
-    """the parts of the data whose equally long pairs are taken as clients"""
-    corrected: tuple[Correction, ...] = field(default=(), repr=False)
-    """what was changed in the data: the numbers of classes, or accents that were characters of their own. ``labels``:
-    the targets count as labels, although they are no plain class numbers. ``pairs``: the loss gets other classes than
-    the outputs and labels show. ``wrappers``: the model is saved without them. ``kept wrappers``: it trains
-    with them. ``subset``: its samples are drawn, because the first ones do not stand for all"""
-    draws_subsets: bool = field(default=True, repr=False)
-    """false for a stored run whose ``--samples`` and ``--test-samples`` are the first ones, however they are sorted"""
+    corrected: tuple[Adjustment, ...] = field(default=(), repr=False)
+    """``classes``: the numbers of classes were changed. ``labels``: the targets count as labels, although they are no
+    plain class numbers. ``pairs``: the loss gets other classes than the outputs and labels show. ``kept wrappers``: the
+    model trains with its wrappers, and is saved without them"""
     has_built_in_data: bool = field(default=False, repr=False)
-    unwraps: bool = field(default=True, repr=False)
-    """false for a stored run that saves its model with the wrapper of ``torch.compile`` or ``DataParallel``"""
     shows_wrappers: bool = field(default=True, repr=False)
-    """false if even your own code gets the model without such a wrapper: in a stored run, or if workers divide it"""
+    """false if workers divide the model, so that even your code gets it without the wrapper of ``torch.compile``"""
     wrapper_prefix: str = field(default="", repr=False)
     """what the wrappers of the given model put before its names, if the saved names lack that"""
-    codes_labels: bool = field(default=True, repr=False)
-    """false for a stored run in which only plain class numbers were labels"""
-    scores_pairs: bool = field(default=True, repr=False)
-    """false for a stored run that scores the labels in the data, whatever its loss gets and however soft they are"""
     pretrained_checksum: int = field(default=0, repr=False)
     """a number that identifies the weights of ``--pretrained``, once the model loads them"""
     study_target: float | None = field(default=None, repr=False)
     """the target of the study that trains the task, which may decide its default metric"""
-    syncs_norms: bool = field(default=True, repr=False)
-    """false for a stored run in which SyncBatchNorm was each worker's own batch norm"""
-    augment_option: Literal["unused", "applied", "ignored"] = field(default="unused", repr=False)
-    """whether ``--augment`` has added the ``augmentation``; it is ignored in a stored run that began without one"""
+    has_usual_augmentation: bool = field(default=False, repr=False)
+    """whether ``--augment`` has added the ``augmentation``"""
     offers_groups: bool = field(default=False, repr=False)
     """whether the groups are folders that nobody has asked for; they then matter only to the partition ``groups``"""
     validation_groups: Any = field(default=None, repr=False)
@@ -306,7 +293,7 @@ class Task:
         """The parts of the data that are lists with a pair of tensors for each client."""
         is_usual = self.loss in (None, F.cross_entropy) or isinstance(self.loss, nn.CrossEntropyLoss)
         pairs = read_pairs(given, self.model, collates=bool(self.collate), classifies=is_usual and not self.step)
-        self._set(inferred_clients=pairs.inferred or self.inferred_clients, notes=(*self.notes, *pairs.notes))
+        self._set(notes=(*self.notes, *pairs.notes))
         return pairs.evident + pairs.inferred
 
     def _align_classes(self, chosen: Sequence[str], trained: tuple[str, ...] = ()) -> tuple[str, ...]:
@@ -486,18 +473,18 @@ class Task:
         """A copy of the task with ``count`` training samples that stand for all, the same in every run."""
         if (places := self._drawn(self.train, self.groups, count)) is None:
             return self.first(count)
-        return self._with_train(self.train.select(places), places, corrected=(*self.corrected, "subset"))
+        return self._with_train(self.train.select(places), places)
 
     def test_subset(self, count: int) -> "Task":
         """A copy of the task with ``count`` test samples that stand for all, the same in every run."""
         if (places := self._drawn(self.test, self.test_groups, count)) is None:
             return self.first_tests(count)
         groups = None if self.test_groups is None else self.test_groups[places]
-        return replace(self, test=self.test.select(places), test_groups=groups, corrected=(*self.corrected, "subset"))
+        return replace(self, test=self.test.select(places), test_groups=groups)
 
     def _drawn(self, samples: Source, groups: Indices | None, count: int) -> Indices | None:
         """The positions of a subset of some samples; None if it is their first ones."""
-        if self.acting or not self.draws_subsets:
+        if self.acting:
             return None
         are_clients = bool(self.clients) and groups is not None
         clients = groups if groups is not None and are_clients else np.zeros(len(samples), np.int64)
@@ -709,7 +696,7 @@ class Task:
     @property
     def prepares_inputs(self) -> bool:
         """Whether batches of tensors go through `prepare`."""
-        has_own_augmentation = self.augmentation is not None and self.augment_option != "applied"
+        has_own_augmentation = self.augmentation is not None and not self.has_usual_augmentation
         return not self.step or has_own_augmentation or bool(self.scale_inputs) or self.mean is not None
 
     def augment(self, inputs: Tensor, generator: torch.Generator) -> Tensor:

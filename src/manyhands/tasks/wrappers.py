@@ -3,10 +3,10 @@
 Your own code sees the model as you gave it. If there is no such code, the run takes the wrappers off.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Self
 
-from torch import nn
+from torch import Tensor, nn
 
 PREFIXES = ("module.", "_orig_mod.")
 """what the wrappers put before the names of a model's tensors"""
@@ -88,6 +88,14 @@ def compiled_again(model: nn.Module) -> nn.Module:
     if compiler := vars(model).get(_COMPILER):
         compiler.compile(model)
     return model
+
+
+def with_names_of(model: nn.Module, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return a ``state_dict`` with the names that a model has, if only one of the two has wrappers."""
+    if state.keys() == model.state_dict().keys():
+        return dict(state)
+    names = {without_prefixes(name): name for name in model.state_dict()}
+    return {names.get(without_prefixes(name), name): tensor for name, tensor in state.items()}
 
 
 def without_prefixes(name: str) -> str:

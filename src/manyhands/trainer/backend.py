@@ -4,6 +4,7 @@ A kind of cluster is three classes: its options (`Cluster`), its `Backend`, and 
 """
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from pkgutil import resolve_name
 from typing import ClassVar
@@ -22,6 +23,13 @@ from manyhands.trainer.writer import Run
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
 
+WhenLoaded = Callable[[Task], Task]
+"""gets a task before any of its functions is called, and returns the task to prepare"""
+
+
+def as_it_is(task: Task) -> Task:
+    return task
+
 
 class Backend(ABC):
     """Runs experiments on a cluster. manyhands calls `check`, `describe` and then `run`; only `run` is required."""
@@ -35,7 +43,9 @@ class Backend(ABC):
     why_runs_cannot_grow: ClassVar[str] = ""
     """why a run cannot go on to more epochs or rounds, to follow the word "because"; empty if it can"""
 
-    def experiment_without_data(self, specification: Specification, task: Task | None) -> Experiment | None:
+    def experiment_without_data(
+        self, specification: Specification, task: Task | None, when_loaded: WhenLoaded
+    ) -> Experiment | None:
         """The checked experiment, for a cluster whose data are elsewhere. With None, this process loads the data."""
         return None
 

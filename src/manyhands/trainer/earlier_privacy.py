@@ -58,7 +58,7 @@ def client_privacy(record: Json) -> DifferentialPrivacy | None:
 def clients_of(record: Json) -> str:
     """Return a digest of the data and their split among the clients; empty if the run does not know them."""
     options = record["specification"]
-    if options["cluster"]["name"] == Sites.name or not record.get("source"):
+    if options["cluster"]["name"] == Sites.name or not record.get("source", {}).get("data"):
         return ""
     parts = [record["source"]["data"], options["workers"], options["partition"], options["seed"]]
     return short_digest(json.dumps(parts))

@@ -2,17 +2,19 @@
 
 from collections.abc import Callable
 from dataclasses import replace
+from math import isclose
 from pathlib import Path
 
 from torch import Tensor
 
-from manyhands._compat.legacy import Legacy
 from manyhands.learner.evaluation import Evaluation
 from manyhands.runs.client_models import INDEX, ClientModels, has_own_models, only_shared, rank_of
+from manyhands.runs.corrections import corrections_in_words
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.format import PartitionRecord
 from manyhands.runs.model_description import read_description
 from manyhands.tasks.task import Task
+from manyhands.tasks.wrappers import with_names_of
 from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.cluster import Simulated, Sites
 from manyhands.trainer.evaluator import PERSONAL, Evaluator
@@ -22,6 +24,7 @@ from manyhands.trainer.preparation import prepare_as
 from manyhands.trainer.run_record import with_chosen_hardware
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification, read_specification
+from manyhands.trainer.stored_task import as_stored, load_as_stored, with_stored_overrides
 from manyhands.utils.config.json_files import Json, read_json
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal
@@ -99,16 +102,20 @@ def evaluate(
                 raise
             terminal.warn([f"this is not the result of the run: {error}"], always=True)
 
+    saved_part = runtime.task.saved_part(learner.module)
+
     def weights_of(rank: int) -> Tensor:
         try:
-            return learner.flatten(models.state(rank) if models else shared)
+            return learner.flatten(with_names_of(saved_part, models.state(rank) if models else shared))
         except (RuntimeError, KeyError):
             name = runtime.task.name
             raise UserError(f"{run.path / 'model.safetensors'} does not fit {name}: it has different tensors") from None
 
     with runtime.hardware.in_use():
         if not models and client is None:
-            return evaluator.on_all(learner, weights_of(0), "test", progress)
+            evaluation = evaluator.on_all(learner, weights_of(0), "test", progress)
+            _warn_of_corrected_score(run, evaluation)
+            return evaluation
         ranks = _ranks(runtime.experiment, client, models.names if models else None)
 
         def next_weights(rank: int) -> Tensor:
@@ -116,6 +123,17 @@ def evaluate(
             return weights_of(rank)
 
         return evaluator.on_own_samples(next_weights, ranks, "test", lambda jobs: [job(learner) for job in jobs])
+
+
+def _warn_of_corrected_score(run: RunFolder, evaluation: Evaluation) -> None:
+    """Say so if a model has another loss than its run has reported, and a correction may be the reason."""
+    record = run.read_run()
+    if not (corrections := corrections_in_words(record)):
+        return
+    losses = {row["completed"]: row.get("test_loss") for row in run.read_history()}
+    reported = losses.get(record.get("kept", max(losses, default=0)))
+    if reported and evaluation.loss and not isclose(reported, evaluation.loss, rel_tol=0.01):
+        terminal.warn([f"the run has reported a loss of {reported:.4g}, but {corrections}"], always=True)
 
 
 def _ranks(experiment: Experiment, client: str | int | None, names: list[list[str]] | None) -> range:
@@ -135,11 +153,15 @@ def _runtime(run: RunFolder, specification: Specification, task: Task | None, da
     kernels_evaluate = record.get("kernels", {}).get("chosen") in ("native", "winograd", "dense")
     specification = with_chosen_hardware(specification, record)
     specification = replace(specification, kernels="auto" if kernels_evaluate else "torch")
-    legacy = Legacy(record)
-    task = legacy.restore_task(specification, task, data_dir)
-    if task and (description := read_description(run.path)):
-        task = task.with_classes(description["classes"])
-    experiment = legacy.restore(prepare_as(Experiment, specification, task, data_dir, trains=False))
+    description = read_description(run.path)
+
+    def when_loaded(loaded: Task) -> Task:
+        restored = as_stored(record, specification, loaded)
+        return restored.with_classes(description["classes"]) if description else restored
+
+    task = task or load_as_stored(record, specification, data_dir)
+    prepared = prepare_as(Experiment, specification, task, data_dir, trains=False, when_loaded=when_loaded)
+    experiment = with_stored_overrides(prepared, record)
     return Runtime(experiment, choose_hardware(experiment, threads=1))  # with more, auto may prefer PyTorch
 
 

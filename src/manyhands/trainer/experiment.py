@@ -124,8 +124,7 @@ class Experiment:
     @cached_property
     def synced_norms(self) -> dict[str, int]:
         """The layers that normalise over the batches of all workers, with their numbers of channels."""
-        syncs = self.specification.size > 1 and self.task.syncs_norms
-        layers = self.architecture.meta_module.named_modules() if syncs else ()
+        layers = self.architecture.meta_module.named_modules() if self.specification.size > 1 else ()
         return {name: norm.num_features for name, norm in layers if isinstance(norm, SyncBatchNorm) and norm.training}
 
     # ---- who takes part

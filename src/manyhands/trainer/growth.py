@@ -10,7 +10,6 @@ from typing import Self
 
 import numpy as np
 
-from manyhands._compat.legacy import Legacy
 from manyhands.learner.lightning import trainer_of
 from manyhands.learner.torch_optimizer import TorchOptimizer
 from manyhands.nodes.watched_plan import MET_END, READ_LENGTH
@@ -25,6 +24,7 @@ from manyhands.trainer.recorder import Recorder
 from manyhands.trainer.run_record import changed_options, describe_longer_run
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.stored_task import with_stored_overrides
 from manyhands.trainer.traits import traits_of
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
@@ -80,7 +80,7 @@ class Growth:
             return None
         if shorter.total >= prepared.specification.total:  # another command has let it grow meanwhile
             raise UserError(f"{folder.path} has {length_in_words(shorter)} already: choose another --out")
-        longer = Legacy(record).restore(prepared)
+        longer = with_stored_overrides(prepared, record)
         past = _Past(folder, replace(longer, specification=shorter), longer)
         if reason := next(past.objections(), ""):
             raise refusal(folder, longer.specification, reason)

@@ -20,7 +20,7 @@ def takes_global_mean(experiment: Experiment, traits: Traits) -> bool:
     specification = experiment.specification
     if specification.loss_mean == "global" or (experiment.total_batch and (traits.weighs or traits.sums)):
         return True
-    if not traits.sums or experiment.beginning.averages_sums:
+    if not traits.sums:
         return False
     return not isinstance(specification.strategy, FedSGD) or is_exact_fedsgd(specification)
 

@@ -16,38 +16,31 @@ class ResumeOverrides:
     """Overrides that a run keeps to its end, because its weights, checkpoints and history depend on them.
 
     A new run has none, unless it is compared with others, follows earlier runs, or begins again with more
-    ``statistics``.
-    `manyhands._compat.legacy` sets the others.
+    ``statistics``. `manyhands.trainer.stored_task` gives a stored run its own.
     """
 
-    scales_bytes: bool | None = None
-    """whether the model scales inputs of type uint8 itself, instead of the run; None: as the profile says"""
     statistics: tuple[str, ...] = ()
     """the names of buffers that are in the vector of weights, although profiling has seen no change in them"""
-    all_buffers: bool = False
-    """whether that vector has all buffers of real numbers, and no others"""
-    one_block: bool = False
-    """whether ZeRO takes the whole model as one block"""
-    linear_head: bool = False
-    """whether the head of the model is its last linear layer, even if convolutions follow"""
-    mixed_clock: bool = False
-    """whether a simulated GPU takes the time of mixed precision, whatever the run computes in"""
-    whole_compression: bool = False
-    """whether the nominal device takes the time of compressing whole vectors, not chunks"""
     overlaps: bool | None = None
-    """whether simulated workers send during the backward pass; None: if real ones would"""
-    averages_sums: bool = False
-    """whether workers average the gradients of a summed loss, unless an option says that they add them up"""
+    """whether the workers of a dry run send during the backward pass; None: if real ones would"""
     asked_kernels: str = ""
     """the run's ``--kernels``, which decides that. A resumed run's specification has those that it has chosen"""
     dense_evaluation: bool = False
     """whether early evaluations are dense enough for the time to any target, although the run has none"""
-    eager_evaluation: bool = False
-    """whether PyTorch evaluates, although native kernels compute the gradients"""
     untimed_kernels: bool = False
     """whether ``auto`` must not time the kernels against PyTorch, because the run has chosen them already"""
     generation: int = 0
     """the number of earlier runs whose random numbers it does not repeat: see `earlier_runs.generation_of`"""
+
+    # The weights and checkpoints of an earlier release could not be read without these.
+    scales_bytes: bool | None = None
+    """whether the model scales inputs of type uint8 itself, instead of the run; None: as the profile says"""
+    all_buffers: bool = False
+    """whether the vector of weights has all buffers of real numbers, and no others"""
+    one_block: bool = False
+    """whether ZeRO takes the whole model as one block"""
+    linear_head: bool = False
+    """whether the head of the model is its last linear layer, even if convolutions follow"""
 
     def applied_to(self, task: Task) -> Task:
         """The task as the run trains it."""

@@ -26,7 +26,7 @@ from manyhands.tasks.registry import load_task, with_usual_augmentation
 from manyhands.tasks.sources import Items, is_read_lazily
 from manyhands.tasks.task import Metric, Task, learning_by
 from manyhands.trainer import checks, equivalence_checks
-from manyhands.trainer.backend import backend_of
+from manyhands.trainer.backend import WhenLoaded, as_it_is, backend_of
 from manyhands.trainer.earlier_runs import generation_of
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.loss_parts import check_parts_of_batch
@@ -51,11 +51,17 @@ from manyhands.utils.system.paging import check_scratch_space, is_paging, paged
 TABLE_DEFAULTS = "manyhands.plugins.tabular.defaults:with_table_defaults"
 
 
-def prepare(specification: Specification, task: Task | None = None, data_dir: Path | None = None) -> Experiment:
+def prepare(
+    specification: Specification,
+    task: Task | None = None,
+    data_dir: Path | None = None,
+    *,
+    when_loaded: WhenLoaded = as_it_is,
+) -> Experiment:
     """Load and split the data; raises UserError if the specification is impossible, before anything is written."""
-    experiment = backend_of(specification.cluster).experiment_without_data(specification, task)
+    experiment = backend_of(specification.cluster).experiment_without_data(specification, task, when_loaded)
     if experiment is None:
-        experiment = prepare_as(Experiment, specification, task, data_dir)
+        experiment = prepare_as(Experiment, specification, task, data_dir, when_loaded=when_loaded)
     _check_memory(experiment)
     return experiment
 
@@ -69,14 +75,15 @@ def prepare_as(
     *,
     trains: bool = True,
     is_dry_run: bool = False,
+    when_loaded: WhenLoaded = as_it_is,
 ) -> AnyExperiment:
     """An experiment of some kind, after all checks.
 
     If it never ``trains``, its batches are not checked. The model of a dry run needs no values.
     """
     backend = backend_of(specification.cluster)
-    check_machine(specification)
-    task = task or load_task(specification.task, data_dir, augment=specification.augment)
+    check_machine(specification)  # first, because loading may take long
+    task = when_loaded(task or load_task(specification.task, data_dir, augment=specification.augment))
     if not task.has_data:
         raise UserError(f"{task.name} has no data, which only --cluster sites can do without: give it train= and test=")
     if isinstance(specification.strategy, AutoStrategy):
@@ -128,7 +135,7 @@ class Preparations:
 
     def prepare(self, specification: Specification) -> Experiment:
         """The experiment of one run. Raises UserError if the specification is impossible."""
-        experiment = backend_of(specification.cluster).experiment_without_data(specification, self.task)
+        experiment = backend_of(specification.cluster).experiment_without_data(specification, self.task, as_it_is)
         if experiment is None:
             compared = partial(Experiment, beginning=ResumeOverrides(dense_evaluation=True))
             experiment = self.prepare_as(compared, specification)
@@ -247,7 +254,7 @@ def _with_data(task: Task, specification: Specification) -> Task:
 
 def _augmented(task: Task, specification: Specification) -> Task:
     """The task with the augmentation that the run asks for. A task that was loaded by its name has it already."""
-    if not specification.augment or task.augmentation or task.augment_option == "ignored":
+    if not specification.augment or task.augmentation:
         return task
     try:
         return with_usual_augmentation(task)

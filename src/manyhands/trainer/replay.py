@@ -2,17 +2,16 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import Self
 
-from manyhands._compat.legacy import Legacy
-from manyhands._compat.revisions import SECRET_NOISE
 from manyhands.nodes.faults import Crash
+from manyhands.runs.corrections import corrections_in_words
 from manyhands.runs.folder import ORDER, RunFolder
 from manyhands.runs.format import OrderRow
-from manyhands.runs.migrations import changed_messages
 from manyhands.strategies.federated import Federated
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Simulated, Sites
@@ -22,6 +21,7 @@ from manyhands.trainer.preparation import prepare
 from manyhands.trainer.record_privacy import record_privacy
 from manyhands.trainer.run_record import command_for, stored_specification
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.stored_task import as_stored, load_as_stored, with_stored_overrides
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal
@@ -48,17 +48,20 @@ class Replay:
         rows, changes = original.read_rows(ORDER, OrderRow), record.get("changes", [])
         _check_replayable(original.path, record, specification, is_recorded=bool(rows or changes))
 
-        legacy, simulated = Legacy(record), replace(specification, cluster=Simulated())
+        simulated = replace(specification, cluster=Simulated())
         if isinstance(specification.cluster, Sites):
             prepared = resolve_name(PREPARE_FOR_SITES)(original, simulated, task, data_dir)
         else:
-            prepared = prepare(simulated, legacy.restore_task(specification, task, data_dir), data_dir)
-        experiment = legacy.restore(_with_crashes(prepared, changes))
+            task = task or load_as_stored(record, specification, data_dir)
+            prepared = prepare(simulated, task, data_dir, when_loaded=partial(as_stored, record, specification))
+        if prepared.has_secret_noise:
+            _refuse_if_private(original.path, specification)
+        experiment = with_stored_overrides(_with_crashes(prepared, changes), record)
         if record.get("model") != experiment.layout.to_json():
             name = experiment.task.name
             raise UserError(f"{original.path} has a different model from {name}: use the task of that run")
-        if revision := legacy.revised(specification, prepared):
-            warning = f"the replay may end with other weights than {original.path}, because {revision}"
+        if corrections := corrections_in_words(record):
+            warning = f"the replay may end with other weights than {original.path}, because {corrections}"
             terminal.warn([warning], always=True)
         return cls(
             original=original,
@@ -73,23 +76,25 @@ class Replay:
         folder.update_run(replay_of=str(self.original.path), command=command)
 
 
+def _refuse_if_private(path: Path, specification: Specification) -> None:
+    strategy = specification.strategy
+    if (isinstance(strategy, Federated) and strategy.privacy.private) or record_privacy(specification):
+        raise UserError(f"{path} cannot be replayed, because its cohorts and noise were secret, and are not stored")
+
+
 def _check_replayable(path: Path, record: Json, specification: Specification, *, is_recorded: bool) -> None:
     strategy = specification.strategy
-    is_private = (isinstance(strategy, Federated) and strategy.privacy.private) or record_privacy(specification)
-    has_secrets = isinstance(specification.cluster, Sites) or SECRET_NOISE in record.get("source", {}).get(
-        "revisions", ()
-    )
-    if is_private and has_secrets:
-        raise UserError(f"{path} cannot be replayed, because its cohorts and noise were secret, and are not stored")
+    if isinstance(specification.cluster, Sites):
+        _refuse_if_private(path, specification)
     if not is_recorded:
         raise UserError(
             f"{path} has no {ORDER}: only runs of asynchronous strategies on processes, or with workers that crash, "
             "or at sites can be replayed"
         )
-    if correction := changed_messages(record):
+    is_of_first_release = not record.get("source", {}).get("data")
+    if is_of_first_release and strategy.name in ("ad-psgd", "elastic-averaging"):  # their messages were others
         raise UserError(
-            f"{path} cannot be replayed, because its method was corrected: manyhands now {correction}. "
-            f"Train it again with --from {path}"
+            f"{path} cannot be replayed, because its method was corrected: train it again with --from {path}"
         )
     if record.get("resumed") and strategy.evaluates_while_training:
         raise UserError(f"{path} cannot be replayed, because it was resumed: its workers began again then")

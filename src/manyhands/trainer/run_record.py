@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from manyhands.runs.corrections import CORRECTIONS
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import RunFolder, digest_of_weights
 from manyhands.runs.format import timestamp
@@ -58,9 +59,10 @@ def describe_run(runtime: Runtime, fingerprint: Json, backend_entries: Json, pat
         **backend_entries,
         "model": experiment.layout.to_json(),
         "metrics": [metric.to_json() for metric in experiment.task.metrics],
-        "evaluations": {"dense": beginning.dense_evaluation, "eager": beginning.eager_evaluation},
+        "evaluations": {"dense": beginning.dense_evaluation},
         "understood": understood(experiment),
         "source": fingerprint,
+        "known_corrections": len(CORRECTIONS),
         "nodes": workers + servers,
         "method": traits_of(specification.strategy).method(),
         "facts": _facts(experiment),

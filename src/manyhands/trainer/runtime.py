@@ -127,7 +127,6 @@ class Runtime:
             fallbacks=self.fallbacks,
         )
         learner.draw_from(self.experiment.training_seed)
-        learner.evaluates_eagerly = self.experiment.beginning.eager_evaluation
         return learner
 
     @property
@@ -135,7 +134,7 @@ class Runtime:
         """The samples in a part of the test set. No kernels change it if the result would depend on it."""
         task = self.task
         depends_on_parts = task.test_step or (task.traits and task.traits.draws_in_evaluation)
-        if depends_on_parts or self.experiment.beginning.eager_evaluation or self.fallbacks.kernels:
+        if depends_on_parts or self.fallbacks.kernels:
             return Learner.tested_at_once
         return learner_class(self.hardware.kernels, task).tested_at_once
 

@@ -105,7 +105,7 @@ def with_classes_of_data(task: Task, specification: Specification, listed: tuple
     if task.classes:  # a step may make class numbers from other labels
         is_coded = labels is None and task.coding.describes(task.train.all_targets(read=True))
         return replace(task, corrected=(*task.corrected, "labels")) if is_coded else task
-    if labels is None and task.codes_labels and not task.coding.is_multi_label:
+    if labels is None and not task.coding.is_multi_label:
         labels = _evident_labels(task.train.all_targets(read=True))
         task = task if labels is None else replace(task, corrected=(*task.corrected, "labels"))
     if labels is None or labels.min() < 0 or labels.max() >= max(len(listed), len(labels)):

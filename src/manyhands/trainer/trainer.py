@@ -6,12 +6,11 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from manyhands._compat.legacy import Legacy
+from manyhands.runs.corrections import corrections_in_words
 from manyhands.runs.folder import SHORTER, RunFolder, Stage, first_weights, new_run_path, require_task
 from manyhands.runs.reading import RunPath
 from manyhands.runs.run_summary import RunSummary
 from manyhands.runs.shorter import forget_shorter_checkpoints, keep_shorter
-from manyhands.tasks.registry import load_task
 from manyhands.tasks.task import Task
 from manyhands.trainer import checks
 from manyhands.trainer.backend import Backend, backend_of
@@ -19,12 +18,11 @@ from manyhands.trainer.baselines import POOR_RESULT
 from manyhands.trainer.callback import Observer, as_callback, check_observer
 from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.chosen_layers import layer_warnings
-from manyhands.trainer.cluster import Sites
 from manyhands.trainer.display import RunBar, SummaryCallback
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.growth import Growth, complete_growth, length_in_words, refusal, with_stored_length
 from manyhands.trainer.own_strategy import privacy_warnings
-from manyhands.trainer.preparation import Preparations, check_machine, prepare
+from manyhands.trainer.preparation import Preparations, prepare
 from manyhands.trainer.recognition import files
 from manyhands.trainer.recognition.data import forget_readings
 from manyhands.trainer.recognition.fingerprint import Findings, Fingerprint
@@ -42,10 +40,11 @@ from manyhands.trainer.run_record import (
 )
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
+from manyhands.trainer.stored_task import as_stored, load_as_stored, with_stored_defaults, with_stored_overrides
 from manyhands.trainer.understood import understood
 from manyhands.trainer.writer import Run
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.config.own_code import file_of, in_one_line
+from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.errors import LateChange, RunError, UserError
 from manyhands.utils.system import jupyter, launcher, terminal
 from manyhands.utils.system.defaults import plain_modes
@@ -115,29 +114,29 @@ class Trainer:
         folder = RunFolder(self._out) if self._out else None
         if not shared:
             forget_readings(task, specification)
-        is_begun = folder is not None and folder.is_begun()  # first, because it refuses a folder with other files
-        if not self._given_fingerprint:  # before any code of yours runs
+        record = folder.read_run() if folder and folder.is_begun() else None  # first: it refuses other files
+        if not self._given_fingerprint:
             self._snapshot.of_methods(specification)
-            if task is None and file_of(specification.task):
-                if not isinstance(specification.cluster, Sites):  # loading may take long
-                    check_machine(specification)
-                task = load_task(specification.task, data_dir, augment=specification.augment)
-            self._findings = Findings(task, self._snapshot) if task else None
-        if folder and is_begun:
-            legacy = Legacy(folder.read_run())
-            specification = legacy.restore_defaults(specification)
-            specification = replace(specification, pretrained=first_weights(specification.pretrained, legacy.record))
-            task = legacy.restore_task(specification, task, data_dir)
+        if folder and record:
+            require_task(record, folder.path)
+            specification = with_stored_defaults(specification, record)
+            specification = replace(specification, pretrained=first_weights(specification.pretrained, record))
+            task = task or load_as_stored(record, specification, data_dir)
+
+        def when_loaded(loaded: Task) -> Task:
+            if not self._given_fingerprint:
+                self._findings = Findings(loaded, self._snapshot)
+            return as_stored(record, specification, loaded) if record else loaded
+
         if shared and task:
-            is_as_given = task is shared.task  # a stored run may need another form of it
-            experiment = (shared if is_as_given else Preparations(task)).prepare(specification)
+            restored = when_loaded(task)
+            experiment = (shared if restored is shared.task else Preparations(restored)).prepare(specification)
         else:
-            experiment = prepare(specification, task, data_dir)
+            experiment = prepare(specification, task, data_dir, when_loaded=when_loaded)
         if folder and folder.is_begun():
             stored = StoredRun(folder)  # another command may have begun the run meanwhile
             require_task(stored.record, folder.path)
-            as_stored = backend_of(specification.cluster).as_stored(experiment, folder)
-            today = self._fingerprint_of(as_stored)
+            today = self._fingerprint_of(backend_of(specification.cluster).as_stored(experiment, folder))
             if not is_stored:
                 options = stored.options_for(today)
                 if as_begun := with_earlier_choice(experiment, options, stored.record):
@@ -200,11 +199,9 @@ class Trainer:
 
         if self._verdict and not self._given_fingerprint:
             note_going_on(StoredRun(folder), *self._verdict, unchanged=self._unchanged)
-        legacy = Legacy(folder.read_run())
-        experiment = legacy.restore(prepared)
+        experiment = with_stored_overrides(prepared, folder.read_run())
         stage = "finished" if folder.is_finished() else _stage_at_checkpoint(folder, experiment)
-        if correction := legacy.correction(self._fingerprint_of(prepared).source, folder):
-            _warn_of_correction(folder, stage, correction)
+        _warn_of_other_version(folder, stage)
         return stage, experiment
 
     def _grow(self, folder: RunFolder, prepared: Experiment) -> None:
@@ -375,14 +372,19 @@ def _stage_at_checkpoint(folder: RunFolder, experiment: Experiment) -> Stage:
     return "stopped"
 
 
-def _warn_of_correction(folder: RunFolder, stage: Stage, correction: str) -> None:
-    """Say that manyhands would give other results than those stored. A run that continues keeps the warning."""
+def _warn_of_other_version(folder: RunFolder, stage: Stage) -> None:
+    """Say that another version of manyhands has begun the run. One that goes on says so once, and keeps the warning."""
+    record = folder.read_run()
+    corrections = corrections_in_words(record)
     if stage == "finished":
-        terminal.warn([f"{folder.path} has finished, but {correction}: a new run may give other results"])
-        return
-    warning = f"continued although {correction}: a new run may give other results"
-    terminal.warn([f"{folder.path} is {warning}"])
-    folder.keep_warning(f"this run was {warning}")
+        if corrections:
+            terminal.warn([f"{folder.path} has finished, but {corrections}: a new run may give other results"])
+    elif corrections or "earlier_rules" in record:
+        warning = "was begun by another version of manyhands, and goes on with today's behaviour"
+        if corrections:
+            warning += f". A new run may give other results, because {corrections}"
+        if folder.keep_warning(f"this run {warning}"):
+            terminal.warn([f"{folder.path} {warning}"], always=True)
 
 
 def _with_changed_buffers(prepared: Experiment, failed: Experiment, change: LateChange) -> Experiment:

@@ -28,21 +28,18 @@ def short_digest(*texts: str) -> str:
     return hashlib.sha256("\n".join(texts).encode()).hexdigest()[:16]
 
 
-def differences(before: Mapping[str, Observation], now: Mapping[str, Observation], leniency: float = 1.0) -> list[str]:
-    """Return the names of the observations that differ. One that only one side has is no difference.
-
-    ``leniency`` multiplies their tolerances.
-    """
-    return [name for name in now if name in before and _differ(before[name], now[name], leniency)]
+def differences(before: Mapping[str, Observation], now: Mapping[str, Observation]) -> list[str]:
+    """Return the names of the observations that differ. One that only one side has is no difference."""
+    return [name for name in now if name in before and _differ(before[name], now[name])]
 
 
-def _differ(before: Observation, now: Observation, leniency: float) -> bool:
+def _differ(before: Observation, now: Observation) -> bool:
     if before.get("basis") != now.get("basis"):
         return not (before.get("basis") and now.get("basis"))  # only one of them depends on something else
     old, new = before.get("values", []), now.get("values", [])
     if before.get("digest") != now.get("digest") or len(old) != len(new):
         return True
-    return dist(old, new) > leniency * max(before.get("tolerance", 0.0), now.get("tolerance", 0.0))
+    return dist(old, new) > max(before.get("tolerance", 0.0), now.get("tolerance", 0.0))
 
 
 def roughly(observations: Mapping[str, Observation]) -> dict[str, object]:

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
+from earlier import as_of_release
 from manyhands import RunView, Specification, Task, lab, train
-from manyhands._compat import revisions
 from manyhands.clusters.simulated.dry_run import dry_run
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.plugins.kernels import native
@@ -102,7 +102,6 @@ def stopped(task, out):
 def test_the_times_do_not_depend_on_what_this_machine_computes_with(tmp_path, monkeypatch, operations):
     task = task_of()
     usual = RunFolder(train(RUN, task=task, out=tmp_path / "usual", quiet=True))
-    assert revisions.REAL_OVERLAP in usual.read_run()["source"]["revisions"]
     assert hidden_in(usual.path) == 0
     means = [one for one in usual.read_json(OPERATIONS)["workers"]["2"]["operations"] if one[0] == "mean"]
     assert {lead for mean in means for _, lead in mean[2]} == {0}
@@ -116,10 +115,10 @@ def test_the_times_do_not_depend_on_what_this_machine_computes_with(tmp_path, mo
 
 
 @pytest.mark.slow
-def test_a_run_from_before_the_revision_keeps_its_clock(tmp_path):
+def test_a_run_from_before_the_correction_goes_on_with_a_warning(tmp_path, capsys):
     task = task_of()
     run = stopped(task, tmp_path / "run")
-    source = run.read_run()["source"]
-    run.update_run(source=source | {"revisions": sorted({*source["revisions"]} - {revisions.REAL_OVERLAP})})
+    as_of_release(run.path, "0.6.0")
     train(RUN, task=task, out=run.path, quiet=True)
-    assert hidden_in(run.path) > 0
+    assert "now hides simulated communication only if" in capsys.readouterr().err
+    assert hidden_in(run.path) == 0

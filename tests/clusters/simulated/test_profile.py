@@ -168,7 +168,7 @@ def test_between_the_measured_lengths_time_is_linear_and_it_is_constant_below() 
 
 def test_a_profile_from_before_compression_was_measured_has_the_shipped_times(tmp_path: Path) -> None:
     profile = DeviceProfile.load(written(tmp_path))
-    assert profile.compression == NOMINAL.with_whole_compression().compression
+    assert profile.compression.keys() >= {"sign", "top-k"}
     use = Use("compress", 10**6)
     assert profile.scaled(compute=2.0).compression_ns("sign", use) == 2 * profile.compression_ns("sign", use)
 

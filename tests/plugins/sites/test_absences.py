@@ -1,6 +1,5 @@
 """Sites that come late, leave and return, and a server that is restarted."""
 
-import json
 import random
 import shutil
 import threading
@@ -32,7 +31,6 @@ from federation import (
 )
 
 from manyhands import lab
-from manyhands.learner.learner import Learner
 from manyhands.plugins.sites import hub, joining, site
 from manyhands.plugins.sites.messages import Packet
 from manyhands.plugins.sites.options import SiteOptions
@@ -220,28 +218,3 @@ def test_a_training_that_diverges_ends_everywhere(strategy: str, federation: Fed
         federation.serve(specified(strategy, lr=1e37))
     assert all(isinstance(one.exception(PATIENCE), RunError) for one in sites)
     assert RunFolder(federation.out).read_run()["status"] == "failed"
-
-
-def test_sites_evaluate_with_pytorch_if_an_earlier_release_has_begun_the_run(
-    federation: Federation, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def stop(row: dict[str, Any]) -> None:
-        if row["completed"]:
-            raise Killed
-
-    def note(self: Learner, *arguments: Any, **options: Any) -> Any:
-        eager.append(self.evaluates_eagerly)
-        return evaluate(self, *arguments, **options)
-
-    eager, evaluate, file = list[bool](), Learner.evaluate, federation.out / "run.json"
-    monkeypatch.setattr(Learner, "evaluate", note)
-    sites = [federation.join(name) for name in NAMES]
-    with pytest.raises(Killed):
-        federation.serve(specified("fedavg"), observer=stop)
-    assert set(eager) == {False}
-    record = json.loads(file.read_text())
-    del record["evaluations"]
-    file.write_text(json.dumps(record))
-    federation.serve(specified("fedavg"))
-    finish(*sites)
-    assert eager[-3:] == [True] * 3

@@ -220,7 +220,6 @@ def test_a_site_with_a_part_keeps_the_split_of_the_first_format(federation):
     begun = load_task(f"{name},person=none")
     schema = replace(begun.schema, format=1).to_json()
     job = {"schema": schema, "before_schemas": False, "table": {}, "rank": 0, "task": {"classes": []}}
-    job["eager_evaluation"] = False
     site = SiteTask("north", name, part=True, data_dir=None)
     experiment = site.experiment(specified("fedavg", 2, task=name), job, "summary", account=None)
     assert experiment.task.train.digest == begun.train.digest

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 from manyhands import Specification, lab, load_task
-from manyhands._compat.earlier_tables import earlier_task
+from manyhands.plugins.tabular.before_schemas import earlier_task
 from manyhands.runs.folder import RunFolder
 
 pytestmark = pytest.mark.slow

@@ -257,10 +257,6 @@ def record_operations(experiment: Experiment, model: ModelInfo) -> dict[str, Any
     specification = experiment.specification
     if reason := _unplayable(specification):
         return {"unplayable": reason}
-    if experiment.beginning.whole_compression:
-        return {"unplayable": "an earlier version of manyhands began it, with other times of compression"}
-    if experiment.beginning.mixed_clock:
-        specification = replace(specification, precision="bf16")
     size, found, runs = specification.size, {}, _DryRuns(model)
     profile = DeviceProfile.load(_steady(specification).profile)
     is_hidden = size == 1 or specification.strategy.unit != "epoch" or overlaps(experiment, profile)

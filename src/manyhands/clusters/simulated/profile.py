@@ -271,12 +271,6 @@ class DeviceProfile:
             ),
         )
 
-    def with_whole_compression(self) -> "DeviceProfile":
-        """The nominal profile as it was before vectors were compressed in chunks; any other profile as it is."""
-        if self != self.load("nominal"):
-            return self
-        return replace(self, compression=_whole_compression(), compression_overlaps=False)
-
     def in_float32(self) -> "DeviceProfile":
         """A copy without mixed precision. That makes a difference only for a GPU."""
         if not self.gpu:

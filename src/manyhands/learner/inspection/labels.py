@@ -158,7 +158,7 @@ class _Search:
         self._outputs, self._targets = logits_of(self._outcome.outputs), self._outcome.targets
         self._chosen = 0 if isinstance(task.classes, Guess) else len(task.classes)
         wants_accuracy = ACCURACY in task.metrics and not isinstance(task.metrics, Guess)
-        self._is_asked = bool(self._chosen) or wants_accuracy or not task.scores_pairs
+        self._is_asked = bool(self._chosen) or wants_accuracy
         self._labels = [targets for targets in known_targets(task) if isinstance(targets, Tensor)]
         if not (self._labels or self._targets.is_meta):  # a step takes them from somewhere else in the batch
             self._labels = [self._targets.detach()]
@@ -174,7 +174,7 @@ class _Search:
             scoring = self._as_stated(width)
         if scoring is None or self._chosen not in (0, scoring.coding.classes):
             return None
-        return scoring if self._task.scores_pairs else Scoring(scoring.coding)
+        return scoring
 
     def _of_loss(self, width: int) -> Scoring | None:
         """Return the scoring of what torch's loss gets, if that are hard labels or the user has asked for it."""

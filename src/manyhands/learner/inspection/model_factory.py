@@ -20,7 +20,7 @@ from manyhands.learner.synced_norm import with_own_norms
 from manyhands.tasks.batches import describe
 from manyhands.tasks.keras_models import adapt, check_backend, is_keras_model, keras_on_cpu
 from manyhands.tasks.shapes import copy_of, emptied, has_weights, on_meta
-from manyhands.tasks.task import Correction, Task
+from manyhands.tasks.task import Task
 from manyhands.tasks.wrappers import has_own_wrapper, inner_model, on_one_device, prefix_of, unwrapped
 from manyhands.utils import seeds
 from manyhands.utils.config.own_code import blaming
@@ -90,18 +90,18 @@ def _passes_model_on(task: Task) -> bool:
 def _loses_wrappers(task: Task, module: nn.Module, has_own_strategy: bool) -> bool:
     """Whether the run takes the wrappers off, because no code of yours could miss them."""
     is_seen = task.shows_wrappers and (has_own_strategy or _passes_model_on(task))
-    return task.unwraps and not has_own_wrapper(module) and (not is_seen or is_keras_model(inner_model(module)))
+    return not has_own_wrapper(module) and (not is_seen or is_keras_model(inner_model(module)))
 
 
 def _of_wrapped_model(task: Task, module: nn.Module, has_own_strategy: bool) -> tuple[Task, nn.Module]:
     """Return the task and the model, with or without their wrappers."""
     change: Callable[[nn.Module], nn.Module] = on_one_device
-    if task.unwraps:
-        corrected: tuple[Correction, ...] = "wrappers", "kept wrappers"
-        if _loses_wrappers(task, module, has_own_strategy):
-            change, corrected = partial(unwrapped, keeps_names=_passes_model_on(task)), ("wrappers",)
-        task = replace(task, wrapper_prefix=prefix_of(module), corrected=(*task.corrected, *corrected))
-        task = replace(task, statistics=tuple(map(task.name_in_model, task.statistics)))
+    if _loses_wrappers(task, module, has_own_strategy):
+        change = partial(unwrapped, keeps_names=_passes_model_on(task))
+    else:
+        task = replace(task, corrected=(*task.corrected, "kept wrappers"))
+    task = replace(task, wrapper_prefix=prefix_of(module))
+    task = replace(task, statistics=tuple(map(task.name_in_model, task.statistics)))
     return task.with_model(change), change(module)
 
 

@@ -90,14 +90,14 @@ def check_outputs(task: Task, module: nn.Module, samples: int) -> Task:
         tested = try_evaluation(EvaluationStep(replace(task, traits=traits), step.loss), module, samples)
         classes, classifies = _classes(task, tested._replace(outcome=tested.outcome._replace(own=True)))
     coding = scored_call = None
-    if classifies and task.scores_pairs:
+    if classifies:
         of_loss, scored_call = with_pair_of_loss(
             EvaluationStep(replace(task, traits=traits), step.loss), module, tested
         )
         if scored_call or of_loss.compares_samples:
             task = replace(task, corrected=(*task.corrected, "pairs"))
             classes, classifies = _classes(task, of_loss._replace(outcome=of_loss.outcome._replace(own=True)))
-    elif not classifies and task.codes_labels and not (task.acting or tested.compares_samples):
+    elif not (task.acting or tested.compares_samples):
         traits, tested, scoring = _with_scoring(replace(task, traits=traits), step, module, tested)
         coding, scored_call, converts_labels = scoring or (None, None, False)
         coded_classes = _coded_classes(task, coding)

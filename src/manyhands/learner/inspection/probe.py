@@ -15,7 +15,6 @@ from manyhands.learner.counting import uncompiled
 from manyhands.learner.evaluation_step import EvaluationStep
 from manyhands.learner.inspection.activations import storage_of
 from manyhands.learner.inspection.divisibility import is_noisy_sum, why_indivisible
-from manyhands.learner.inspection.flops import Count, counting_flops
 from manyhands.learner.inspection.testing import is_sum
 from manyhands.learner.inspection.watch import StepWatch, global_generators, variables
 from manyhands.learner.known_layers import hooks_of, is_known, is_ordinary
@@ -215,14 +214,13 @@ class ModelProbe:
     def traits(self, task: Task, module: nn.Module) -> Traits:
         """All traits of the task, from the model once it is trained and marked."""
         assert task.traits
-        step, known, count = TaskStep(task, loss_of(task)), self._has_known_code(task), Count()
+        step, known = TaskStep(task, loss_of(task)), self._has_known_code(task)
         features = self._features | _visible_features(task, module)
         touches, differentiates, draws, sums = False, False, False, task.traits.sums
         if not self._dry:
             touches, repeats = _in_training(step, module)
             repeats = repeats or bool(task.update)  # it may step with the gradients that it finds
-            with nullcontext() if known else counting_flops(count):
-                differentiates, draws = _in_evaluation(EvaluationStep(task, loss_of(task)), module)
+            differentiates, draws = _in_evaluation(EvaluationStep(task, loss_of(task)), module)
             sums = sums or (task.reduction is None and _sums(step, module, features))
             features |= set() if repeats or Feature.OWN_BUFFERS in features else {Feature.REMEMBERS}
         sums = sums if task.reduction is None else task.reduction == "sum"
@@ -241,7 +239,6 @@ class ModelProbe:
             sums=sums,
             indivisible=None if self._dry else _indivisible(step, module),
             weighs=not (sums or self._dry) and _weighs(step, module, features),
-            evaluation_flops=None if task.test_step else count.total or None,
         )
 
 

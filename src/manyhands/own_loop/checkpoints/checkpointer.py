@@ -18,7 +18,7 @@ from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.steps.shards import with_dtensors
 from manyhands.own_loop.watchers.second_copies import swaps_weights
 from manyhands.own_loop.worker import Worker, workers_of
-from manyhands.runs.migrations import migrated, stamped, with_eden_bits
+from manyhands.runs.migrations import migrated, stamped
 from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
 
@@ -178,8 +178,6 @@ class Checkpointer:
     def _check_fits(self, state: Mapping[str, Any], advice: str, may_differ: Collection[str] = ()) -> None:
         """Raise UserError unless this run can continue from a state. ``may_differ``: the names of settings."""
         saved = {key: value for key, value in (WHOLE_MODEL | state["settings"]).items() if key not in may_differ}
-        if "strategy" in saved:
-            saved["strategy"] = with_eden_bits(saved["strategy"])
         choice = next(iter(state["workers"].values())).get("auto", {}).get("choice")
         if choice and not self._worker.chooser:  # the script may have pasted it in the place of auto
             saved["strategy"] = str(read_strategy(choice["strategy"]))

@@ -12,7 +12,6 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from manyhands._compat.stored_tables import stored_table
 from manyhands.learner.evaluation import Evaluation, evaluate
 from manyhands.learner.inspection.model_factory import build, build_unshared
 from manyhands.learner.loss import are_probabilities
@@ -21,6 +20,7 @@ from manyhands.learner.state import device_of
 from manyhands.learner.step import logits_of
 from manyhands.plugins.inference.predictions import Predictions
 from manyhands.plugins.tabular.model import TableModel
+from manyhands.plugins.tabular.stored import stored_table
 from manyhands.plugins.zoo import models
 from manyhands.plugins.zoo.datasets.hub_images import fitted
 from manyhands.plugins.zoo.models import pretrained
@@ -36,7 +36,7 @@ from manyhands.tasks.schema import Schema, stored_schema
 from manyhands.tasks.spelling import listed
 from manyhands.tasks.task import Guess, Samples, Task, Traits
 from manyhands.tasks.transformers_library import library
-from manyhands.tasks.wrappers import on_one_device, without_prefixes
+from manyhands.tasks.wrappers import on_one_device, with_names_of
 from manyhands.trainer.evaluating import final_state
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.keywords import explaining_keywords
@@ -75,11 +75,8 @@ def load_model(
     own = given or built_in or _named(path, record, description, trust)
     module = build(own) if built_in else build_unshared(own)
     module = adapt(own, module)[1] if is_keras_model(module) else on_one_device(module).cpu()
-    names = {without_prefixes(name): name for name in module.state_dict()}
-    if state.keys() != module.state_dict().keys():  # only one of them has wrappers
-        state = {names.get(without_prefixes(name), name): tensor for name, tensor in state.items()}
     try:
-        module.load_state_dict(state)
+        module.load_state_dict(with_names_of(module, state))
     except RuntimeError:
         raise UserError(
             f"{path / 'model.safetensors'} does not fit {own.name}: give the task and the schema of its training"

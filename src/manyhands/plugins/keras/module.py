@@ -140,10 +140,6 @@ class KerasModule(AdaptedModel):
     def has_constraints(self) -> bool:
         return any(weight.constraint for weight in self.model.trainable_weights)
 
-    @property
-    def derives_values(self) -> bool:
-        return bool(self._deriving.value)
-
     def own_code(self) -> list[Callable[..., Any]]:
         return list(dict.fromkeys(map(parts.code_of, parts.own_parts(self.model))))
 

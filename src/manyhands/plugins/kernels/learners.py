@@ -111,7 +111,7 @@ class NativeLearner(VectorLearner):
 
     def _evaluated(self) -> nn.Module:
         needs_module = self.task.test_step or self.traits.draws_in_evaluation or self.traits.differentiates
-        if needs_module or self.buffers or self.evaluates_eagerly or self.fallbacks.kernels:
+        if needs_module or self.buffers or self.fallbacks.kernels:
             return self.module
         return self._native_model
 
@@ -173,7 +173,7 @@ class TransformerLearner(VectorLearner, TeamLearner):
 
     def _evaluating(self) -> AbstractContextManager[Any]:
         self.team.free_memory()  # with a large vocabulary, the logits of an evaluation need even more
-        return nullcontext() if self.evaluates_eagerly or self.fallbacks.kernels else DenseKernels(self.team)
+        return nullcontext() if self.fallbacks.kernels else DenseKernels(self.team)
 
     def _add(self, gradient: Tensor, weights: Tensor, batch: Batch, rank: int) -> Tensor:
         """PyTorch computes texts of another length and batches without targets, and reports unknown tokens."""

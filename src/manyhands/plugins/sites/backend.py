@@ -21,7 +21,7 @@ from manyhands.runs.migrations import stamped
 from manyhands.tasks.names import is_table
 from manyhands.tasks.schema import stored_schema
 from manyhands.tasks.task import Task
-from manyhands.trainer.backend import Backend
+from manyhands.trainer.backend import Backend, WhenLoaded
 from manyhands.trainer.cluster import Sites
 from manyhands.trainer.earlier_runs import generation_of
 from manyhands.trainer.experiment import Experiment
@@ -60,8 +60,10 @@ class SitesBackend(Backend):
         """what it adds to the terms; None until the sites have agreed on a schema"""
         self._server: Server | None = None
 
-    def experiment_without_data(self, specification: Specification, task: Task | None) -> Experiment:
-        return server_experiment(specification, task)
+    def experiment_without_data(
+        self, specification: Specification, task: Task | None, when_loaded: WhenLoaded
+    ) -> Experiment:
+        return server_experiment(specification, task, when_loaded)
 
     def check(self, experiment: Experiment) -> None:
         specification = experiment.specification
@@ -85,7 +87,6 @@ class SitesBackend(Backend):
         self._experiment, self._folder, specification = experiment, folder, experiment.specification
         options = specification.cluster.require(Sites)
         is_new = not (folder.is_begun() and folder.has_progress())
-        self._eager_evaluation = not is_new and folder.read_run().get("evaluations", {}).get("eager", True)
         self._generation = generation_of(specification, experiment.task)
         if not is_new:
             self._generation = folder.read_run().get("generation", 0)
@@ -215,7 +216,6 @@ class SitesBackend(Backend):
             "task": comparison.describe(experiment, module),
             "schema": schema.to_json() if schema and not (task.encoding and task.encoding.inferred) else None,
             "before_schemas": before_schemas,
-            "eager_evaluation": self._eager_evaluation,
         }
         if self._generation:
             self._job["generation"] = self._generation

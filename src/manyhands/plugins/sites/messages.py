@@ -98,8 +98,6 @@ class Job(Terms):
     schema: dict[str, Any] | None
     before_schemas: bool
     """whether a release without schemas has begun this run on a table"""
-    eager_evaluation: bool
-    """whether PyTorch must evaluate, because an earlier release has begun this run so"""
     generation: NotRequired[Whole]
     """see `ResumeOverrides.generation`; 0 if it is missing"""
 

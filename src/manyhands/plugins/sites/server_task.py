@@ -16,7 +16,7 @@ from manyhands.tasks.registry import outline_task
 from manyhands.tasks.schema import SCHEMA, Column, Schema, stored_schema
 from manyhands.tasks.task import Task
 from manyhands.trainer import checks, equivalence_checks
-from manyhands.trainer.backend import backend_of
+from manyhands.trainer.backend import WhenLoaded, as_it_is, backend_of
 from manyhands.trainer.earlier_runs import generation_of, run_of
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.preparation import model_factory_for, with_task_defaults, with_trained_model
@@ -38,18 +38,20 @@ class TableExperiment(SitesExperiment):
 
     def as_stored(self, run: RunFolder) -> Experiment:
         """With the schema of a run that has begun. A release without schemas has read the server's own table."""
-        from manyhands._compat.earlier_tables import earlier_task
+        from manyhands.plugins.tabular.before_schemas import earlier_task
 
         if stored := stored_schema(run.read_run()):
             return self.with_schema(stored)
         return self.prepare(earlier_task(self.specification.task))
 
 
-def server_experiment(specification: Specification, task: Task | None) -> Experiment:
+def server_experiment(
+    specification: Specification, task: Task | None, when_loaded: WhenLoaded = as_it_is
+) -> Experiment:
     """The server's experiment, after all checks. The table that the specification names is not read."""
     name = specification.task
     if task or not is_table(name):
-        return _prepare(specification, task or outline_task(name))
+        return _prepare(specification, when_loaded(task or outline_task(name)))
     from manyhands.plugins.tabular.task import given_schema, options_of_files, task_without_data
 
     if parse_name(name)[0] == HUB + NO_TABLE and (options := options_of_files(name)):

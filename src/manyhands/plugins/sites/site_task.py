@@ -66,7 +66,7 @@ class SiteTask:
 
     def _for_job(self, job: Job, *, is_private: bool, holds_out: bool) -> Task:
         if job["before_schemas"] and isinstance(self._given, str) and is_table(self._given):
-            from manyhands._compat.earlier_tables import earlier_task
+            from manyhands.plugins.tabular.before_schemas import earlier_task
 
             return earlier_task(self._given)
         try:
@@ -118,8 +118,7 @@ class SiteTask:
         of_site = partial(SitesExperiment, rank=rank, account=account)
         kind: Callable[..., Experiment] = Experiment if self._part else of_site
         experiment = prepare_as(kind, specification, task, self._data_dir, trains=False)
-        overrides = ResumeOverrides(eager_evaluation=job["eager_evaluation"], generation=job.get("generation", 0))
-        experiment = experiment.with_overrides(overrides)
+        experiment = experiment.with_overrides(ResumeOverrides(generation=job.get("generation", 0)))
         check_summed_loss(experiment)
         check_parts_of_batch(experiment)
         named = with_names(experiment.task, task)

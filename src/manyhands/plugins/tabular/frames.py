@@ -5,7 +5,6 @@ It imports pyarrow only when it needs the readers.
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
-from itertools import takewhile
 from typing import Any
 
 import numpy as np
@@ -59,19 +58,6 @@ class SchemaAligner(FrameConverter):
         whole = kinds <= set("iu") and not frame.isna().any(axis=None)
         whole = whole and _takes(tables.model, torch.from_numpy(frame.iloc[[0, -1]].to_numpy(np.int64, copy=True)))
         return replace(fitted, schema=schema, encoding=Encoding(scaled=True, whole=whole, inferred=schema))
-
-    def with_orders(self, parts: Mapping[str, Mapping[str, Any]], has_step: bool) -> Tables:
-        tables = self.tables
-        if not tables.encoding or not (names := tables.columns.get(0)):
-            return tables
-        orders = []
-        for part, clients in parts.items():
-            end = 0
-            for frame, _ in takewhile(_is_pair, (self._as_tuple(data, has_step) for data in clients.values())):
-                columns, start, end = list(frame.columns), end, end + len(frame)
-                if columns != names and set(columns) == set(names):
-                    orders.append((part, start, end, tuple(map(names.index, columns))))
-        return replace(tables, encoding=replace(tables.encoding, orders=tuple(orders), corrected=bool(orders)))
 
     def _as_tuple(self, data: Any, has_step: bool) -> Sequence[Any]:
         """A dataset as its inputs and targets; empty if it has another form."""

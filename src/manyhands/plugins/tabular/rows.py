@@ -44,8 +44,6 @@ class Rows:
     """the columns of numbers that pandas has saved as categories"""
     nested: Mapping[str, int] = field(default_factory=dict)
     """for the columns with lists or objects: the first row with one"""
-    has_subheaders: bool = False
-    """whether the file has rows below its names that describe the columns"""
     is_leaf: bool = False
     """whether the file has LEAF's form, which says which columns are the clients and the target"""
 

@@ -3,7 +3,7 @@
 import re
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -26,7 +26,6 @@ from manyhands.tasks.schema import LARGEST, Type
 from manyhands.tasks.spelling import listed, tidy
 from manyhands.tasks.suffixes import JSON_LINES, PARQUET
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.terminal import silenced
 
 SPELLING = {"decimal": ("point", "comma"), "dates": tuple(cells.ORDERS), "header": (), "sheet": (), "na": ()}
 """the options that say how a file is written, with their values; empty if any text is allowed"""
@@ -40,11 +39,9 @@ def read_as(file: Path, options: Mapping[str, str], *, keeps_subheaders: bool = 
     header = _stated_header(options.get("header", ""))
     rows = read_table(file, header=header, sheet=options.get("sheet", ""))
     is_typed = split_name(file)[1] in (*PARQUET, *JSON_LINES, ".json")
-    if is_typed or isinstance(header, range):
+    if is_typed or keeps_subheaders or isinstance(header, range):
         return rows
-    with silenced() if keeps_subheaders else nullcontext():
-        samples = without_subheaders(rows)
-    return replace(rows if keeps_subheaders else samples, has_subheaders=len(samples) < len(rows))
+    return without_subheaders(rows)
 
 
 def _stated_header(option: str) -> StatedHeader:

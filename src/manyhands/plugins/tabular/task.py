@@ -185,8 +185,7 @@ class TableFiles:
         self.is_leaf = read[0].is_leaf
         if self.is_leaf:
             self._options = {"targets": TARGET, "groups": USER, "person": "none", **self._options}
-        self._has_subheaders = any(rows.has_subheaders for rows in read)
-        self._sizes, self._files = list(map(len, read)), list(map(without_totals, read))
+        self._files = list(map(without_totals, read))
         self._missing = named.missing
         self._least = 1
         """the people who had to share a value for the `summary` to have it"""
@@ -406,12 +405,6 @@ class TableFiles:
         (trained, train), (held, test) = parts
         places = [train, test + tested * len(self._files[0])]
         groups = groups_of(self._files[: tested + 1], self._options, places, ignores_zeros=self._is_earlier)
-        corrected = (
-            len(train) + len(test) != sum(self._sizes)
-            or bool(self._files[0].unnamed)
-            or "identifier" in schema.skipped.values()
-            or any(column.type in ("category", "date") for column in schema.inputs)
-        )
         people = self._kept_together(schema.target.name)
         return replace(
             TableModel(self._named.model, schema).task(self._named.whole, self._options),
@@ -420,11 +413,7 @@ class TableFiles:
             groups=groups[0],
             test_groups=groups[1],
             encoding=Encoding(
-                corrected=corrected,
-                revised=self._has_subheaders or (bool(people and people.is_certain) and not tested),
                 is_summed_up=self._is_summed_up,
-                omits_words=self._omits_words,
-                has_suspects=bool(people and not people.is_certain),
                 people=people.numbers[train] if people and not self._is_earlier else None,
             ),
         )
@@ -653,7 +642,5 @@ def _joint_encoding(sites: Sequence[Task]) -> Encoding:
         count = people[-1].max() + 1
     return replace(
         encodings[0],
-        revised=any(encoding.revised for encoding in encodings),
-        has_suspects=any(encoding.has_suspects for encoding in encodings),
         people=np.concatenate(people) if any(encoding.people is not None for encoding in encodings) else None,
     )

@@ -8,7 +8,6 @@ from math import sqrt
 from pathlib import Path
 from typing import TypeVar
 
-from manyhands._compat.earlier_reports import completed_advice
 from manyhands.report import numbers
 from manyhands.report.builders.prediction import estimate_blocks, estimate_sheet
 from manyhands.report.builders.sheets import read_checked, sheet
@@ -73,7 +72,6 @@ def advice_sheet(content: Json, *, trusted: bool = False) -> Section:
     """``trusted``: whether this program has made the content. Otherwise, no line is shown that runs code from files."""
     if "status" not in content:  # a quick estimate of an earlier release
         return estimate_sheet(content)
-    content = completed_advice(content)
     blocks = [*answer_blocks(content), usage_section(content, ADVICE, trusted=trusted), *list(_tables(content))[1:]]
     if "reference" in content:
         blocks += estimate_blocks(content)

@@ -3,7 +3,6 @@
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from manyhands._compat.earlier_reports import completed_benchmark
 from manyhands.report.builders.sheets import sheet
 from manyhands.report.charts.bench import bench_figures
 from manyhands.report.document import Block, Column, Figure, Figures, Formulas, Priority, Section, Table, each_as
@@ -54,7 +53,7 @@ class BenchView:
         """``simulated`` or ``measured``; empty for a validation, whose columns have both and say so."""
         if self.record["kind"] == "validate":
             return ""
-        return timing(completed_benchmark(self.record)["clock"])
+        return timing(self.record.get("clock", "real"))
 
 
 def bench_sheet(folder: Path) -> Section:
@@ -118,7 +117,7 @@ def _timed(figure: Figure, timing: str) -> Figure:
 
 def _device(record: Json) -> list[str]:
     """What the profile of a simulation stands for."""
-    if not (name := completed_benchmark(record)["profile"]):
+    if not (name := record.get("profile")):
         return []
     return [f"Times are simulated, not measured: each worker is {DEVICES.get(name, f'the device of {name}')}."]
 

@@ -8,14 +8,13 @@ colours that everybody can tell apart. If a series' colour is taken, it gets a f
 
 import json
 import re
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, count
 from string import ascii_uppercase
 from typing import Literal, TypeVar
 
-from manyhands._compat.earlier_reports import accelerators_of_script
 from manyhands.report import numbers
 from manyhands.report.cells import Label, Option, cut
 from manyhands.report.colours import COLOURS, INK
@@ -227,19 +226,7 @@ class Series:
 
 def _grouped(runs: Sequence[RunView]) -> list[list[RunView]]:
     """The runs of each series: first the baseline, then strategies in the order of the runs, few workers first."""
-    groups: dict[str, list[RunView]] = defaultdict(list)
-    options = [json.dumps([run.clock, _factors(run)], sort_keys=True) for run in runs]
-    # A run from before sources were recorded is like one of today if it has no code of yours, and no fix concerns it.
-    plain = {key: run.source for key, run in zip(options, runs, strict=True) if run.source and _is_plain(run.record)}
-    keys = [
-        key + (run.source or (plain.get(key, "") if _is_plain(run.record) else ""))
-        for key, run in zip(options, runs, strict=True)
-    ]
-    # A run from before the arguments of your objects were recorded is like the first one that has them.
-    given = [run.record.get("source", {}).get("arguments") for run in runs]
-    usual = {key: one for key, one in reversed(list(zip(keys, given, strict=True))) if one is not None}
-    for key, one, run in zip(keys, given, runs, strict=True):
-        groups[key + json.dumps(usual.get(key) if one is None else one, sort_keys=True)].append(run)
+    groups = group_by(runs, lambda run: json.dumps([run.clock, _factors(run), run.source], sort_keys=True))
     strategies = [BASELINE, *dict.fromkeys(run.strategy for run in runs)]
     apart = [part for group in groups.values() for part in _by_behaviour(group)]
     return sorted(apart, key=lambda group: (strategies.index(group[0].strategy), group[0].workers))
@@ -251,10 +238,10 @@ def _by_behaviour(runs: Sequence[RunView]) -> list[list[RunView]]:
     def differ(run: RunView, other: RunView) -> bool:
         if len({one.record.get("source", {}).get("code", {}).get("origin") for one in (run, other)}) > 1:
             return True
-        seen = run.behaviour or {}
+        seen = run.behaviour
         if run.seed != other.seed:
             seen = {name: one for name, one in seen.items() if "digest" in one and not name.startswith(VALUE_OF)}
-        return bool(differences(seen, other.behaviour or {})) or _rehearse_differently(run, other)
+        return bool(differences(seen, other.behaviour))
 
     parts: list[list[RunView]] = []
     for run in runs:
@@ -263,17 +250,6 @@ def _by_behaviour(runs: Sequence[RunView]) -> list[list[RunView]]:
         else:
             parts.append([run])
     return parts
-
-
-def _rehearse_differently(run: RunView, other: RunView) -> bool:
-    """Runs of one machine have the same bits. Between machines, only a large difference counts."""
-    sources = [one.record.get("source", {}) for one in (run, other)]
-    first, second = (source.get("rehearsal", {}) for source in sources)
-    if "size" not in first or first["size"] != second.get("size"):
-        return False
-    if sources[0]["machine"] == sources[1]["machine"]:
-        return bool(differences(first["exact"], second["exact"]))
-    return bool(differences(first["rough"], second["rough"], leniency=100))
 
 
 def run_colours(runs: Sequence[RunView]) -> list[str]:
@@ -456,7 +432,7 @@ def _is_accelerated(run: RunView) -> bool:
 def _hardware(run: RunView) -> object:
     """What must be equal for a speedup. A script chooses itself how many of a machine's cores and GPUs it uses."""
     if run.is_script:
-        return accelerators_of_script(run.record) if _is_accelerated(run) else processor_of(run)
+        return run.record["script"].get("accelerators") if _is_accelerated(run) else processor_of(run)
     return run.record.get("hardware")
 
 
@@ -527,13 +503,6 @@ def _measured(planned: tuple[RunView, ...]) -> tuple[RunView, ...]:
     if any(run.status == "failed" for run in planned):
         return begun
     return tuple(run for run in planned if run.finished) or begun or planned
-
-
-def _is_plain(record: Json) -> bool:
-    """Whether a ``run.json`` names no code or data of yours, and no fix of manyhands that concerns the run."""
-    source, is_custom = record.get("source", {}), record["specification"]["task"].startswith("custom/")
-    has_own_code = is_custom or source.get("files") or "rehearsal" in source or "code" in source
-    return not (has_own_code or source.get("revisions") or record.get("corrections"))
 
 
 def _factors(run: RunView) -> Json:

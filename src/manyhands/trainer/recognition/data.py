@@ -15,15 +15,15 @@ from manyhands.utils.config.values import parts_of
 from manyhands.utils.observations import short_digest
 
 
-def data_digest(task: Task, train: str, test: str, *, with_classes: bool = True) -> str:
-    """Return a digest of the data of a task and of how they are prepared, from the digests of its samples."""
+def data_digest(task: Task) -> str:
+    """Return a digest of the data of a task and of how they are prepared."""
     groups = "" if task.groups is None else str(list(task.groups))
     groups += "" if task.test_groups is None else str(task.test_groups.tolist())
     if task.offers_groups:  # stored runs have the same samples without them
         groups = ""
-    about = without_addresses(repr((tuple(task.classes) * with_classes, task.mean, task.std, task.augmentation)))
+    about = without_addresses(repr((tuple(task.classes), task.mean, task.std, task.augmentation)))
     about += "" if task.validation is None else task.validation.digest
-    return short_digest(train, test, groups, about)
+    return short_digest(task.train.digest, task.test.digest, groups, about)
 
 
 def division_digest(experiment: Experiment) -> str:

@@ -27,7 +27,7 @@ import cloudpickle
 
 from manyhands.runs.format import DigestRecord
 from manyhands.trainer.recognition.files import portable
-from manyhands.trainer.recognition.instructions import Import, Use, instructions_of, parameters_of
+from manyhands.trainer.recognition.instructions import Import, NameUse, instructions_of, parameters_of
 from manyhands.trainer.recognition.stand_ins import stand_in
 from manyhands.utils.config.loaded_source import Namespace, own_file, present_text
 from manyhands.utils.config.own_code import NEVER_YOURS, is_yours, without_addresses
@@ -281,7 +281,7 @@ def _variables_in(namespace: Namespace) -> dict[str, _Variable]:
     return {name: _Variable(name, namespace[name], (id(namespace), name)) for name in names}
 
 
-def _value_of(use: Use, function: FunctionType) -> object:
+def _value_of(use: NameUse, function: FunctionType) -> object:
     """Return what a function reads of a variable. Of ``CONFIG["lr"]`` or ``config.lr``, that is only the entry."""
     variables = enclosed_by(function) if use.is_enclosed else function.__globals__
     if use.name not in variables:

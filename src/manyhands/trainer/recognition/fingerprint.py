@@ -11,7 +11,6 @@ from typing import Any, TypeVar
 from torch.nn.parameter import is_lazy
 
 from manyhands import __version__
-from manyhands._compat.revisions import revisions_of
 from manyhands.learner.inspection.model_factory import is_made_once
 from manyhands.runs.folder import digest_of_weights
 from manyhands.runs.format import CodeRecord, InputRecord
@@ -23,7 +22,7 @@ from manyhands.tasks.task import Task
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.recognition import data, files, options
 from manyhands.trainer.recognition.own_parts import definitions, outdated, roots_of
-from manyhands.trainer.recognition.snapshot import UNNAMED_LAYER, CodeSnapshot
+from manyhands.trainer.recognition.snapshot import CodeSnapshot
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.own_files import use_folders_of
 from manyhands.utils.observations import short_digest
@@ -86,9 +85,8 @@ class Fingerprint:
         of_data = run.samples, run.test_samples, run.validation, run.augment, run.cluster.clock, task.classes
         self.source: Json = {
             "manyhands": __version__,
-            "revisions": revisions_of(run, task, model),
             "files": options.task_settings(task),
-            "data": self.findings.once(of_data, lambda: data.data_digest(task, task.train.digest, task.test.digest)),
+            "data": self.findings.once(of_data, partial(data.data_digest, task)),
             "division": data.division_digest(experiment),
             "sampling": task.loader.digest if task.loader else "",
             "model": model_digest(str(model), experiment),
@@ -102,10 +100,12 @@ class Fingerprint:
         if commit := hub_revision(task):
             self.source["hub_revision"] = commit
         if self._parts:
-            lasting = [part for role, part in self._parts.items() if not role.startswith(UNNAMED_LAYER)]
+            lasting = [part for part in self._parts.values() if part.kind != "unnamed layer"]
             origins = [digest for part in lasting for digest in part.origin["parts"].values()]
             roles = {role: part.record for role, part in self._parts.items()}
-            self.source["code"] = CodeRecord(python=PYTHON, roles=roles, origin=short_digest(*sorted(origins)))
+            optional = [role for role, part in self._parts.items() if part.is_optional]
+            origin = short_digest(*sorted(origins))
+            self.source["code"] = CodeRecord(python=PYTHON, roles=roles, optional=optional, origin=origin)
             self.source["outdated"] = self.findings.once(self.code, partial(outdated, experiment))
 
     @cached_property
@@ -128,10 +128,10 @@ class Fingerprint:
 
     def expected_files(self) -> list[InputRecord]:
         """See `files.expected`."""
-        texts = {role: part.texts for role, part in self._parts.items()}
-        of_datasets = set().union(*(texts.pop(role) for role in list(texts) if role.endswith((" data", " batches"))))
-        functions = [code for part in self._parts.values() for code in part.functions]
-        return files.expected(set().union(*texts.values()), of_datasets, functions)
+        parts = self._parts.values()
+        of_code = {text for part in parts if part.kind != "data" for text in part.texts}
+        of_datasets = {text for part in parts if part.kind == "data" for text in part.texts}
+        return files.expected(of_code, of_datasets, [code for part in parts for code in part.functions])
 
     def warn_if_outdated(self) -> None:
         for warning in self.source.get("outdated", ()):

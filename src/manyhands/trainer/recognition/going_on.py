@@ -1,11 +1,14 @@
 """Decides whether ``train`` or ``resume`` may go on with the run in a folder."""
 
+from dataclasses import replace
 from pathlib import Path
 
-from manyhands.runs.folder import RunFolder, digest_of_weights
+from manyhands.runs.folder import digest_of_weights
+from manyhands.tasks.task import Guess
+from manyhands.trainer.recognition.data import data_digest
 from manyhands.trainer.recognition.fingerprint import Fingerprint
 from manyhands.trainer.recognition.stored import StoredRun
-from manyhands.trainer.recognition.verdict import NO_DIGEST, RunVerdict, verdict_on
+from manyhands.trainer.recognition.verdict import RunVerdict, verdict_on
 from manyhands.trainer.specification import own_code
 from manyhands.utils.errors import UserError
 
@@ -15,13 +18,17 @@ def check_same_run(stored: StoredRun, today: Fingerprint, *, unchanged: bool) ->
 
     A run that an earlier release has begun goes on without that, because it must open in every later release.
     """
-    verdict, path = verdict_on(stored, today), stored.folder.path
-    if verdict.change in ("", NO_DIGEST) or (unchanged and verdict.part == "code"):
+    path, is_earlier = stored.folder.path, "earlier_rules" in stored.record
+    verdict = _verdict_on_earlier_run(stored, today) if is_earlier else verdict_on(stored, today)
+    if not verdict.change or verdict.lacks_digest or (unchanged and verdict.part == "code"):
         return verdict
 
-    has_other_model = stored.record.get("source", {}).get("model") != today.source["model"]
-    if has_other_model and today.specification.pretrained:
-        _check_pretrained(stored, Path(today.specification.pretrained))
+    pretrained, digest = today.specification.pretrained, stored.record.get("pretrained_digest")
+    if pretrained and digest and digest != digest_of_weights(Path(pretrained)):
+        raise UserError(
+            f"{path} cannot continue, because the weights of --pretrained {pretrained} changed: restore them, or "
+            "choose another --out to start anew"
+        )
     trust = " --trust" if own_code(stored.record) else ""
     advice, way_on = "start again with another --out", f"call resume({str(path)!r}, task=…, unchanged=True)"
     if stored.record.get("command"):
@@ -32,20 +39,25 @@ def check_same_run(stored: StoredRun, today: Fingerprint, *, unchanged: bool) ->
     raise UserError(f"{path} cannot continue, because {verdict.change}: {advice}")
 
 
-def _check_pretrained(stored: StoredRun, pretrained: Path) -> None:
-    """Raise UserError unless these are known to be the weights with which the run has begun."""
-    digest = stored.record.get("pretrained_digest")
-    if digest == digest_of_weights(pretrained):
-        return
-    cause, advice = f"the weights of --pretrained {pretrained}", "restore them"
-    if not digest:  # earlier releases have one digest for both
-        cause = f"the model or {cause}"
-        if kept := RunFolder(pretrained).shorter_runs():
-            advice = f"repeat its command with --pretrained {' or '.join(map(str, kept))}"
-    raise UserError(
-        f"{stored.folder.path} cannot continue, because {cause} changed: {advice}, or choose another --out to start "
-        "anew"
-    )
+def _verdict_on_earlier_run(stored: StoredRun, today: Fingerprint) -> RunVerdict:
+    """An earlier release may have found other classes in the same samples, or have described these in another way."""
+    record, task = stored.record, today.task
+    counts = {0, 2, record.get("understood", {}).get("classes") or 0}
+    with_other_classes = [data_digest(replace(task, classes=Guess(map(str, range(count))))) for count in counts]
+    verdict = verdict_on(stored, today, with_other_classes)
+    if stored.fingerprints[0]["division"] is not None or not task.has_data:
+        return verdict
+
+    experiment = today.experiment()
+    samples = [node["samples"] for node in record["nodes"] if node["role"] == "worker"]
+    if samples != [experiment.split.sizes[rank] for rank in experiment.workers]:
+        change = verdict.change if verdict.part == "data" else "the division of its data among the workers changed"
+        return RunVerdict(change, "data")
+    if verdict.part == "data" and record.get("corrections"):
+        despite_data = verdict_on(stored, today, [record["source"]["data"]])
+        if despite_data.part == "code":  # nothing else is known to differ, so you can overrule this
+            return RunVerdict("the data changed, or an earlier version of manyhands read them in another way")
+    return verdict
 
 
 def note_going_on(stored: StoredRun, today: Fingerprint, verdict: RunVerdict, *, unchanged: bool) -> None:

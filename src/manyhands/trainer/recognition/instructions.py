@@ -21,7 +21,7 @@ _LOADS = {"LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"}
 _LOADS_ENCLOSED = {"LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF"}
 
 
-class Use(NamedTuple):
+class NameUse(NamedTuple):
     """A variable from outside that a function reads or sets."""
 
     name: str
@@ -43,7 +43,7 @@ class Instructions:
     def __init__(self, code: CodeType) -> None:
         self.steps: list[Step] = []
         """with numbers in place of the names of variables"""
-        self.uses: list[Use] = []
+        self.uses: list[NameUse] = []
         self.imports: list[Import] = []
         self.texts: set[str] = set()
         """among its constants"""
@@ -75,9 +75,9 @@ class Instructions:
     def _note(self, steps: Sequence[Step], place: int) -> None:
         operation, argument = steps[place]
         if operation in _LOADS or (operation in _LOADS_ENCLOSED and argument in self._enclosed):
-            self.uses.append(Use(argument, operation in _LOADS_ENCLOSED, tuple(_accesses(steps, place + 1))))
+            self.uses.append(NameUse(argument, operation in _LOADS_ENCLOSED, tuple(_accesses(steps, place + 1))))
         elif operation == "STORE_GLOBAL":
-            self.uses.append(Use(argument, False, ()))
+            self.uses.append(NameUse(argument, False, ()))
         elif operation == "IMPORT_NAME":
             (_, level), (_, names) = steps[place - 2 : place]
             self.imports.append(Import("." * level + argument, names or ()))

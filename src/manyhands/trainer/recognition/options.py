@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import MISSING, Field, fields
 from typing import Any
 
+from manyhands.runs.shorter import are_of_one_run
 from manyhands.tasks.own_parts import is_all_built_in
 from manyhands.tasks.sources import digest_of
 from manyhands.tasks.task import Guess, Task
@@ -70,6 +71,16 @@ def missing_metrics(task: Task, record: Json, *, selects: bool) -> list[str]:
     return [f"the metric '{metric.name}'" for metric in task.metrics if metric != LOSS and metric.name not in stored]
 
 
+def with_same_resources(stored: Json, today: Json) -> Json:
+    """Return the ``stored`` options with the memory of ``today``, and with its path to a run that has grown since."""
+    if "memory" in today["cluster"]:
+        stored = stored | {"cluster": stored["cluster"] | {"memory": today["cluster"]["memory"]}}
+    before, now = stored.get("pretrained"), today["pretrained"]
+    if before and now and are_of_one_run(before, now):
+        stored = stored | {"pretrained": now}  # the fingerprint compares the weights
+    return stored
+
+
 def without_idle_options(stored: Json, record: Json, specification: Specification, today: Json) -> Json:
     """Return the ``stored`` options of a run, with the values of ``today`` for those that change no training."""
     idle = ["readers"]
@@ -78,7 +89,7 @@ def without_idle_options(stored: Json, record: Json, specification: Specificatio
     if today["device"] == chosen_device or (is_simulated and today["device"] == "auto"):
         idle.append("device")
     stored = stored | {name: today[name] for name in idle if is_simulated or name == "device"}
-    if is_simulated and "threads" in today["cluster"] and isinstance(stored.get("cluster"), dict):
+    if is_simulated and "threads" in today["cluster"]:
         stored["cluster"] = stored["cluster"] | {"threads": today["cluster"]["threads"]}
 
     strategy = specification.strategy

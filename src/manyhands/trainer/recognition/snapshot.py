@@ -8,16 +8,16 @@ a repeated cell trains nothing. This knowledge ends with the process: in a new o
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from functools import cached_property, partial
 from inspect import getattr_static
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from torch import Tensor, nn
 
 from manyhands.runs.format import DigestRecord
-from manyhands.tasks.own_parts import is_all_built_in, parts_with_code
+from manyhands.tasks.own_parts import data_with_code, is_all_built_in, parts_with_code
 from manyhands.tasks.shapes import copy_of
 from manyhands.tasks.sources import Columns
 from manyhands.tasks.task import Metric, Task
@@ -30,7 +30,6 @@ from manyhands.utils.config.values import Value, family_of
 from manyhands.utils.measures import Measure
 from manyhands.utils.system.tensors import training_mode
 
-UNNAMED_LAYER = "a layer that your code does not name"
 _earlier: dict[str, dict[Path | None, DigestRecord]] = {}
 """for the digest of a state that calls have left: the one from before them, by their folder, the oldest first"""
 
@@ -41,6 +40,12 @@ class OwnPart(Digest):
 
     origin: DigestRecord
     """its digest from before any call of this process has changed it"""
+    kind: Literal["code", "data", "metric", "unnamed layer"] = "code"
+
+    @property
+    def is_optional(self) -> bool:
+        """Whether a later call may lack it: you may drop a metric, and code names a layer once it has imported it."""
+        return self.kind in ("metric", "unnamed layer")
 
 
 class _Taken(NamedTuple):
@@ -62,11 +67,14 @@ class CodeSnapshot:
         if is_all_built_in(task):
             return {}
         roots = parts_with_code(task) | ({"the environment": task.acting} if task.acting else {})
-        return {
-            role: self._take(role, root, _in_training_mode if role == "the model" else _itself)
-            for role, root in roots.items()
-            if not isinstance(root, Columns) and (isinstance(root, Metric) or not isinstance(root, Measure))
-        }
+        parts, of_data = {}, data_with_code(task)
+        for role, root in roots.items():
+            if isinstance(root, Metric):
+                parts[role] = replace(self._take(role, root, _itself), kind="metric")
+            elif not isinstance(root, Columns | Measure):
+                part = self._take(role, root, _in_training_mode if root is task.original_model else _itself)
+                parts[role] = replace(part, kind="data") if role in of_data else part
+        return parts
 
     def of_methods(self, specification: Specification) -> dict[str, OwnPart]:
         """Return the classes of yours that train a run, and what their objects hold besides their options."""
@@ -88,7 +96,8 @@ class CodeSnapshot:
         parts = {"a layer of the model": OwnPart(record, set(), [], [], record)}
         named = [kind for part in code.values() for kind in part.classes]
         for number, kind in enumerate(kind for kind in kinds if kind not in named):
-            parts[f"{UNNAMED_LAYER} ({number + 1})"] = self._take(kind.__qualname__, kind, _itself)
+            part = replace(self._take(kind.__qualname__, kind, _itself), kind="unnamed layer")
+            parts[f"a layer that your code does not name ({number + 1})"] = part
         return parts
 
     def _take(self, role: str, root: object, content_of: Callable[..., object]) -> OwnPart:

@@ -4,7 +4,6 @@ from collections.abc import Collection
 from contextlib import suppress
 from functools import cached_property
 
-from manyhands._compat.legacy import Legacy
 from manyhands.runs.folder import RECOGNISED, RunFolder
 from manyhands.runs.format import RecognisedRecord
 from manyhands.trainer.recognition import files, options
@@ -22,7 +21,6 @@ class StoredRun:
 
     def __init__(self, folder: RunFolder, record: Json | None = None) -> None:
         self.folder, self.record = folder, record or folder.read_run()
-        self.legacy = Legacy(self.record)
 
     @cached_property
     def _later(self) -> list[Json]:
@@ -33,29 +31,23 @@ class StoredRun:
     @property
     def fingerprints(self) -> list[Json]:
         """The oldest first. That of an early release counts only as long as there is no other."""
-        first = self.record.get("source") or {}
-        return [first, *self._later] if "division" in first or not self._later else self._later
+        if not (first := self.record.get("source")):
+            raise UserError(self.folder.path / "run.json", " is damaged", advice=": its 'source' must be there")
+        return self._later if self._later and first["division"] is None else [first, *self._later]
 
     def options_for(self, today: Fingerprint, names_in_use: Collection[str] = ()) -> Json:
         """Return the run's specification, with the values of ``today`` for all that changes no training."""
         run = today.specification
-        stored = self.legacy.options(today.options)
+        stored = options.with_same_resources(self.record["specification"], today.options)
         inherited = {getattr(base, "name", "") for part in own_values(run) for base in type(part).__mro__[1:]}
         for known in self.fingerprints:
-            names = known.get("names", {})
-            stored = options.with_new_names(stored, names, today.source["names"], {*names_in_use, *inherited})
+            stored = options.with_new_names(stored, known["names"], today.source["names"], {*names_in_use, *inherited})
         return options.without_idle_options(stored, self.record, run, today.options)
 
     def old_names(self, today: Fingerprint) -> dict[str, str]:
         """Return the names of the run's task and classes that differ from today's, unless it is known by those too."""
-        known, now = [one.get("names", {}) for one in self.fingerprints], today.source["names"]
+        known, now = [one["names"] for one in self.fingerprints], today.source["names"]
         return {} if now in known else {kind: name for kind, name in known[-1].items() if now.get(kind, name) != name}
-
-    def correction(self, today: Fingerprint) -> str:
-        """Return the fixes of manyhands since this run that may change its results, in words; or nothing."""
-        if self.legacy.has_guessed_classes and not today.task.classes:
-            return "manyhands no longer takes these targets for classes"
-        return self.legacy.correction(today.source, self.folder)
 
     def accept(self, today: Fingerprint, *, is_declared: bool) -> None:
         """Let the run be known by today's fingerprint too, if it ``is_declared`` unchanged, or has new names.

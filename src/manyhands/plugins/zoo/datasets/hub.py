@@ -145,8 +145,7 @@ def _text(
     parts = parts_of(name, dataset, loader(dataset, chosen, data_dir, images=False, built_in=True), chosen)
     whole_texts = ["\n".join(_lines(name, part, chosen)) for part in parts]
     joins = read("join_accents", bool, chosen.get("join_accents", "true"))
-    is_decomposed = joins and not all(unicodedata.is_normalized("NFC", text) for text in whole_texts)
-    if is_decomposed:  # é can be one character or two, depending on the program that has written it
+    if joins:  # é can be one character or two, depending on the program that has written it
         whole_texts = [unicodedata.normalize("NFC", text) for text in whole_texts]
     characters = sorted(set(whole_texts[0]))
     place = {character: number for number, character in enumerate(characters)}
@@ -162,7 +161,6 @@ def _text(
         test=Samples.of(windows(codes[1], context)),
         loss=next_character,
         metrics=METRICS["text"],
-        corrected=("accents",) if is_decomposed else (),
     )
 
 

@@ -40,10 +40,10 @@ def encode(text: str, card: Card) -> Numbers:
     return np.array([place[character] for character in text], np.int64)
 
 
-def speakers(card: Card, folder: Path, heading: re.Pattern[str] = _SPEAKER) -> NDArray[np.str_]:
-    """Who speaks at the beginning of each training sample of a play. The ``heading`` of a speech has the name."""
+def speakers(card: Card, folder: Path) -> NDArray[np.str_]:
+    """Who speaks at the beginning of each training sample of a play."""
     text = _text(card, folder)
-    found = [(match.start(), match.group(1)) for match in heading.finditer(text)]
+    found = [(match.start(), match.group(1)) for match in _SPEAKER.finditer(text)]
     starts = _order(card.train_size) * card.input_shape[0]
     last = np.searchsorted([start for start, _ in found], starts, side="right") - 1
     return np.array([name for _, name in found])[np.maximum(last, 0)]

@@ -4,7 +4,6 @@ Every named column was a number, also an identifier. NA among words was a class.
 """
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -17,7 +16,7 @@ from manyhands.plugins.tabular.parts import numbered, one_in_ten
 from manyhands.plugins.tabular.readers import read_rows
 from manyhands.plugins.tabular.rows import Rows, names_in, where
 from manyhands.plugins.tabular.table import DataTable
-from manyhands.plugins.tabular.task import TaskName, groups_of, roles_of, table_task
+from manyhands.plugins.tabular.task import TaskName, groups_of, roles_of
 from manyhands.plugins.tabular.words import is_number
 from manyhands.tasks.schema import Column, Encoding, Schema
 from manyhands.tasks.task import Samples, Task
@@ -64,14 +63,14 @@ def earlier_task(name: str) -> Task:
     normalise = options.get("normalise") != "false"
     schema = Schema(target=target, inputs=tuple(columns), skipped=skipped, normalise=normalise, format=1)
     groups = groups_of(files, options, [train, test], ignores_zeros=True)
-    task = replace(
+    return replace(
         TableModel(named.model, schema).task(name),
         train=Samples.of((inputs[train], targets[train])),
         test=Samples.of((inputs[test], targets[test])),
         groups=groups[0],
         test_groups=groups[1],
+        encoding=Encoding(earlier=True),
     )
-    return replace(task, encoding=Encoding(earlier=True, corrected=not _is_read_alike(task)))
 
 
 def _numbers(files: Sequence[Rows], options: Mapping[str, str], names: Sequence[str]) -> tuple[Numbers, set[str]]:
@@ -95,11 +94,3 @@ def _scaled(names: Sequence[str], values: Numbers) -> list[Column]:
         Column(name=name, mean=mean, std=std)
         for name, mean, std in zip(names, values.mean(0).tolist(), stds, strict=True)
     ]
-
-
-def _is_read_alike(task: Task) -> bool:
-    """Whether a new run would have the same samples."""
-    with suppress(UserError), silenced():
-        today = table_task(task.name)
-        return (today.train.digest, today.test.digest) == (task.train.digest, task.test.digest)
-    return False

@@ -1,10 +1,8 @@
-"""What releases up to format 2 have concluded from the text of your code.
+"""What the first state of 0.2.0 concluded from the text of your code, and did not record.
 
-Their stored runs need this to go on as they began, and to find out if a revision concerns them. No result of a
-new run depends on it.
+The weights of its runs depend on that. No new run does.
 """
 
-import dis
 import inspect
 import re
 from collections.abc import Iterable, Iterator
@@ -20,17 +18,10 @@ from manyhands.learner.state import untrained
 from manyhands.tasks.task import Task
 
 
-def names_in(functions: Iterable[object]) -> set[str]:
-    """The attributes, global names and operators that functions use, and the functions that they call by name."""
-    codes = list(_reached(functions))
-    operators = {one.argrepr for code in codes for one in dis.get_instructions(code) if one.opname == "BINARY_OP"}
-    return operators.union(*(code.co_names for code in codes))
-
-
 def left_bytes_alone(task: Task, model: nn.Module) -> bool:
     """Whether the model got inputs of type uint8 as they were: it takes that type, and its code has the number 255."""
     assert task.traits
-    if task.scale_inputs is not None or task.step or task.mean:
+    if task.step or task.mean:
         return task.traits.scales_bytes
     if not (task.traits.takes_bytes if task.traits.scales_bytes else any(SCALED in note for note in task.notes)):
         return False

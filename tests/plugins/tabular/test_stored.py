@@ -3,19 +3,17 @@
 from dataclasses import replace
 from pathlib import Path
 
-import pandas as pd
 import pytest
-from torch import nn
 
-from manyhands import Specification, Task, lab
-from manyhands._compat.legacy import Legacy
-from manyhands._compat.stored_tables import stored_table
+from earlier import as_of_release
+from manyhands import Specification, lab
+from manyhands.plugins.tabular.stored import stored_table
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.registry import load_task
 from manyhands.trainer.preparation import with_task_defaults
 from manyhands.trainer.pretrained import check_pretrained
+from manyhands.trainer.stored_task import as_stored, load_as_stored, with_stored_defaults
 from manyhands.utils.errors import UserError
-from verdicts import without_digest
 
 NAME = "a.csv/logistic:missing=mean"
 SPECIFICATION = Specification(task=NAME, workers=1, epochs=3, batch_size=8)
@@ -50,12 +48,10 @@ def test_a_run_without_a_schema_goes_on_with_the_samples_of_its_release(loads, c
     whole, stopped = lab.train(SPECIFICATION, task=task, out="whole"), RunFolder(Path("stopped"))
     with pytest.raises(KeyboardInterrupt):
         lab.train(SPECIFICATION, task=task, out=stopped.path, observer=stop)
-    record = stopped.read_run()
-    del record["understood"]["schema"]
-    stopped.update_run(understood=record["understood"], source=without_digest(record["source"]) | {"revisions": []})
+    as_of_release(stopped.path, "0.5.0", lambda record: record["understood"].pop("schema"))
     resumed = lab.resume(stopped.path, task=load_task(NAME) if loads else None)
     assert (resumed / "model.safetensors").read_bytes() == (whole / "model.safetensors").read_bytes()
-    assert "tells identifiers" in capsys.readouterr().err
+    assert "may give other results" in capsys.readouterr().err
 
 
 @pytest.mark.slow
@@ -66,18 +62,6 @@ def test_columns_can_change_places_after_a_run():
     assert lab.evaluate(run).loss == RunFolder(run).read_last_row()["test_loss"]
     with pytest.raises(UserError, match="give the task schema="):
         check_pretrained(run, load_task(NAME))
-
-
-def test_a_run_without_a_schema_keeps_the_columns_of_its_frames_in_place():
-    frame = pd.DataFrame({"a": 1.0, "b": 2.0, "c": 3.0, "label": [0, 1]})
-    moved = frame[["c", "label", "a", "b"]]
-    task = Task(model=lambda: nn.Linear(3, 2), train={"north": frame, "south": moved}, test=moved)
-    record = {"specification": {"task": task.name}}
-    begun = Legacy(record).restore_task(Specification(), task, None)
-    assert begun.train.inputs[::2].tolist() == [[1, 2, 3], [3, 1, 2]]
-    assert begun.test.inputs[0].tolist() == [3, 1, 2]
-    today = Legacy(record | {"understood": {"schema": task.schema.to_json()}}).restore_task(Specification(), task, None)
-    assert today.train.inputs.tolist() == [[1, 2, 3]] * 4
 
 
 @pytest.mark.parametrize("loads", [False, True])
@@ -93,10 +77,11 @@ def test_a_schema_of_the_first_format_keeps_its_split_its_rows_and_its_defaults(
         "inputs": [ward],
     }
     specification = Specification(task="a.csv/logistic", epochs=3)
-    legacy = Legacy({"specification": specification.to_json(), "understood": {"schema": schema}})
-    task = legacy.restore_task(specification, load_task("a.csv/logistic") if loads else None, None)
+    record = {"specification": specification.to_json(), "understood": {"schema": schema}}
+    loaded = load_task("a.csv/logistic") if loads else load_as_stored(record, specification, None)
+    task = as_stored(record, specification, loaded)
     assert (task.train.digest, task.test.digest) == ("beda949044864f56", "51f491bb4b320b86")  # from that release
     assert len(task.with_validation(0.2).validation) == 11  # single rows
-    assert (task.schema.to_json()["format"], task.encoding.revised) == (1, True)
+    assert task.schema.to_json()["format"] == 1
     assert str(with_task_defaults(specification, task).optimizer) == "sgd"
-    assert str(legacy.restore_defaults(replace(specification, cluster="sites")).optimizer) == "sgd"
+    assert str(with_stored_defaults(replace(specification, cluster="sites"), record).optimizer) == "sgd"

@@ -1,0 +1,58 @@
+"""Values are recovered from the words of earlier files, and never from those of a file that has them."""
+
+import pytest
+
+from manyhands.runs.migrations import migrated
+
+
+def today(kind, content):
+    return migrated(kind, content | {"format": 2}, "a file")
+
+
+@pytest.mark.parametrize(
+    ("line", "legend"),
+    [
+        ({"label": "DDP"}, "DDP ×8"),
+        ({"label": "one host, DDP"}, "one host, DDP"),
+        ({"label": "FSDP×2 + TP×4"}, "FSDP×2 + TP×4"),
+        ({"label": "a host", "legend": "a host"}, "a host"),
+    ],
+)
+def test_the_legend_of_an_advice(line, legend):
+    content = today("advice", {"by_bandwidth": {"settings": [line | {"workers": 8}]}})
+    assert content["by_bandwidth"]["settings"][0]["legend"] == legend
+
+
+def test_the_work_of_an_advice():
+    assert today("advice", {"work": "to 93 %"})["ends_at_target"]
+    assert not today("advice", {"work": "to the end", "ends_at_target": False})["ends_at_target"]
+
+
+def test_the_clock_and_the_profile_of_a_benchmark():
+    earlier = {"conditions": {"cluster": "simulated", "profile": "nominal (1a2b)"}}
+    assert today("benchmark", earlier) == earlier | {"format": 3, "clock": "simulated", "profile": "nominal"}
+    current = earlier | {"clock": "real", "profile": ""}
+    assert today("benchmark", current) == current | {"format": 3}
+
+
+def test_the_accelerators_of_a_script():
+    earlier = {"script": {}, "hardware": {"accelerator": "2 × A100, T4"}}
+    assert today("run", earlier)["script"]["accelerators"] == ["A100", "T4"]
+    assert today("run", earlier | {"script": {"accelerators": ["H100"]}})["script"]["accelerators"] == ["H100"]
+
+
+@pytest.mark.parametrize(("text", "meant"), [("eden", "eden:2"), ("eden:4", "eden:4")])
+def test_the_bits_of_eden(text, meant):
+    run = today("run", {"specification": {"strategy": {"compression": text}}})
+    assert run["specification"]["strategy"]["compression"] == meant
+    state = today("script state", {"settings": {"strategy": f"all-reduce:compression={text},collective=ring"}})
+    assert state["settings"]["strategy"] == f"all-reduce:compression={meant},collective=ring"
+
+
+def test_runs_with_other_traces_of_your_code_stay_apart_in_reports():
+    def variant(**source):
+        return today("run", {"specification": {"strategy": {}}, "source": source})["source"].get("variant")
+
+    assert variant(arguments={}, revisions=[]) is None
+    traces = [{"arguments": {"loss": "a"}}, {"revisions": [3]}, *({"rehearsal": {"exact": {"a": one}}} for one in "xy")]
+    assert len({None, *(variant(**source) for source in traces)}) == 5
