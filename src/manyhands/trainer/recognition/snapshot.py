@@ -92,6 +92,7 @@ class CodeSnapshot:
         kinds = [kind for kind in dict.fromkeys(map(type, model.modules())) if is_yours(kind.__module__)]
         names = {kind.__name__ for kind in kinds}
         layers = re.sub(r"\w+", lambda word: "" if word[0] in names else word[0], without_addresses(str(model)))
+        layers = re.sub(r"(affine=(\w+)), bias=\2", r"\1", layers)  # only newer versions of PyTorch print this default
         record = digest_of_code("a layer of the model", layers).record
         parts = {"a layer of the model": OwnPart(record, set(), [], [], record)}
         named = [kind for part in code.values() for kind in part.classes]
