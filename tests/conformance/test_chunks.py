@@ -176,5 +176,7 @@ def test_compressing_overlaps_with_sending_unless_the_profile_is_from_before(tmp
         return lab.dry_run(run, task=wide()).seconds
 
     nominal = DeviceProfile.load("nominal")
-    compressing = sum(nominal.compression_ns("int8", compression.Use(kind, 2**23)) for kind in ("mean", "add")) / 1e9
+    compressing = (
+        sum(nominal.compression_ns("int8", compression.CompressionUse(kind, 2**23)) for kind in ("mean", "add")) / 1e9
+    )
     assert seconds(str(tmp_path / "serial.json")) - seconds("nominal") == pytest.approx(compressing * 8 / 9, rel=0.02)

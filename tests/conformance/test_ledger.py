@@ -18,7 +18,7 @@ from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
-from manyhands.updates.compression import Use
+from manyhands.updates.compression import CompressionUse
 from manyhands.utils import seeds
 
 pytestmark = pytest.mark.slow
@@ -294,7 +294,7 @@ def test_a_worker_also_decodes_the_messages_of_all_others(tmp_path: Path) -> Non
     for workers in (2, 8):
         run = train(specify("all-reduce:compression=top-k:9", workers), toy(Normed), tmp_path / str(workers))
         size = json.loads((run.folder / "run.json").read_text())["model"]["parameters"]
-        own, other = (profile.compression_ns("top-k", Use(kind, size)) for kind in ("mean", "add"))
+        own, other = (profile.compression_ns("top-k", CompressionUse(kind, size)) for kind in ("mean", "add"))
         step = (own + (workers - 1) * other) / 1e9
         steps = 2 * ceil(240 / (8 * workers))
         assert run.ledger["nodes"][0]["seconds"]["compression"] == pytest.approx(steps * step, rel=1e-3)

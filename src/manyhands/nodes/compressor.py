@@ -14,7 +14,7 @@ from manyhands.nodes.meter import WorkMeter
 from manyhands.nodes.storage import Storage
 from manyhands.tasks.shapes import hooks_on
 from manyhands.updates.chunks import Piece
-from manyhands.updates.compression import Coder, Compression, MeanOver, Uncompressed, Use
+from manyhands.updates.compression import Coder, Compression, CompressionUse, MeanOver, Uncompressed
 from manyhands.updates.eden import Eden
 from manyhands.updates.eden_coder import EdenCoder
 from manyhands.updates.effects import note_effect
@@ -156,13 +156,13 @@ class Compressor:
             return await calls.all_reduce(part)
 
         async def all_combine(part: Tensor, combine: Callable[[Sequence[Tensor]], Tensor]) -> Tensor:
-            self.meter.compressions[Use("add", vector.numel())] += len(self.workers) - 1
+            self.meter.compressions[CompressionUse("add", vector.numel())] += len(self.workers) - 1
             return await calls.all_combine(part, combine)
 
         with self.meter.compressing("mean", vector.numel()):
             eden = self.compression
             if isinstance(eden, Eden) and eden.bits_back(len(self.workers)) and over == "workers":
-                self.meter.compressions[Use("add", vector.numel())] += 1
+                self.meter.compressions[CompressionUse("add", vector.numel())] += 1
                 return await eden.mean_by_slices(vector, coder, self.place, calls.all_to_all, calls.all_combine)
             return await coder.mean(vector, all_reduce, all_combine, over)
 

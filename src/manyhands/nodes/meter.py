@@ -16,7 +16,7 @@ from manyhands.nodes.timeline import Timeline
 from manyhands.nodes.trace import Kind
 from manyhands.tasks.profile import LossFit
 from manyhands.tasks.sampler import Batch
-from manyhands.updates.compression import Use, UseKind
+from manyhands.updates.compression import CompressionUse, UseKind
 from manyhands.updates.effects import note_effect
 from manyhands.utils.errors import DivergedError, RunError
 
@@ -53,7 +53,7 @@ class WorkMeter:
     """the operations of the optimizer and of `Node.count_flops`"""
     backward: Products = field(default_factory=Products)
     """the products in the backward passes of a worker's own code"""
-    compressions: Counter[Use] = field(default_factory=Counter)
+    compressions: Counter[CompressionUse] = field(default_factory=Counter)
     """the uses of the compression"""
     arithmetic: Kind = "compute"
     """the kind of time that the node's own arithmetic counts as"""
@@ -75,7 +75,7 @@ class WorkMeter:
     def compressing(self, kind: UseKind, size: int) -> Iterator[None]:
         """Book the arithmetic in this block as compression: one use of this ``kind``, for a vector [size]."""
         note_effect("compression")
-        self.compressions[Use(kind, size)] += 1
+        self.compressions[CompressionUse(kind, size)] += 1
         with self.booking("compression"):
             yield
 

@@ -72,7 +72,7 @@ class Cell(str):
         return cell
 
 
-class Option(str):
+class LabelPart(str):
     """A setting in a label, such as ``batch 25``."""
 
     key: str
@@ -93,7 +93,7 @@ class Label(str):
     series also says that it has not finished.
     """
 
-    parts: tuple[Option, ...]
+    parts: tuple[LabelPart, ...]
     status: str
     """empty if all runs have finished"""
 
@@ -101,7 +101,7 @@ class Label(str):
         name = " · ".join(parts)
         label = super().__new__(cls, f"{name} ({status})" if status else name)
         label.status = status
-        label.parts = tuple(part if isinstance(part, Option) else Option(part) for part in parts)
+        label.parts = tuple(part if isinstance(part, LabelPart) else LabelPart(part) for part in parts)
         return label
 
     @classmethod
@@ -123,12 +123,12 @@ class Label(str):
     def with_status(self, status: str) -> "Label":
         return Label(*self.parts, status=status)
 
-    def only(self, keep: Callable[[Option], bool]) -> "Label":
+    def only(self, keep: Callable[[LabelPart], bool]) -> "Label":
         return Label(*filter(keep, self.parts), status=self.status)
 
     def with_remark(self, remark: object) -> "Label":
         *most, last = self.parts
-        return Label(*most, Option(f"{last} ({remark})", word=last.word), status=self.status)
+        return Label(*most, LabelPart(f"{last} ({remark})", word=last.word), status=self.status)
 
     def numbered(self, number: int) -> "Label":
         """The second or a later series with this name gets its number."""

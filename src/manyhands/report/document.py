@@ -39,7 +39,7 @@ class Sentence:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Column:
+class TableColumn:
     """What a table knows of a column besides its heading."""
 
     short: str = ""
@@ -76,7 +76,7 @@ class Table:
     words: str
     header: Sequence[str]
     rows: Sequence[Sequence[str]]
-    columns: Sequence[Column] = ()
+    columns: Sequence[TableColumn] = ()
     marks: Sequence[RowMarks] = ()
     """one for each row, or none"""
     plain: tuple[Sequence[str], Sequence[Sequence[object]]] | None = None
@@ -90,8 +90,8 @@ class Table:
     """whether its rows may become columns, to fit on paper"""
 
     @property
-    def headed_columns(self) -> list[tuple[str, Column]]:
-        return list(zip(self.header, self.columns or [Column()] * len(self.header), strict=True))
+    def headed_columns(self) -> list[tuple[str, TableColumn]]:
+        return list(zip(self.header, self.columns or [TableColumn()] * len(self.header), strict=True))
 
     @property
     def marked_rows(self) -> list[tuple[Sequence[str], RowMarks]]:

@@ -10,7 +10,7 @@ from statistics import fmean, stdev
 from typing import TYPE_CHECKING, NamedTuple
 
 from manyhands.report import numbers
-from manyhands.report.cells import Cell, Label, Option
+from manyhands.report.cells import Cell, Label, LabelPart
 from manyhands.report.document import Document, Table
 from manyhands.report.renderers.notebook import render_notebook
 from manyhands.report.renderers.text_tables import to_latex, to_markdown
@@ -276,7 +276,7 @@ def _places_by(keys: Sequence[str], rows: Sequence[Row]) -> Iterator[tuple[Label
     rows = list(networks or rows)
     options = {row: written_options(row.series.runs[0]) for row in rows}
     for row, network in networks.items():
-        options[row]["network"] = Option(network)
+        options[row]["network"] = LabelPart(network)
     known = dict.fromkeys(name for own in options.values() for name in own)
     varied = [name for name in known if len({own.get(name) for own in options.values()}) > 1 and name != "strategy"]
     if wrong := [key for key in keys if key not in known or key == "strategy"]:
@@ -299,7 +299,7 @@ def _places_by(keys: Sequence[str], rows: Sequence[Row]) -> Iterator[tuple[Label
         yield from ((label, setting, row) for setting, column in columns.items() if row in column)
 
 
-def _divided(rows: Sequence[Row], key: str, options: Mapping[Row, Mapping[str, Option]]) -> dict[str, list[Row]]:
+def _divided(rows: Sequence[Row], key: str, options: Mapping[Row, Mapping[str, LabelPart]]) -> dict[str, list[Row]]:
     """Return the rows for each value of a setting. A row to which the setting does not apply has all values."""
     settings = {row: str(options[row].get(key, "none")) for row in rows}
     everywhere = [row for row in rows if row.series.is_baseline and key in WITHOUT_BASELINE]

@@ -11,7 +11,7 @@ from manyhands.report.builders.sheets import alone, sheet
 from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.figure import ACTIVITIES
 from manyhands.report.charts.timeline import MOST_MOVES, PASSES, Lane, draw_lanes
-from manyhands.report.document import Column, Figure, Figures, Sentence, Table
+from manyhands.report.document import Figure, Figures, Sentence, Table, TableColumn
 from manyhands.report.files import write_file
 from manyhands.report.renderers.terminal_tables import for_terminal
 from manyhands.utils.errors import UserError
@@ -148,7 +148,7 @@ def _page(drawn: Sequence["PipelineTimeline"], figure: Figure, command: str) -> 
         title="Schedules",
         words="",
         header=list(COLUMNS),
-        columns=[Column(meaning=meaning) for meaning in COLUMNS.values()],
+        columns=[TableColumn(meaning=meaning) for meaning in COLUMNS.values()],
         rows=figure.chart.rows,
     )
     finding = (

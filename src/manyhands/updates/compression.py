@@ -28,7 +28,7 @@ UseKind = Literal["encode", "compress", "decompress", "mean", "add"]
 """encode: without error feedback; compress: with it; mean: of one worker; add: each other worker's message in a mean"""
 
 
-class Use(NamedTuple):
+class CompressionUse(NamedTuple):
     """What a compression was used for, so that the simulation knows how long it takes."""
 
     kind: UseKind

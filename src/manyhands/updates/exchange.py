@@ -29,8 +29,8 @@ from manyhands.updates.compression import (
     AllToAll,
     ChunkedCompression,
     Coder,
+    CompressionUse,
     Feedback,
-    Use,
     gathering_is_shorter,
 )
 from manyhands.utils.system.tensors import shard, to_device
@@ -167,7 +167,9 @@ class ChunkedMean:
     ``place``: this worker's among all. ``uses``: gets the arithmetic that is done, before each collective operation.
     """
 
-    def __init__(self, update: Update, coder: Coder, carrier: Carrier, place: int, uses: Counter[Use]) -> None:
+    def __init__(
+        self, update: Update, coder: Coder, carrier: Carrier, place: int, uses: Counter[CompressionUse]
+    ) -> None:
         self._update, self._coder, self._carrier, self._place, self._uses = update, coder, carrier, place, uses
         self._size, self._workers = len(update.vector), coder.stream.workers
         self._compression = cast(ChunkedCompression, coder.compression)
@@ -179,7 +181,7 @@ class ChunkedMean:
     async def pieces(self) -> AsyncIterator[Piece]:
         """The pieces of the mean, as they arrive. The update may change at the places that have been yielded."""
         if not self._compression.lossless:
-            self._uses[Use("mean", self._size)] += 1
+            self._uses[CompressionUse("mean", self._size)] += 1
         has_slices = self._compression.by_slices and self._workers > 1
         async for finish in _ahead(self._start_slices() if has_slices else self._start_parts()):
             for piece in await finish():
@@ -246,7 +248,7 @@ class ChunkedMean:
             self.sends_decoded = not gathering_is_shorter(message, size, self._workers)
         if self.sends_decoded:
             return await self._start_sum(assemble(size, self._mean_of([message], size)))
-        self._uses[Use("add", size)] += self._workers - 1
+        self._uses[CompressionUse("add", size)] += self._workers - 1
         return await carrier.start_all_combine(message, partial(self._mean_of, size=size), size)
 
     async def _start_sum(self, numbers: Tensor) -> Started[Iterable[Piece]]:
@@ -272,8 +274,8 @@ class ChunkedMean:
                 for chunk, mean in self._mean_of(messages, size):
                     wanted[chunk].add_(mean)
                 message = _padded(coder.take(wanted), max(lengths))
-            self._uses[Use("compress", size)] += 1
-            self._uses[Use("add", size)] += self._workers
+            self._uses[CompressionUse("compress", size)] += 1
+            self._uses[CompressionUse("add", size)] += self._workers
             combine = partial(self._decode_slices, places, lengths)
             yield await self._carrier.start_all_combine(message, combine, sum(map(_length, places)))
 

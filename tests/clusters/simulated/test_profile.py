@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.updates.compression import COMPRESSIONS, Use
+from manyhands.updates.compression import COMPRESSIONS, CompressionUse
 from manyhands.utils.errors import UserError
 
 NOMINAL = DeviceProfile.load("nominal")
@@ -152,24 +152,32 @@ def test_scaling_makes_everything_take_so_many_times_as_long(tmp_path: Path) -> 
 
 def test_the_shipped_profile_knows_how_long_every_compression_takes() -> None:
     assert NOMINAL.compression.keys() == COMPRESSIONS.keys() - {"none", "eden"}
-    assert NOMINAL.compression_ns("eden", Use("add", 10**6)) == NOMINAL.compression_ns("e3m0", Use("add", 10**6))
+    assert NOMINAL.compression_ns("eden", CompressionUse("add", 10**6)) == NOMINAL.compression_ns(
+        "e3m0", CompressionUse("add", 10**6)
+    )
     for name in NOMINAL.compression:
-        short, long = (NOMINAL.compression_ns(name, Use("mean", size)) for size in (60_000, 11_000_000))
+        short, long = (NOMINAL.compression_ns(name, CompressionUse("mean", size)) for size in (60_000, 11_000_000))
         assert 10_000 < short < long / 20
 
 
 def test_between_the_measured_lengths_time_is_linear_and_it_is_constant_below() -> None:
     start, end = NOMINAL.compression["qsgd"]["add"][2:4]
-    assert NOMINAL.compression_ns("qsgd", Use("add", 550_000)) == pytest.approx((start + end) / 2 * 1e9, rel=1e-3)
-    assert NOMINAL.compression_ns("qsgd", Use("add", 100_000)) == pytest.approx(start * 1e9, rel=1e-3)
-    assert NOMINAL.compression_ns("qsgd", Use("add", 10)) == pytest.approx(NOMINAL.compression["qsgd"]["add"][0] * 1e9)
-    assert NOMINAL.compression_ns("new", Use("add", 10)) == NOMINAL.compression_ns("qsgd", Use("add", 10))
+    assert NOMINAL.compression_ns("qsgd", CompressionUse("add", 550_000)) == pytest.approx(
+        (start + end) / 2 * 1e9, rel=1e-3
+    )
+    assert NOMINAL.compression_ns("qsgd", CompressionUse("add", 100_000)) == pytest.approx(start * 1e9, rel=1e-3)
+    assert NOMINAL.compression_ns("qsgd", CompressionUse("add", 10)) == pytest.approx(
+        NOMINAL.compression["qsgd"]["add"][0] * 1e9
+    )
+    assert NOMINAL.compression_ns("new", CompressionUse("add", 10)) == NOMINAL.compression_ns(
+        "qsgd", CompressionUse("add", 10)
+    )
 
 
 def test_a_profile_from_before_compression_was_measured_has_the_shipped_times(tmp_path: Path) -> None:
     profile = DeviceProfile.load(written(tmp_path))
     assert profile.compression.keys() >= {"sign", "top-k"}
-    use = Use("compress", 10**6)
+    use = CompressionUse("compress", 10**6)
     assert profile.scaled(compute=2.0).compression_ns("sign", use) == 2 * profile.compression_ns("sign", use)
 
 

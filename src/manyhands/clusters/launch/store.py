@@ -155,7 +155,7 @@ class _StateReader(pickle.Unpickler):
         raise RunError(f"a host has stored {module}.{name} as the state of the job: start the job again with a new key")
 
 
-class Mailbox:
+class StoreQueue:
     """A list in the store, to which any host can add. Its reader gets what was added since this object was made."""
 
     def __init__(self, store: TCPStore, name: str) -> None:
@@ -215,8 +215,8 @@ class JobStore:
 
     # ---- values
 
-    def mailbox(self, name: str) -> Mailbox:
-        return Mailbox(self._store, name)
+    def mailbox(self, name: str) -> StoreQueue:
+        return StoreQueue(self._store, name)
 
     def write(self, name: str, value: object) -> None:
         self._store.set(f"launch/{name}", json.dumps(value))

@@ -17,7 +17,7 @@ from manyhands.strategies.auto import DdpConditions, TrainingConditions, pack_bu
 from manyhands.tasks.cost import Cost, buckets
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.experiment import Experiment
-from manyhands.updates.compression import Use
+from manyhands.updates.compression import CompressionUse
 from manyhands.updates.eden import coded_bucket_bytes
 from manyhands.updates.eden_coder import bytes_by_bits
 
@@ -36,7 +36,9 @@ def conditions_of(experiment: Experiment) -> TrainingConditions:
     def step_seconds(batch_size: int) -> float:
         return (run.accumulate * profile.step_ns(flops, batch_size) + update_ns) / 1e9
 
-    mean_ns, add_ns = (profile.compression_ns("e3m0", use) for use in (Use("mean", weights), Use("add", weights)))
+    mean_ns, add_ns = (
+        profile.compression_ns("e3m0", use) for use in (CompressionUse("mean", weights), CompressionUse("add", weights))
+    )
     backward = max(slowdowns) * profile.backward_share * profile.step_ns(flops, run.batch_size) / 1e9
     leads = [backward * (1 - share) if profile.overlaps else 0.0 for _, share in cost.ready]
     coded_buckets = pack_buckets([4 * size for size, _ in cost.ready], leads, coded_bucket_bytes(4 * weights))

@@ -17,7 +17,7 @@ from manyhands.nodes.ledger import ACKNOWLEDGED, SEGMENT
 from manyhands.runs.migrations import migrated
 from manyhands.tasks.cost import ForwardWork
 from manyhands.trainer.cluster import PACKET_SECONDS
-from manyhands.updates.compression import Use, UseKind
+from manyhands.updates.compression import CompressionUse, UseKind
 from manyhands.utils.bounds import NotNegative, Positive, Whole, check_bounds
 from manyhands.utils.config.json_files import make, read_json
 from manyhands.utils.errors import UserError
@@ -169,7 +169,7 @@ class DeviceProfile:
     link_spread: NotNegative = 0.0
     """the same for communication"""
     compression: Mapping[str, Any] = field(default_factory=_whole_compression)
-    """processor seconds of each use of a compression (`Use`), by its name, for vectors of the lengths `SIZES`"""
+    """processor seconds of each `CompressionUse`, by the name of the compression, for vectors of the lengths `SIZES`"""
     compression_overlaps: bool = False
     """whether the first parts of a long mean travel while the others are compressed"""
     task: str = ""
@@ -342,7 +342,7 @@ class DeviceProfile:
         """The time (ns) of arithmetic that reads and writes this many bytes, with ``flops`` in matrix products."""
         return round((size_bytes / self.memory_bytes_per_second + flops / self.flops_per_second) * 1e9)
 
-    def compression_ns(self, name: str, use: Use) -> int:
+    def compression_ns(self, name: str, use: CompressionUse) -> int:
         """The time (ns) of a use of a compression: linear between the lengths that were measured.
 
         A compression that was not measured takes as long as QSGD, which is the slowest. EDEN takes as long as e3m0,
@@ -359,8 +359,10 @@ class DeviceProfile:
     def eden_ns(self, size: int, workers: int) -> int:
         """Return the time (ns) to encode a gradient of so many numbers, and to decode those of all workers."""
         if self.gpu and "eden" not in self.compression:
-            return self.compression_ns("eden", Use("mean", 0)) + round(GPU_EDEN_NS * (1 + workers) * size)
-        own, other = (self.compression_ns("eden", use) for use in (Use("mean", size), Use("add", size)))
+            return self.compression_ns("eden", CompressionUse("mean", 0)) + round(GPU_EDEN_NS * (1 + workers) * size)
+        own, other = (
+            self.compression_ns("eden", use) for use in (CompressionUse("mean", size), CompressionUse("add", size))
+        )
         return own + (workers - 1) * other
 
 

@@ -11,10 +11,10 @@ from zlib import crc32
 import torch
 from torch import Tensor, nn
 
-from manyhands.own_loop.balance.collectives import Collective
+from manyhands.own_loop.balance.collectives import CollectiveCall
 from manyhands.own_loop.balance.epoch import LOCK, CutBatch, Epoch
 from manyhands.own_loop.balance.gauges import Gauge, Lengths, gauges_for, lengths_of
-from manyhands.own_loop.balance.loaders import Loaders
+from manyhands.own_loop.balance.loaders import LoaderPatch
 from manyhands.own_loop.balance.reduction import OutputGradients
 from manyhands.own_loop.balance.script_line import script_line
 from manyhands.own_loop.balance.sums import check_before_pass, follow
@@ -39,7 +39,7 @@ class Forward:
 class BatchAccount:
     """A pass has a batch only if its input has that batch's size. ``object_to`` gets whatever does not add up."""
 
-    def __init__(self, loaders: Loaders, object_to: Callable[[str], None]) -> None:
+    def __init__(self, loaders: LoaderPatch, object_to: Callable[[str], None]) -> None:
         self._loaders, self._object_to = loaders, object_to
         self.forward = Forward(None, has_returned=True, is_booked=True)
         """the latest"""
@@ -206,14 +206,14 @@ class BatchAccount:
         if epoch and not is_within_pass:
             self._talk = ""
 
-    def note_talk(self, call: Collective) -> None:
+    def note_talk(self, call: CollectiveCall) -> None:
         """Note that the script communicates. Its loss may then depend on the other ranks, and on their batch sizes."""
         if self._is_after_pass and self.epoch and self.epoch.is_open:
             self._expect_log(call, self.epoch.batch_size)
         if not self._talk and (not self.forward.is_booked or self._has_batches_left()):
             self._talk = call.name + script_line()
 
-    def _expect_log(self, call: Collective, batch_size: int) -> None:
+    def _expect_log(self, call: CollectiveCall, batch_size: int) -> None:
         """Object, now or later, unless this call after a step is for a log. Python's numbers cannot be followed."""
         sent, name = call.tensors[-1], call.name + script_line()
         if sent.dtype == torch.uint8 and not call.is_sum:  # pickled objects

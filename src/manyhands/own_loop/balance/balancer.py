@@ -16,9 +16,9 @@ from torch.optim import Optimizer
 
 from manyhands.clusters.processes.notices import inform_on_host, notify_on_host
 from manyhands.own_loop.balance.account import BatchAccount
-from manyhands.own_loop.balance.collectives import Collective, Collectives
+from manyhands.own_loop.balance.collectives import CollectiveCall, Collectives
 from manyhands.own_loop.balance.epoch import LOCK, Epoch, Shares, Sizes
-from manyhands.own_loop.balance.loaders import LoaderCallbacks, Loaders
+from manyhands.own_loop.balance.loaders import LoaderCallbacks, LoaderPatch
 from manyhands.own_loop.balance.reduction import Measured, is_summed
 from manyhands.own_loop.balance.script_line import script_line
 from manyhands.own_loop.balance.skips import SkipCheck
@@ -72,7 +72,7 @@ class Balancer(LoaderCallbacks):
     The ranks change their shares only at a meeting. While they have shares, any rank can call one in a step's vote.
     """
 
-    def __init__(self, loaders: Loaders, stated: Sequence[float]) -> None:
+    def __init__(self, loaders: LoaderPatch, stated: Sequence[float]) -> None:
         self._loaders, world = loaders, dist.get_world_size()
         if stated and world % len(stated):
             raise UserError(f"--shares has {len(stated)} numbers for {world} ranks: give one for each host or rank")
@@ -236,7 +236,7 @@ class Balancer(LoaderCallbacks):
         return None if factor == 1 or gradients[0] is None else (gradients[0] * factor,)
 
     @contextmanager
-    def _around_collective(self, call: Collective) -> Iterator[None]:
+    def _around_collective(self, call: CollectiveCall) -> Iterator[None]:
         """Account for a call of the script. Keep it from hanging, and its waits from counting as work."""
         self._skips.before_collective()
         timer = self._leader.node.timer if self._leader else None
@@ -251,7 +251,7 @@ class Balancer(LoaderCallbacks):
         if timer and began:
             self.clock.note_wait(timer, began)
 
-    def _check_talk(self, call: Collective) -> None:
+    def _check_talk(self, call: CollectiveCall) -> None:
         if not self._is_off:
             self._account.note_talk(call)
         batch = self._account.forward.batch

@@ -21,7 +21,7 @@ BETWEEN = ("torch.distributed.", "torch._")
 """modules that only pass a call on"""
 
 
-class Collective(NamedTuple):
+class CollectiveCall(NamedTuple):
     """One call by the script."""
 
     name: str
@@ -69,7 +69,7 @@ class Collective(NamedTuple):
 class Collectives:
     """The patch of ``ProcessGroup``. A process has only one."""
 
-    around: ClassVar[Callable[[Collective], AbstractContextManager[None]] | None] = None
+    around: ClassVar[Callable[[CollectiveCall], AbstractContextManager[None]] | None] = None
     """the block in which each call of the script runs"""
 
     @staticmethod
@@ -96,7 +96,7 @@ def _watched(name: str, usual: Callable[..., Any], *, is_in_place: bool = False)
         tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
         if any(tensor.is_meta for tensor in tensors):  # the compiler is tracing
             return usual(group, *args, **kwargs)
-        with around(Collective(name, tensors, group, caller == SYNC_BATCH_NORM, is_in_place)):
+        with around(CollectiveCall(name, tensors, group, caller == SYNC_BATCH_NORM, is_in_place)):
             work = usual(group, *args, **kwargs)
             is_blocking = any(not getattr(options, "asyncOp", True) for options in (*args, *kwargs.values()))
             if is_blocking and work is not None:  # the caller would wait only after the block

@@ -45,7 +45,7 @@ def why_indivisible(loader: DataLoader[Any]) -> str:
     return "" if loader.in_order else "its DataLoader has in_order=False"
 
 
-class Loaders:
+class LoaderPatch:
     """Making this object patches the class."""
 
     def __init__(self) -> None:
@@ -101,7 +101,7 @@ def _load(loader: DataLoader[Any], usual: Callable[[DataLoader[Any]], Any], indi
 class _Deliveries:
     """Stands in for a loader's iterator."""
 
-    def __init__(self, iterator: Any, epoch: Epoch, loaders: Loaders, load: Callable[[list[int]], Any]) -> None:
+    def __init__(self, iterator: Any, epoch: Epoch, loaders: LoaderPatch, load: Callable[[list[int]], Any]) -> None:
         self._iterator, self._epoch, self._loaders, self._load = iterator, epoch, loaders, load
 
     def __getattr__(self, name: str) -> Any:

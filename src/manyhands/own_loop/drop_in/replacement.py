@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import torch.nn.parallel.distributed
 
 from manyhands.clusters.processes.notices import inform_on_host
-from manyhands.own_loop.balance.loaders import Loaders
+from manyhands.own_loop.balance.loaders import LoaderPatch
 from manyhands.own_loop.drop_in.wrapper import DistributedDataParallel
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ def replace_ddp(strategy: str, out: str | None = None, use_file: str = "") -> No
 
 def balance_batches(shares: Sequence[float]) -> None:
     """Let the ranks divide each total batch by these shares or, without any, by their speeds."""
-    loaders = Loaders()
+    loaders = LoaderPatch()
 
     @cache
     def get_balancer() -> "Balancer":

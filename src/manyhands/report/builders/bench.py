@@ -5,7 +5,7 @@ from pathlib import Path
 
 from manyhands.report.builders.sheets import sheet
 from manyhands.report.charts.bench import bench_figures
-from manyhands.report.document import Block, Column, Figure, Figures, Formulas, Priority, Section, Table, each_as
+from manyhands.report.document import Block, Figure, Figures, Formulas, Priority, Section, Table, TableColumn, each_as
 from manyhands.report.findings.run_section import machine
 from manyhands.report.numbers import cell_text, timing
 from manyhands.report.results.settings import DEVICES
@@ -92,7 +92,7 @@ def written_table(stored: Json) -> Table:
         words=stored["words"],
         header=[column["heading"] for column in columns],
         columns=[
-            Column(
+            TableColumn(
                 short=column.get("short") or "",
                 meaning=column.get("meaning") or "",
                 priority=Priority.SCREEN if column.get("short") else Priority.OVERVIEW,

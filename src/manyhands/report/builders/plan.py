@@ -11,11 +11,11 @@ from manyhands.report.builders.advice import answer_blocks, usage_section, winne
 from manyhands.report.builders.sheets import read_checked, sheet
 from manyhands.report.document import (
     Block,
-    Column,
     Priority,
     Section,
     Sentence,
     Table,
+    TableColumn,
     each_as,
 )
 from manyhands.utils.config.json_files import Json
@@ -291,7 +291,7 @@ def _of_plans(content: Json, key: str, title: str, words: str, rows: Sequence[Js
         more["cost"] = lambda row: _three_digits(row["cost"])
     for kind in content["advised"]["memory_by_kind"]:
         more[kind] = _size_of(kind)
-    columns = [*(Column(short=name) for name in main), *[Column(priority=Priority.OVERVIEW)] * len(more)]
+    columns = [*(TableColumn(short=name) for name in main), *[TableColumn(priority=Priority.OVERVIEW)] * len(more)]
     table = _table(key, title, words, main | more, rows)
     return replace(table, columns=columns, caption=words, priority=Priority.SCREEN, may_turn=True)
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from manyhands.report import numbers
 from manyhands.report.builders.sheets import read_checked, sheet
 from manyhands.report.charts.bench import prediction_figures
-from manyhands.report.document import Block, Column, Figures, Priority, RowMarks, Section, Table, each_as
+from manyhands.report.document import Block, Figures, Priority, RowMarks, Section, Table, TableColumn, each_as
 from manyhands.report.numbers import number
 from manyhands.report.results.series import prefixes
 from manyhands.report.results.target import aim
@@ -176,7 +176,7 @@ def _table(key: str, rows: Sequence[Json]) -> Table:
         words="Per epoch and worker, compared with one worker of the same batch size and profile. The batch of a "
         "pipeline or a split layer is that of all its workers.",
         priority=Priority.SCREEN,
-        columns=[Column(), *(Column(short=short, keeps_interval=True) for short, _ in PREDICTED.values())],
+        columns=[TableColumn(), *(TableColumn(short=short, keeps_interval=True) for short, _ in PREDICTED.values())],
         marks=[RowMarks() if row["exact"] else rough for row in rows],
         header=["Strategy", *PREDICTED],
         rows=[

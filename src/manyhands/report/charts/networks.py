@@ -10,7 +10,7 @@ from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import Line, Point, lines
 from manyhands.report.charts.learning import TIME, curves, tested
-from manyhands.report.document import Column, Figure, Table
+from manyhands.report.document import Figure, Table, TableColumn
 from manyhands.report.results.length import are_equally_long
 from manyhands.report.results.quantities import BY_KEY, Quantity
 from manyhands.report.results.ranking import rank
@@ -213,7 +213,7 @@ class ByNetwork:
             title=f"{title} by network",
             caption=f"{title} by network, simulated; × is how many times as long others take",
             is_ranking=True,
-            columns=[Column(), Column(has_names=True), *[Column()] * (1 + len(compared))],
+            columns=[TableColumn(), TableColumn(has_names=True), *[TableColumn()] * (1 + len(compared))],
             words=" ".join(words),
             header=("Network", f"Fastest with {numbers.count(first.workers, 'worker')}", "Time", *compared),
             rows=[

@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 
 from manyhands.report import numbers
-from manyhands.report.cells import Label, Option
+from manyhands.report.cells import Label, LabelPart
 from manyhands.report.document import RowMarks, Table
 from manyhands.report.findings.answers import Answers
 from manyhands.report.results import length
@@ -53,7 +53,7 @@ def first_table(answers: Answers, *, with_workers: bool) -> Table:
     )
 
 
-def _how_it_computes(series: Series) -> list[Option]:
+def _how_it_computes(series: Series) -> list[LabelPart]:
     """The options that a baseline with a letter leaves to the footnote, because its name would be too long."""
     has_letter = series.is_baseline and series.baseline_mark
     return [part for part in series.variant.parts if has_letter and part.key in COMPUTING]

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from statistics import fmean
 
 from manyhands.report import numbers
-from manyhands.report.document import Column, RowMarks, Table
+from manyhands.report.document import RowMarks, Table, TableColumn
 from manyhands.report.results.joining import ClientGain, Joining
 from manyhands.report.results.quantities import BY_KEY
 from manyhands.report.results.series import Series, in_text
@@ -79,10 +79,10 @@ def joining_table(joining: Joining, key: str, where: str = "") -> Table:
     if len(by_client) > MOST_ROWS:
         shown = by_client[: MOST_ROWS // 2] + by_client[-MOST_ROWS // 2 :]
     header = [noun.capitalize(), "Training samples", "Test samples", "Alone"]
-    columns = [Column(), Column(short="training\nsamples"), Column(short="test\nsamples"), Column()]
+    columns = [TableColumn(), TableColumn(short="training\nsamples"), TableColumn(short="test\nsamples"), TableColumn()]
     for method in joining.gains:
         header += [f"With {method.variant}", "Gain" if len(joining.gains) == 1 else f"Gain with {method.variant}"]
-        columns += [Column(), Column()]
+        columns += [TableColumn(), TableColumn()]
     title = ": ".join(filter(None, [f"What each {noun} gains by joining", where]))
     return Table(
         key=key,

@@ -4,7 +4,7 @@ import re
 from collections.abc import Sequence
 from itertools import count
 
-from manyhands.report.cells import Label, Option, cut
+from manyhands.report.cells import Label, LabelPart, cut
 
 
 def spaced(name: str) -> str:
@@ -19,7 +19,7 @@ def with_initials(names: Sequence[str]) -> tuple[list[str], str]:
         beginnings = (word[:size] for size in range(1, len(word)))
         initials[word] = next((text for text in beginnings if text not in initials.values()), word)
 
-    def short(part: Option) -> str:
+    def short(part: LabelPart) -> str:
         return initials[part.word] + part[len(part.word) + 1 :] if part.word else part
 
     legend = ", ".join(f"{initial}: {word}" for word, initial in initials.items())

@@ -11,7 +11,7 @@ from rich.text import Text
 
 from manyhands.report import numbers
 from manyhands.report.cells import Cell, Label
-from manyhands.report.document import Column, Priority, RowMarks, Table
+from manyhands.report.document import Priority, RowMarks, Table, TableColumn
 from manyhands.report.renderers.short_names import shortened, spaced, with_initials
 from manyhands.utils.system.terminal import COLUMNS, printable, wrapped
 
@@ -97,7 +97,7 @@ def _columns(table: Table) -> Columns:
     ]
 
 
-def _shown(cell: str, column: Column) -> str:
+def _shown(cell: str, column: TableColumn) -> str:
     if column.keeps_interval or not isinstance(cell, Cell):
         return cell
     return f"≈\u00a0{cell.brief}" if cell.is_estimate else cell.brief

@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from manyhands.report import numbers
-from manyhands.report.document import Column, Priority, Table
+from manyhands.report.document import Priority, Table, TableColumn
 from manyhands.report.results.quantities import (
     BY_KEY,
     QUANTITIES,
@@ -28,7 +28,7 @@ class RowColumn(NamedTuple):
 
     heading: str
     text: Callable[[Row], str]
-    column: Column = Column()
+    column: TableColumn = TableColumn()
 
 
 STRATEGY = RowColumn("Strategy", lambda row: row.series.variant)
@@ -39,7 +39,7 @@ BASELINE_WORDS = "Each speedup compares a row with the one worker that has the s
 _BASELINE = RowColumn(
     "Baseline",
     lambda row: row.series.baseline_mark or numbers.NONE,
-    Column(short="base-\nline", meaning=BASELINE_WORDS),
+    TableColumn(short="base-\nline", meaning=BASELINE_WORDS),
 )
 
 
@@ -62,7 +62,7 @@ def table_of(rows: Sequence[Row], columns: Sequence[RowColumn], *, key: str, tit
 
 def column_of(quantity: Quantity, rows: Sequence[Row], priority: Priority = Priority.SCREEN) -> RowColumn:
     named = quantity.named(*shared_aim(rows))
-    column = Column(short=named.short, meaning=named.meaning, priority=priority)
+    column = TableColumn(short=named.short, meaning=named.meaning, priority=priority)
     return RowColumn(named.heading, lambda row: quantity.cell(row.series, row.target), column)
 
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-from manyhands.report.cells import Label, Option
+from manyhands.report.cells import Label, LabelPart
 from manyhands.report.results.quantities import LAST, offered_quantities
 from manyhands.report.results.series import Series, written_options
 from manyhands.utils.errors import UserError
@@ -70,5 +70,5 @@ def relabelled(name: Label, labels: Mapping[str, str]) -> Label:
     ends = [end for end in range(1, len(name.parts) + 1) if labels.get(Label(*name.parts[:end]))]
     end = max(ends, default=1)
     method = labels[Label(*name.parts[:end])] if ends else name.parts[0]
-    settings = [Option(labels[part], part.key) if part in labels else part for part in name.parts[end:]]
+    settings = [LabelPart(labels[part], part.key) if part in labels else part for part in name.parts[end:]]
     return Label(method, *settings, status=name.status)

@@ -16,7 +16,7 @@ from string import ascii_uppercase
 from typing import Literal, TypeVar
 
 from manyhands.report import numbers
-from manyhands.report.cells import Label, Option, cut
+from manyhands.report.cells import Label, LabelPart, cut
 from manyhands.report.colours import COLOURS, INK
 from manyhands.report.results.computing import (
     COMPUTING,
@@ -91,7 +91,7 @@ class Series:
     name: Label  # the label without clock and number of workers, which have their own columns
     variant: Label  # the name without the condition and the task, e.g. "gossip · ring"
     family: Label  # the label without the number of workers: one line of a scaling chart
-    details: tuple[Option, ...]  # other differences between any two series, e.g. ("dirichlet:0.3", "batch 32")
+    details: tuple[LabelPart, ...]  # other differences between any two series, e.g. ("dirichlet:0.3", "batch 32")
     planned: tuple[RunView, ...]
     runs: tuple[RunView, ...]
     baselines: tuple[RunView | None, ...]
@@ -311,10 +311,10 @@ def collect_series(runs: Sequence[RunView]) -> list[Series]:
     return styled(_with_named_baselines(result))
 
 
-def _as_computed(single: RunView, singles: Sequence[RunView], apart: Mapping[str, Option]) -> dict[str, Option]:
+def _as_computed(single: RunView, singles: Sequence[RunView], apart: Mapping[str, LabelPart]) -> dict[str, LabelPart]:
     """Name what a baseline has really used in place of ``auto``, if that sets it ``apart`` from the other ones."""
     differing = {key for other in singles for key in computes_otherwise(single, other)}
-    return {key: Option(in_words(key, computing_of(single)[key]), key) for key in apart if key in differing}
+    return {key: LabelPart(in_words(key, computing_of(single)[key]), key) for key in apart if key in differing}
 
 
 def _with_named_baselines(series: Sequence[Series]) -> list[Series]:
@@ -509,7 +509,7 @@ def _factors(run: RunView) -> Json:
     return {key: value for key, value in without_memory(run.given_options).items() if key != "seed"}
 
 
-def written_options(run: RunView) -> dict[str, Option]:
+def written_options(run: RunView) -> dict[str, LabelPart]:
     """All factors of a run as labels write them: ``{"workers": "8 workers", "strategy.topology": "ring"}``."""
     flat = flatten({**_factors(run), "clock": run.clock})
     flat["faults"] = run.faults
@@ -521,15 +521,15 @@ def written_options(run: RunView) -> dict[str, Option]:
     return {key: _text(key, value) for key, value in flat.items() if value not in (None, [], "")}
 
 
-def _text(key: str, value: object) -> Option:
+def _text(key: str, value: object) -> LabelPart:
     if key in _COUNTED:
-        return Option(f"{value} {key.removesuffix('s') if value == 1 else key}", key)
+        return LabelPart(f"{value} {key.removesuffix('s') if value == 1 else key}", key)
     is_own_name = key.startswith("strategy.") and isinstance(value, str) and key not in _WORDS  # such as ring or async
     if key in _UNNAMED or is_own_name:
-        return Option(str(value), key)
+        return LabelPart(str(value), key)
     word = _WORDS.get(key) or key.rpartition(".")[2]
     written = str(value) if key in _WORDS else write(value)
-    return Option(f"{word} {written}", key, word if written[:1].isdigit() else "")
+    return LabelPart(f"{word} {written}", key, word if written[:1].isdigit() else "")
 
 
 def short(text: str) -> str:
@@ -537,13 +537,13 @@ def short(text: str) -> str:
     return cut(text, _MOST)
 
 
-def _differing(own: dict[str, Option], others: list[dict[str, Option]]) -> dict[str, Option]:
+def _differing(own: dict[str, LabelPart], others: list[dict[str, LabelPart]]) -> dict[str, LabelPart]:
     """The factors in which any of the others differs; options of clusters and optimizers only within the same kind.
 
     The options of an optimizer can follow from the algorithm by which workers learn from acting.
     """
 
-    def comparable(key: str, other: dict[str, Option]) -> bool:
+    def comparable(key: str, other: dict[str, LabelPart]) -> bool:
         if key not in other and other["task"].startswith("script/") and other["task"] != own["task"]:
             return False  # a script has few of our options
         if key.startswith("optimizer."):
@@ -551,7 +551,7 @@ def _differing(own: dict[str, Option], others: list[dict[str, Option]]) -> dict[
         return not key.startswith("cluster") or other["clock"] == own["clock"]
 
     return {
-        key: text if len(text) <= _MOST else Option(short(text), key)
+        key: text if len(text) <= _MOST else LabelPart(short(text), key)
         for key, text in own.items()
         if key != "algorithm" and any(other.get(key) != text for other in others if comparable(key, other))
     }

@@ -14,7 +14,7 @@ from manyhands.clusters.launch.settings import HostSettings
 from manyhands.clusters.launch.stalls.judge import SILENCE, StallJudge
 from manyhands.clusters.launch.stalls.notice import describe_stall
 from manyhands.clusters.launch.stalls.state import PERIOD, RankState, read_states
-from manyhands.clusters.launch.store import JobStore, Mailbox
+from manyhands.clusters.launch.store import JobStore, StoreQueue
 from manyhands.utils.system import terminal
 from manyhands.utils.system.processes import condition_of
 from manyhands.utils.system.threads import in_background
@@ -55,7 +55,7 @@ class StallWatch:
                 looked = now
             self._publish()
 
-    def _look(self, notices: Mailbox, seconds: float) -> None:
+    def _look(self, notices: StoreQueue, seconds: float) -> None:
         """Do one round, so many seconds after the last one."""
         self._publish()
         if not self._is_judge:
