@@ -150,7 +150,7 @@ class Night:
             self._repairs.pop(0)()
 
     def _wait_for_recovery(self) -> None:
-        self._job.wait_for(lambda: self._job.matches(r"\] saved$"))
+        self._job.wait_for(lambda: self._job.matches(r"\] saved$"))  # without a checkpoint, launch does not restart
         if self.outcomes:
             self._job.wait_for(lambda: self.recovery_from(self.outcomes[-1]))
 
@@ -193,7 +193,7 @@ def start_job(room: Room, name: str, options: argparse.Namespace, pause: float) 
     folder.mkdir()
     shutil.copy(Path(__file__).with_name("overnight_script.py"), folder / "train.py")
     names = ",".join(machine.name for machine in room.machines)
-    launch = ["--ssh", names, "--hosts", options.hosts, "--copy", "--timeout", options.timeout, "--restart-with="]
+    launch = ["--ssh", names, "--hosts", options.hosts, "--copy", "--timeout", options.timeout]
     if options.strategy:
         launch += ["--strategy", options.strategy]
     script = ["--steps", STEPS_PER_FAULT * (options.faults + 2), "--width", options.width, "--ballast", options.ballast]

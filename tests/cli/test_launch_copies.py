@@ -128,7 +128,7 @@ is_first = True
     job = lab.launch("--ssh lab1 train.py")
     job.shows("saved 80", times=2)
     lab.reboot("lab1")
-    job.ends(2, "is not restarted, because it is not known to resume")
+    job.ends(2, "is not restarted, because launch has seen no checkpoint")
     night = (lab.job / "out" / "last.pt").read_bytes()
     (shard,) = lab.top.glob("lab1/*/*/out/shard")
     shard_of_night = shard.read_text()
@@ -149,7 +149,7 @@ def test_a_repeated_script_that_does_not_resume_is_stopped_and_its_files_are_as_
     assert not (lab.job / ".manyhands-earlier").exists()
 
 
-def test_a_repeated_script_resumes_by_itself_from_a_private_folder_that_it_has_renamed(lab):
+def test_a_restarted_script_resumes_by_itself_from_a_private_folder_that_it_has_renamed(lab):
     habits = """
 import glob, tempfile
 from safetensors.torch import load_file, save_file
@@ -164,10 +164,9 @@ def first_step():
     lab.write_script(habits)
     job = lab.launch("--ssh lab1 train.py")
     job.shows("saved 80")
+    job.shows(r"\[lab1\] begins at 0")
     lab.reboot("lab1")
-    job.ends(2, "is not restarted")
-    job = lab.launch("--ssh lab1 train.py")
-    step = int(job.shows(r"\[lab1\] begins at (\d+)"))
+    step = int(job.shows(r"\[lab1\] begins at (\d+)", times=2))
     assert step >= 80
     job.shows(f"saved {step + 100}")
     lab.finish(job)

@@ -74,12 +74,11 @@ def test_a_spare_takes_the_rank_and_the_checkpoint_of_a_lost_machine(room, start
     assert re.search("attempt 1 runs.*lab1: the connection is lost.*attempt 2 runs", journal.read_text(), re.DOTALL)
 
 
-def test_a_script_that_is_not_known_to_resume_is_not_restarted(room, start):
+def test_a_script_that_does_not_resume_is_stopped_and_keeps_its_checkpoint(room, start):
     job = start(f"--ssh lab1 --hosts 1:2 {PATIENT} train.py")
     job.shows("saved 3")
-    job.shows("a fault would end this job")
     room.switch_off(1)
-    job.ends(2, "is not restarted, because it is not known to resume")
+    job.ends(2, "has not loaded what its unfinished job has left")
     assert int((job.folder / "progress").read_text()) >= 3
     job.shows("manyhands launch --restart-with=RESUME --ssh lab1 .* train.py")
 
@@ -96,7 +95,7 @@ def test_a_range_starts_without_a_machine_and_takes_it_in_later(room, start):
 
 
 def test_a_job_that_trains_elsewhere_waits_for_its_first_machine_and_fetches_the_results(room, start):
-    job = start(f"--ssh lab3,lab1,lab2 --hosts 2 --not-here --copy {PATIENT} --restart-with= train.py --auto")
+    job = start(f"--ssh lab3,lab1,lab2 --hosts 2 --not-here --copy {PATIENT} train.py --auto")
     job.shows(r"\[lab3\] saved 3")
     (log,) = room.folder.glob("home0/manyhands-jobs/.manyhands-*/checkpoints.jsonl")
     assert until(lambda: log.read_text().count('"progress"') >= 2)  # the news of a save comes later than its line

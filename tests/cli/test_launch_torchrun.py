@@ -205,14 +205,13 @@ def test_each_restart_that_the_user_has_asked_for_keeps_the_earlier_checkpoint(s
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_a_range_restarts_no_script_that_is_not_known_to_resume(start):
-    flags = f"--nnodes 1:2 --rdzv-backend c10d --rdzv-endpoint localhost:{ports.free_port()}"
-    first = start(f"{flags} train.py", FORGETFUL)
-    first.shows("saved")
-    start(f"{flags} train.py", FORGETFUL).ends(2, "would have to restart for this host")
-    first.allow("fail")
-    first.ends(2, "is not restarted after its first step")
-    assert first.output.count("saved") == 1
+def test_a_range_stops_a_restarted_script_that_does_not_resume_and_puts_its_files_back(start):
+    host = start(f"--nnodes 1:2 --rdzv-backend c10d --rdzv-endpoint localhost:{ports.free_port()} train.py", FORGETFUL)
+    host.shows("saved")
+    host.allow("fail")
+    host.ends(2, "has not loaded what its unfinished job has left")
+    assert host.output.count("saved") == 1
+    assert (host.folder / "state.h5").read_text().strip() == "0"
 
 
 @pytest.mark.slow

@@ -181,8 +181,8 @@ def test_without_room_for_a_copy_only_a_script_starts_whose_user_has_said_how_it
     write({"last.pt": "300"})
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=5))
     watch.begin_start(Caution.TRUSTS, ["last.pt"], 0)
-    for caution, option in {Caution.KEEPS_COPIES: "--skip-checks", Caution.MUST_RESUME: "--restart-with"}.items():
-        with pytest.raises(ScriptStopped, match=rf"no copy of last\.pt can be kept.*{option}"):
+    for caution in (Caution.KEEPS_COPIES, Caution.MUST_RESUME):
+        with pytest.raises(ScriptStopped, match=r"no copy of last\.pt can be kept.*--skip-checks"):
             watch.begin_start(caution, ["last.pt"], 0)
 
 

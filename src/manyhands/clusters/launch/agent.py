@@ -33,7 +33,7 @@ from manyhands.clusters.launch import last_words
 from manyhands.clusters.launch.checkpoint_watch import CheckpointWatch
 from manyhands.clusters.launch.descriptions import describe_hosts
 from manyhands.clusters.launch.gate import Entrance
-from manyhands.clusters.launch.place import ASK_FOR_RESTARTS, HOST_SIZES, ScriptStopped, check_for_stop
+from manyhands.clusters.launch.place import HOST_SIZES, check_for_stop
 from manyhands.clusters.launch.running_saves import wait_for_saves
 from manyhands.clusters.launch.settings import JOIN_TIMEOUT, LAST_CALL, HostSettings
 from manyhands.clusters.launch.stalls.state import forget_states
@@ -263,11 +263,9 @@ class HostAgent(LocalElasticAgent):
         self._watch.end_start()
         self._share_progress()
         progress, begun = self._watch.progress, self._job.read(BEGUN)
-        if begun and not self._settings.restarts_any_script:
-            reason = f"is not restarted after its first step, because it is not known to resume. {ASK_FOR_RESTARTS}"
-            self._job.end(f"the script {reason}")
-            raise ScriptStopped(f"{self._settings.script} {reason}")
         caution = Caution.KEEPS_COPIES if begun else Caution.TRUSTS
+        if begun and is_first_host and not self._settings.restarts_any_script:  # rank 0 may load for all
+            caution = Caution.MUST_RESUME
         if progress.has_own_checkpoints:
             caution = Caution.NONE
         since = begun or progress.first_start

@@ -49,6 +49,8 @@ class EarlierSaves(NamedTuple):
     """all from which it may resume"""
     must_load: bool = False
     """whether it must open one of these before it steps, and before it replaces one that was seen"""
+    remedy: str = ""
+    """what the user can do if it does not"""
 
 
 def logged_path(name: str, start_folder: str) -> str:

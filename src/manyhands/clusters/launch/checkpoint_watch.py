@@ -18,7 +18,7 @@ from manyhands.clusters.launch.place import SKIPS_CHECKS, ScriptStopped
 from manyhands.clusters.launch.progress import SavedProgress, is_report
 from manyhands.clusters.launch.project import CODE, SETTINGS, Entry, Project, holds_home
 from manyhands.clusters.launch.settings import HostSettings
-from manyhands.clusters.launch.supervision import Caution
+from manyhands.clusters.launch.supervision import SAY_HOW, Caution
 from manyhands.utils.config.units import format_size
 from manyhands.utils.system import launcher
 
@@ -46,13 +46,15 @@ class CheckpointWatch:
         seen, changed = _files_in(checkpoints), _changed_since(since)
         candidates = seen | {name for name in changed if not (is_report(name) or name.endswith(SETTINGS))}
         must_load = caution == Caution.MUST_RESUME and bool(candidates)
-        self._log.expect(EarlierSaves(list(seen), list(candidates), must_load))
+        remedy = SAY_HOW if self._settings.supervision else "To run it all the same, give --max-restarts 100"
+        self._log.expect(EarlierSaves(list(seen), list(candidates), must_load, remedy))
         try:
             self._keep_copies(seen | changed)
         except OSError as error:
             problem = f"no copy of {name_some(sorted(seen or changed))} can be kept ({error.strerror})"
             if caution == Caution.MUST_RESUME or (caution == Caution.KEEPS_COPIES and SKIPS_CHECKS not in os.environ):
-                option = "--restart-with" if caution == Caution.MUST_RESUME else "--skip-checks"
+                takes_word = caution == Caution.MUST_RESUME and self._settings.supervision
+                option = "--restart-with" if takes_word else "--skip-checks"
                 raise ScriptStopped(
                     f"{problem}, and {self._settings.script} might overwrite that. If it resumes, give {option}"
                 ) from None

@@ -8,9 +8,8 @@ from manyhands.clusters.launch import addresses
 from manyhands.clusters.launch.checks import LONGEST_CHECK, HostChecks, check_packets_to_store
 from manyhands.clusters.launch.fingerprint import ScriptFingerprint
 from manyhands.clusters.launch.host import FAREWELL, NO_ANSWER
-from manyhands.clusters.launch.place import ASK_FOR_RESTARTS
 from manyhands.clusters.launch.settings import HostSettings
-from manyhands.clusters.launch.store import BEGUN, JobStore, why_unreachable
+from manyhands.clusters.launch.store import JobStore, why_unreachable
 from manyhands.clusters.launch.supervision import Supervision
 from manyhands.clusters.link_speed import PATIENCE
 from manyhands.utils.config.units import format_seconds
@@ -96,11 +95,6 @@ class JoinRequest:
         if store.roster().is_running and not settings.is_elastic:
             raise UserError(
                 f"the job at {store.where} has all its hosts: to let more join, start it with a range of --hosts"
-            )
-        if store.read(BEGUN) and not settings.restarts_any_script:
-            raise UserError(
-                f"the job at {store.where} would have to restart for this host, but its script is not known to resume. "
-                f"{ASK_FOR_RESTARTS}"
             )
         arrival = store.admit(settings.strategy, has_gpus=device.gpu_count() > 0)
         if lead := abs(store.clock_lead.total_seconds()):

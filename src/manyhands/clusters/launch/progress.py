@@ -25,7 +25,7 @@ class SavedProgress:
         self.first_start = self.first_step = 0.0
         """the times at which the script has first been started, and has first stepped; 0 until then"""
         self.has_own_checkpoints = False
-        """whether `distribute` or an integration saves and loads for the script. Only then is it known to resume."""
+        """whether `distribute` or an integration saves and loads for the script. Others must show that they do."""
         self.finished_saves = 0
         """grows when the script has saved, and no further file of that checkpoint is expected"""
         self.has_loaded = False

@@ -77,7 +77,7 @@ class OpenRecorder:
             saves = name_some(sorted(self._earlier.seen or self._earlier.candidates))
             self._place.stop_script(
                 f"has not loaded what its unfinished job has left ({saves}), so it was stopped, and these files are as "
-                "they were. Say how it resumes with --restart-with; an empty --restart-with= runs it as it is"
+                f"they were. {self._earlier.remedy}"
             )
 
     def _note_write(self, file: object) -> None:

@@ -42,6 +42,9 @@ class Cause(StrEnum):
     """the supervisor has stopped the script, to take in more machines"""
 
 
+SAY_HOW = "Say how it resumes with --restart-with; an empty --restart-with= restarts it as it is"
+
+
 class Caution(StrEnum):
     """How far a start of the script is trusted with the checkpoints of earlier ones."""
 

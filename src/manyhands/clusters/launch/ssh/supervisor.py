@@ -1,5 +1,6 @@
 """The life of a job under ``--ssh``: take the machines that answer, run an attempt, and repeat that after a loss."""
 
+import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
 
@@ -14,11 +15,9 @@ from manyhands.clusters.launch.ssh.machines import PAUSE, JobMachines
 from manyhands.clusters.launch.ssh.mirror import SHARD
 from manyhands.clusters.launch.ssh.record import JobRecord
 from manyhands.clusters.launch.ssh.restarts import AttemptEnding, Decision, RestartRule
-from manyhands.clusters.launch.supervision import Cause, Caution
+from manyhands.clusters.launch.supervision import SAY_HOW, STABLE, Cause, Caution
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system import shell, signals, terminal
-
-SAY_HOW = "Say how it resumes with --restart-with; an empty --restart-with= restarts it as it is"
 
 
 class Supervisor:
@@ -82,8 +81,8 @@ class Supervisor:
                 raise RunError(ending.message)
             if self._lacks_way_to_resume and self._record.progress.has_trained and ending.cause != Cause.GROWING:
                 raise RunError(
-                    f"{ending.message}. The script is not restarted, because it is not known to resume from a "
-                    f"checkpoint. {SAY_HOW}"
+                    f"{ending.message}. The script is not restarted, because launch has seen no checkpoint of it. "
+                    f"{SAY_HOW}"
                 )
             if ending.host and decision == Decision.RESTART_WITHOUT_HOST:
                 self._seats.bench(ending.host)
@@ -94,8 +93,14 @@ class Supervisor:
     # ---- one attempt
 
     @property
-    def _lacks_way_to_resume(self) -> bool:
+    def _must_show_that_it_resumes(self) -> bool:
         return self._job.restart_arguments is None and self._record.progress.is_at_risk
+
+    @property
+    def _lacks_way_to_resume(self) -> bool:
+        """Whether the script cannot show that: it has no checkpoint that we see, or has not loaded it."""
+        progress = self._record.progress
+        return self._must_show_that_it_resumes and (progress.has_forgotten or not progress.checkpoints)
 
     def _run_attempt(self, connections: Sequence[KeeperConnection]) -> AttemptEnding:
         attempt = Attempt(self._job, connections, self._output, self._news, self._record)
@@ -142,7 +147,7 @@ class Supervisor:
         progress = self._record.progress
         if progress.has_own_checkpoints:
             return Caution.NONE
-        if self._lacks_way_to_resume:
+        if self._must_show_that_it_resumes:
             return Caution.MUST_RESUME
         if self._job.restart_arguments and not added_arguments:
             return Caution.KEEPS_COPIES
@@ -172,12 +177,11 @@ class Supervisor:
         self._news.wait_until(lambda: attempt.is_over or attempt.processes)
         if attempt.processes:
             self._check_size(attempt.processes)
+        began = time.monotonic()
 
         def is_over() -> bool:
-            if self._lacks_way_to_resume and (self._job.is_persistent or self._record.progress.checkpoints):
-                self._journal.warn_once(
-                    f"a fault would end this job, as the script is not known to resume from a checkpoint. {SAY_HOW}"
-                )
+            if self._lacks_way_to_resume and self._job.is_persistent and time.monotonic() > began + STABLE:
+                self._journal.warn_once(f"a fault would end this job, as launch has seen no checkpoint. {SAY_HOW}")
             return attempt.is_over
 
         while not attempt.is_over:
@@ -204,7 +208,7 @@ class Supervisor:
         if not newcomers or attempt.is_over:
             return False
         progress = self._record.progress
-        if self._lacks_way_to_resume:
+        if self._must_show_that_it_resumes and not progress.has_loaded:
             self._journal.warn_once(f"{names_of(newcomers)} could join, but that needs a restart. {SAY_HOW}")
             return False
         if progress.is_at_risk:
