@@ -12,7 +12,7 @@ from functools import partial
 from math import ceil
 from typing import NamedTuple
 
-from manyhands.clusters.simulated.clock import Clock, EventQueue
+from manyhands.clusters.simulated.clock import Clock
 from manyhands.clusters.simulated.network import Flows, Network
 
 NANO = 10**9
@@ -29,8 +29,8 @@ class Transfer:
 
 def deliver(network: Network, transfers: Sequence[Transfer]) -> list[int]:
     """When each transfer is delivered by the simulator (ns)."""
-    clock, queue = Clock(), EventQueue()
-    flows = Flows(network, clock, queue)
+    clock = Clock()
+    flows = Flows(network, clock)
     delivered = [-1] * len(transfers)
 
     def start(number: int) -> None:
@@ -45,10 +45,10 @@ def deliver(network: Network, transfers: Sequence[Transfer]) -> list[int]:
     def plan(after: int | None) -> None:
         for number, transfer in enumerate(transfers):
             if transfer.after == after:
-                queue.push(clock.now + transfer.at, partial(start, number))
+                clock.push(clock.now + transfer.at, partial(start, number))
 
     plan(None)
-    queue.run(clock)
+    clock.run()
     assert min(delivered, default=0) >= 0, "never delivered"
     return delivered
 

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from oracle import Transfer, deliver, deliveries_on_whole_nanoseconds, fair_rates
 
-from manyhands.clusters.simulated.clock import Clock, EventQueue
+from manyhands.clusters.simulated.clock import Clock
 from manyhands.clusters.simulated.network import Flows, Link, Network, max_min_rates, round_ns
 from manyhands.utils.errors import UserError
 
@@ -244,11 +244,11 @@ def test_a_round_of_nothing_takes_no_time() -> None:
 
 
 def test_equal_flows_are_delivered_in_the_order_in_which_they_started() -> None:
-    clock, queue, order = Clock(), EventQueue(), list[int]()
-    flows = Flows(Network.star(9, bandwidth=1e9), clock, queue)
+    clock, order = Clock(), list[int]()
+    flows = Flows(Network.star(9, bandwidth=1e9), clock)
     for sender in (5, 2, 8, 1, 7):
         flows.start(sender, 0, 1_000, partial(order.append, sender))
-    queue.run(clock)
+    clock.run()
     assert order == [5, 2, 8, 1, 7]
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from math import ceil
 from typing import NamedTuple
 
-from manyhands.clusters.simulated.clock import Clock, EventQueue, resumed
+from manyhands.clusters.simulated.clock import Clock, resumed
 from manyhands.clusters.simulated.network import Channels, Flows, Network
 from manyhands.strategies.pipeline_schedules import PipelineSchedule
 
@@ -93,8 +93,8 @@ class PipelineStep:
 
     def __init__(self, pipeline: StageChain, parts: int) -> None:
         self._pipeline, self._count = pipeline, len(pipeline.loads)
-        self._clock, self._queue = Clock(), EventQueue()
-        self._channels = Channels(Flows(pipeline.network, self._clock, self._queue), range(self._count))
+        self._clock = Clock()
+        self._channels = Channels(Flows(pipeline.network, self._clock), range(self._count))
         self._stages = [self._stage(stage, parts) for stage in range(self._count)]
         self._arrived: set[Hashable] = set()
         self._awaited: dict[int, Hashable] = {}
@@ -106,7 +106,7 @@ class PipelineStep:
     def run(self) -> None:
         for stage in range(self._count):
             self._resume(stage)
-        self._queue.run(self._clock)
+        self._clock.run()
         assert not self._awaited, f"the stages of {self._pipeline.schedule} wait for each other"
 
     async def _stage(self, stage: int, parts: int) -> None:
@@ -117,7 +117,7 @@ class PipelineStep:
             if place - way in places:
                 await self._receive(stage, (kind, part, place))
             seconds = load.forward if kind == "F" else load.backward
-            self._queue.push(self._clock.now + round(seconds * 1e9), self._resume, stage)
+            self._clock.push(self._clock.now + round(seconds * 1e9), self._resume, stage)
             await resumed()
             if (to := place + way) in places:
                 earlier = min(place, to)

@@ -1,6 +1,6 @@
-"""Virtual time: a clock in whole nanoseconds, and a queue of events.
+"""Virtual time: a clock in whole nanoseconds, with a queue of events.
 
-Events have a total order (time, priority, sequence). So a simulation gives the same bits everywhere.
+Events have a total order (time, number). So a simulation gives the same bits everywhere.
 """
 
 import heapq
@@ -22,56 +22,47 @@ class Resume(Protocol):
     def __call__(self, rank: int, answer: Any = None, /) -> None: ...
 
 
-class Clock:
-    """The simulated time, in nanoseconds since the start of the run. Time cannot go backwards."""
+Event = tuple[int, int, Callable[..., None], tuple[Any, ...]]
+"""time (ns), number, action and its arguments. The number is unique, so actions are never compared"""
 
-    def __init__(self, now: int = 0) -> None:
-        self.now = now
-        """only `advance` changes it"""
+
+class Clock:
+    """The simulated time, and the pending events. Of those with the same time, the one pushed first comes first."""
+
+    def __init__(self) -> None:
+        self.now = 0
+        """nanoseconds since the start of the run"""
+        self._heap: list[Event] = []
+        self._pending: set[int] = set()
+        self._numbers = count()
 
     def advance(self, to: int) -> None:
         assert to >= self.now, f"time cannot go backwards, from {self.now} to {to} ns"
         self.now = to
 
-
-Event = tuple[int, int, int, Callable[..., None], tuple[Any, ...]]
-"""time (ns), priority, sequence, action and its arguments. The sequence is unique, so actions are never compared"""
-
-
-class EventQueue:
-    """Pending events, earliest first. At the same time, the lower priority comes first, then the event pushed first."""
-
-    def __init__(self) -> None:
-        self._heap: list[Event] = []
-        self._pending: set[int] = set()
-        self._sequence = count()
-
-    def __len__(self) -> int:
-        return len(self._pending)
-
-    def push(self, time: int, action: Callable[..., None], *arguments: Any, priority: int = 0) -> int:
+    def push(self, time: int, action: Callable[..., None], *arguments: Any) -> int:
         """Plan ``action(*arguments)`` for a time (ns); returns the event's number, by which it can be cancelled."""
-        number = next(self._sequence)
+        number = next(self._numbers)
         self._pending.add(number)
-        heapq.heappush(self._heap, (time, priority, number, action, arguments))
+        heapq.heappush(self._heap, (time, number, action, arguments))
         return number
 
     def cancel(self, number: int) -> None:
         """Remove an event, unless it has run or was cancelled already."""
         self._pending.discard(number)
         if len(self._heap) > 2 * len(self._pending) + 64:  # cancelled events must not fill the memory
-            self._heap = [event for event in self._heap if event[2] in self._pending]
+            self._heap = [event for event in self._heap if event[1] in self._pending]
             heapq.heapify(self._heap)
 
     def clear(self) -> None:
         """Cancel all events."""
         self._heap, self._pending = [], set()
 
-    def run(self, clock: Clock) -> None:
+    def run(self) -> None:
         """Run the events, each at its time, until none is pending."""
         while self._pending:
-            time, _, number, action, arguments = heapq.heappop(self._heap)
+            time, number, action, arguments = heapq.heappop(self._heap)
             if number in self._pending:
                 self._pending.remove(number)
-                clock.advance(time)
+                self.advance(time)
                 action(*arguments)

@@ -10,7 +10,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
-from manyhands.clusters.simulated.clock import EventQueue, Resume, resumed
+from manyhands.clusters.simulated.clock import Clock, Resume, resumed
 from manyhands.clusters.simulated.costs import Costs, traffic
 from manyhands.clusters.simulated.devices import Devices
 from manyhands.clusters.simulated.local_steps import Pending
@@ -124,12 +124,12 @@ class CollectiveCalls:
         profile: DeviceProfile,
         devices: Devices,
         buckets: Sequence[tuple[int, float]],
-        queue: EventQueue,
+        clock: Clock,
         resume: Resume,
     ) -> None:
         self._resume = resume
         self._workers, self._costs, self._profile, self._buckets = workers, costs, profile, buckets
-        self._devices, self._queue = devices, queue
+        self._devices, self._clock = devices, clock
         self._simulated, self._alike = simulated, len(workers) // simulated
         self._arrivals: list[Arrival] = []
         self._starting: list[BackgroundCollective] = []
@@ -145,7 +145,7 @@ class CollectiveCalls:
         self._arrivals.append(arrival)
         if len(self._arrivals) == self._simulated:
             arrivals, self._arrivals = sorted(self._arrivals, key=_rank), []
-            self._queue.push(self._simulate(arrivals), self._conclude, arrivals)
+            self._clock.push(self._simulate(arrivals), self._conclude, arrivals)
         return await resumed()
 
     def start(self, arrival: Arrival) -> BackgroundCollective:
@@ -164,8 +164,8 @@ class CollectiveCalls:
             for one in arrivals:
                 one.node.account.ledger.note_collective(*shares[self._workers.index(one.node.rank)])
             if self._costs.backend.transfer:
-                self._queue.push(start, self._charge, arrivals, self._wire_work(shares), *operation.span)
-            self._queue.push(self._free, self._end, operation, arrivals)
+                self._clock.push(start, self._charge, arrivals, self._wire_work(shares), *operation.span)
+            self._clock.push(self._free, self._end, operation, arrivals)
         return operation
 
     def _charge(self, arrivals: list[Arrival], work: int, start: int, end: int) -> None:
@@ -176,7 +176,7 @@ class CollectiveCalls:
             for rank, before in computed.items():
                 self._devices.charge(rank, work, start, end, before)
 
-        self._queue.push(end, charge)
+        self._clock.push(end, charge)
 
     def _end(self, operation: BackgroundCollective, arrivals: list[Arrival]) -> None:
         operation.result, operation.has_ended = self._result(arrivals), True

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands.clusters.simulated.clock import Clock, EventQueue, resumed
+from manyhands.clusters.simulated.clock import Clock, resumed
 from manyhands.clusters.simulated.fabric import HOP_SECONDS, Fabric, Tier
 from manyhands.clusters.simulated.network import Channels, Flows, Network, round_ns
 from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile
@@ -218,8 +218,8 @@ class _CollectiveRun:
     """Workers and the network between them."""
 
     def __init__(self, network: Network, hosts: Sequence[int], itemsize: int) -> None:
-        self.clock, self.queue = Clock(), EventQueue()
-        self._channels, self.itemsize = Channels(Flows(network, self.clock, self.queue), hosts), itemsize
+        self.clock = Clock()
+        self._channels, self.itemsize = Channels(Flows(network, self.clock), hosts), itemsize
         self.peers = [_Peer(self, rank, range(len(hosts))) for rank in range(len(hosts))]
 
     def run(self, collective: Collective, numbers: int) -> None:
@@ -229,7 +229,7 @@ class _CollectiveRun:
             peer.process = collective.mean(peer, vector)  # type: ignore[arg-type]
         for peer in self.peers:
             peer.resume()
-        self.queue.run(self.clock)
+        self.clock.run()
         assert all(peer.finished for peer in self.peers), f"{collective} waits for messages that nobody sends"
 
     def post(self, source: int, to: int, tensor: Tensor) -> None:

@@ -8,7 +8,7 @@ from typing import Generic, Protocol, TypeVar
 
 from torch import Tensor
 
-from manyhands.clusters.simulated.clock import EventQueue, Resume, resumed
+from manyhands.clusters.simulated.clock import Clock, Resume, resumed
 from manyhands.clusters.simulated.devices import Devices, Mark
 from manyhands.clusters.simulated.order import ReplayedOrder
 from manyhands.learner.loss import Contrast, Objective
@@ -80,9 +80,9 @@ class LocalSteps:
     """
 
     def __init__(
-        self, queue: EventQueue, devices: Devices, computing: Computing, order: ReplayedOrder | None, resume: Resume
+        self, clock: Clock, devices: Devices, computing: Computing, order: ReplayedOrder | None, resume: Resume
     ) -> None:
-        self._queue, self._devices, self._computing, self._order = queue, devices, computing, order
+        self._clock, self._devices, self._computing, self._order = clock, devices, computing, order
         self._resume = resume
         self._under_way: dict[int, _UnderWay] = {}  # by rank: those that can be halted
         self._halted: dict[int, tuple[int, int]] = {}  # by rank: the last job to stop, and when the order arrives (ns)
@@ -146,7 +146,7 @@ class LocalSteps:
         return len(steps.ends)
 
     async def _until_end(self, steps: _UnderWay) -> None:
-        steps.event = self._queue.push(steps.end, self._resume, steps.node.rank)
+        steps.event = self._clock.push(steps.end, self._resume, steps.node.rank)
         await resumed()
         self._under_way.pop(steps.node.rank, None)
 
@@ -183,8 +183,8 @@ class LocalSteps:
             steps = self._under_way.get(rank)
             if steps and steps.job == job and self._shorten(steps, steps.done_by(word)):
                 assert steps.event is not None
-                self._queue.cancel(steps.event)
-                steps.event = self._queue.push(steps.end, self._resume, steps.node.rank)
+                self._clock.cancel(steps.event)
+                steps.event = self._clock.push(steps.end, self._resume, steps.node.rank)
 
     def _shorten(self, steps: _UnderWay, done: int) -> bool:
         """Stop after ``done`` steps, and free the device from then on; returns whether that changes anything."""

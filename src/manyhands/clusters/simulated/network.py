@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from manyhands.clusters.simulated.clock import Clock, EventQueue
+from manyhands.clusters.simulated.clock import Clock
 from manyhands.utils.errors import UserError
 
 
@@ -140,10 +140,9 @@ class Flows:
     almost none.
     """
 
-    def __init__(self, network: Network, clock: Clock, queue: EventQueue) -> None:
+    def __init__(self, network: Network, clock: Clock) -> None:
         self._network = network
         self._clock = clock
-        self._queue = queue
         self._capacities = [link.bandwidth for link in network.links]
         self._latencies = [link.latency for link in network.links]
         self._flows: dict[int, _Flow] = {}  # those on the links, by number
@@ -162,16 +161,16 @@ class Flows:
         assert 0 <= destination < network.hosts, destination
         assert 0 <= size_bytes < math.inf, size_bytes
         if source == destination:
-            self._queue.push(now, on_delivered, *arguments)
+            self._clock.push(now, on_delivered, *arguments)
             return
         route, arrival = network.route(source, destination), now
         for link in route:
             arrival += self._latencies[link]
         if not size_bytes:
-            self._queue.push(arrival, on_delivered, *arguments)
+            self._clock.push(arrival, on_delivered, *arguments)
             return
         self._started += 1
-        self._queue.push(arrival, self._join, _Flow(self._started, route, size_bytes, on_delivered, arguments))
+        self._clock.push(arrival, self._join, _Flow(self._started, route, size_bytes, on_delivered, arguments))
 
     def _join(self, flow: _Flow) -> None:
         shared = []
@@ -182,7 +181,7 @@ class Flows:
         self._flows[flow.number], self._routes[flow.number] = flow, flow.route
         if not shared:
             self._set_rate(flow, min([self._capacities[link] for link in flow.route]))
-            flow.departure = self._queue.push(flow.end, self._leave, flow)
+            flow.departure = self._clock.push(flow.end, self._leave, flow)
         elif not (len(shared) == 1 and self._admit(flow, shared[0])):
             for link in shared:
                 if link in self._pools:
@@ -201,7 +200,7 @@ class Flows:
 
     def _touch(self, links: Sequence[int]) -> None:
         if links and not self._touched:
-            self._queue.push(self._clock.now, self._solve)
+            self._clock.push(self._clock.now, self._solve)
         for link in links:
             self._touched[link] = None
 
@@ -249,10 +248,10 @@ class Flows:
         first = min([flow.end for flow in flows])
         for flow, before in zip(flows, planned, strict=True):
             if flow.departure is not None and not flow.end == before == first:
-                self._queue.cancel(flow.departure)
+                self._clock.cancel(flow.departure)
                 flow.departure = None
             if flow.end == first and flow.departure is None:
-                flow.departure = self._queue.push(first, self._leave, flow)
+                flow.departure = self._clock.push(first, self._leave, flow)
 
     def _set_rate(self, flow: _Flow, rate: float) -> None:
         now = self._clock.now
@@ -268,7 +267,7 @@ class Flows:
         pool.since = self._clock.now
         for flow in flows:
             if flow.departure is not None:
-                self._queue.cancel(flow.departure)
+                self._clock.cancel(flow.departure)
                 flow.departure = None
             pool.marks.append((flow.remaining - flow.rate * (pool.since - flow.since) * 1e-9, flow.number))
         heapq.heapify(pool.marks)
@@ -301,8 +300,8 @@ class Flows:
         left = max(0.0, pool.marks[0][0] - pool.given)
         end = pool.since + math.ceil(left / pool.rate * 1e9 - 1e-6)
         if pool.departure is not None:
-            self._queue.cancel(pool.departure)
-        pool.departure = self._queue.push(end, self._leave_pool, pool)
+            self._clock.cancel(pool.departure)
+        pool.departure = self._clock.push(end, self._leave_pool, pool)
 
     def _leave_pool(self, pool: _Pool) -> None:
         """The first flow of the pool ends."""
@@ -325,7 +324,7 @@ class Flows:
         """From now on, its flows are solved like all others."""
         self._count(pool)
         if pool.departure is not None:
-            self._queue.cancel(pool.departure)
+            self._clock.cancel(pool.departure)
         for mark, number in pool.marks:
             flow = self._flows[number]
             flow.remaining, flow.rate, flow.since = max(0.0, mark - pool.given), 0.0, pool.since
@@ -401,9 +400,9 @@ def round_ns(network: Network, transfers: Iterable[tuple[int, int, float]]) -> i
 
     All transfers (source host, destination host, bytes) start together. The round ends when the last one is delivered.
     """
-    clock, queue = Clock(), EventQueue()
-    flows = Flows(network, clock, queue)
+    clock = Clock()
+    flows = Flows(network, clock)
     for source, destination, size_bytes in transfers:
         flows.start(source, destination, size_bytes, lambda: None)
-    queue.run(clock)
+    clock.run()
     return clock.now

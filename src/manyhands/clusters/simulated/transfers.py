@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple
 
-from manyhands.clusters.simulated.clock import Clock, EventQueue
+from manyhands.clusters.simulated.clock import Clock
 from manyhands.clusters.simulated.costs import Costs
 from manyhands.clusters.simulated.devices import Devices
 from manyhands.clusters.simulated.network import Flows
@@ -26,8 +26,8 @@ class _Transfer(NamedTuple):
 class Transfers:
     """The messages that receivers are fetching."""
 
-    def __init__(self, clock: Clock, queue: EventQueue, flows: Flows, devices: Devices, costs: Costs) -> None:
-        self._clock, self._queue, self._flows, self._devices, self._costs = clock, queue, flows, devices, costs
+    def __init__(self, clock: Clock, flows: Flows, devices: Devices, costs: Costs) -> None:
+        self._clock, self._flows, self._devices, self._costs = clock, flows, devices, costs
         self._measured = costs.backend.transfer
         self._sending: Counter[int] = Counter()  # by rank
 
@@ -44,10 +44,10 @@ class Transfers:
             self._send(transfer)
         else:
             exchange = round(2 * self._measured.request_seconds * 1e9)
-            self._queue.push(self._devices.wakes(to, now) + exchange, self._requested, transfer)
+            self._clock.push(self._devices.wakes(to, now) + exchange, self._requested, transfer)
 
     def _requested(self, transfer: _Transfer) -> None:
-        self._queue.push(self._devices.wakes(transfer.source, self._clock.now), self._send, transfer)
+        self._clock.push(self._devices.wakes(transfer.source, self._clock.now), self._send, transfer)
 
     def _send(self, transfer: _Transfer) -> None:
         source, to, now = transfer.source, transfer.to, self._clock.now
