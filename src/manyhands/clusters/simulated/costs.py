@@ -149,15 +149,15 @@ def traffic(collective: Collective, workers: int, numbers: float) -> list[Traffi
     """What each worker sends and receives, by rank: exact."""
     if isinstance(collective, Native | RingAllReduce | HalfRing | Slices):
         return collective.traffic(workers, numbers)
-    return _run(collective, Network.star(1, 1.0), [0] * workers, int(numbers), itemsize=4)[1]
+    _, peers = _run(collective, Network.star(1, 1.0), [0] * workers, int(numbers), itemsize=4)
+    return [Traffic(peer.sent, peer.received, peer.messages) for peer in peers]
 
 
 @lru_cache(maxsize=256)
 def exchange(collective: Collective, workers: int, numbers: int, itemsize: int) -> list[list[list[Any]]]:
     """What each worker does in a collective operation: ``["send", to, bytes]`` and ``["receive", from, None]``."""
-    run = _CollectiveRun(Network.star(1, 1.0), [0] * workers, itemsize)
-    run.run(collective, numbers)
-    return [peer.operations for peer in run.peers]
+    _, peers = _run(collective, Network.star(1, 1.0), [0] * workers, numbers, itemsize)
+    return [peer.operations for peer in peers]
 
 
 def _ring_ns(network: Network, hosts: Sequence[int], part_bytes: float, phases: int = 2) -> int:
@@ -173,11 +173,18 @@ def _ring_ns(network: Network, hosts: Sequence[int], part_bytes: float, phases: 
 
 def _run(
     collective: Collective, network: Network, hosts: Sequence[int], numbers: int, itemsize: int
-) -> tuple[int, list[Traffic]]:
-    """Run a collective operation alone on the network: its time (ns), and the traffic of each worker."""
-    run = _CollectiveRun(network, hosts, itemsize)
-    run.run(collective, numbers)
-    return run.clock.now, [Traffic(peer.sent, peer.received, peer.messages) for peer in run.peers]
+) -> tuple[int, list["_Peer"]]:
+    """Run a collective operation alone on the network; return its time (ns), and the workers after it."""
+    clock, peers = Clock(), list[_Peer]()
+    channels = Channels(Flows(network, clock), hosts)
+    peers += [_Peer(rank, range(len(hosts)), peers, channels, itemsize) for rank in range(len(hosts))]
+    vector = torch.empty(numbers, dtype=torch.float32, device="meta")
+    for peer in peers:
+        peer.process = collective.mean(peer, vector)  # type: ignore[arg-type]
+        peer.resume()
+    clock.run()
+    assert all(peer.finished for peer in peers), f"{collective} waits for messages that nobody sends"
+    return clock.now, peers
 
 
 class _Peer:
@@ -185,8 +192,8 @@ class _Peer:
 
     process: Coroutine[None, None, Tensor]
 
-    def __init__(self, run: "_CollectiveRun", rank: int, workers: range) -> None:
-        self.rank, self.workers, self._run = rank, workers, run
+    def __init__(self, rank: int, workers: range, peers: Sequence["_Peer"], channels: Channels, itemsize: int) -> None:
+        self.rank, self.workers, self._peers, self._channels, self._itemsize = rank, workers, peers, channels, itemsize
         self.inbox: defaultdict[int, deque[Tensor]] = defaultdict(deque)
         self.sent: Counter[int] = Counter()
         """numbers sent to each other worker, by rank"""
@@ -198,8 +205,14 @@ class _Peer:
     async def send(self, to: int, tensor: Tensor) -> None:
         self.sent[to] += tensor.numel()
         self.messages += 1
-        self.operations.append(["send", to, tensor.numel() * self._run.itemsize])
-        self._run.post(self.rank, to, tensor)
+        size = tensor.numel() * self._itemsize
+        self.operations.append(["send", to, size])
+        self._channels.send(self.rank, to, size, self._peers[to].deliver, self.rank, tensor)
+
+    def deliver(self, source: int, tensor: Tensor) -> None:
+        self.received += tensor.numel()
+        self.inbox[source].append(tensor)
+        self.resume()
 
     async def receive(self, source: int) -> tuple[Tensor]:
         while not self.inbox[source]:
@@ -212,31 +225,3 @@ class _Peer:
             self.process.send(None)
         except StopIteration:
             self.finished = True
-
-
-class _CollectiveRun:
-    """Workers and the network between them."""
-
-    def __init__(self, network: Network, hosts: Sequence[int], itemsize: int) -> None:
-        self.clock = Clock()
-        self._channels, self.itemsize = Channels(Flows(network, self.clock), hosts), itemsize
-        self.peers = [_Peer(self, rank, range(len(hosts))) for rank in range(len(hosts))]
-
-    def run(self, collective: Collective, numbers: int) -> None:
-        """Average a vector of this many numbers from each worker."""
-        vector = torch.empty(numbers, dtype=torch.float32, device="meta")
-        for peer in self.peers:
-            peer.process = collective.mean(peer, vector)  # type: ignore[arg-type]
-        for peer in self.peers:
-            peer.resume()
-        self.clock.run()
-        assert all(peer.finished for peer in self.peers), f"{collective} waits for messages that nobody sends"
-
-    def post(self, source: int, to: int, tensor: Tensor) -> None:
-        self._channels.send(source, to, tensor.numel() * self.itemsize, self._deliver, source, self.peers[to], tensor)
-
-    @staticmethod
-    def _deliver(source: int, peer: _Peer, tensor: Tensor) -> None:
-        peer.received += tensor.numel()
-        peer.inbox[source].append(tensor)
-        peer.resume()
