@@ -16,6 +16,7 @@ from manyhands.nodes.collectives import (
     Native,
     RingAllReduce,
     StarAllReduce,
+    Traffic,
     TreeAllReduce,
     all_gather,
 )
@@ -25,6 +26,10 @@ OWN = [RingAllReduce(), TreeAllReduce(), HalvingDoubling(), StarAllReduce()]
 """those that are written from messages"""
 own = st.sampled_from(OWN)
 counts = st.integers(1, 9)
+
+
+def bytes_sent(of: Traffic, itemsize: int = 4) -> int:
+    return sum(of.in_bytes(range(max(of.to, default=0) + 1), itemsize).to.values())
 
 
 def vectors(workers: int, numbers: int, dtype: torch.dtype = torch.float32) -> list[Tensor]:
@@ -75,7 +80,9 @@ def test_sums_are_in_the_type_of_the_vector(collective: Collective, workers: int
     for peer, mean in zip(peers, found, strict=True):
         assert mean.dtype == torch.bfloat16
         torch.testing.assert_close(mean.float(), torch.stack(given).float().mean(0), rtol=0.03, atol=0.03)
-        assert peer.account.ledger.bytes_sent == traffic(collective, workers, numbers)[peer.rank].bytes_sent(itemsize=2)
+        assert peer.account.ledger.bytes_sent == bytes_sent(
+            traffic(collective, workers, numbers)[peer.rank], itemsize=2
+        )
 
 
 @pytest.mark.parametrize("collective", OWN, ids=str)
@@ -94,7 +101,7 @@ def test_shapes_alone_will_do(collective: Collective, workers: int, numbers: int
     found, peers = means(collective, [torch.empty(numbers, device="meta") for _ in range(workers)])
     assert all(mean.is_meta and mean.shape == (numbers,) for mean in found)
     assert [peer.account.ledger.bytes_sent for peer in peers] == [
-        traffic(collective, workers, numbers)[rank].bytes_sent() for rank in range(workers)
+        bytes_sent(traffic(collective, workers, numbers)[rank]) for rank in range(workers)
     ]
 
 
@@ -127,10 +134,13 @@ def test_costs_are_what_is_really_sent(collective: Collective, workers: int, num
     _, peers = means(collective, vectors(workers, numbers))
     for peer in peers:
         rank, ledger = peer.rank, peer.account.ledger
-        assert ledger.bytes_sent == traffic(collective, workers, numbers)[rank].bytes_sent()
-        to = traffic(collective, workers, numbers)[rank].bytes_to()
+        assert ledger.bytes_sent == bytes_sent(traffic(collective, workers, numbers)[rank])
+        to = traffic(collective, workers, numbers)[rank].in_bytes(range(workers), 4).to
         assert ledger.to == {other: size for other, size in to.items() if size}
-        assert ledger.bytes_received == traffic(collective, workers, numbers)[rank].bytes_received()
+        assert (
+            ledger.bytes_received
+            == traffic(collective, workers, numbers)[rank].in_bytes(range(workers), 4).bytes_received
+        )
         assert ledger.messages_sent == traffic(collective, workers, numbers)[rank].messages_sent
 
 
@@ -141,11 +151,9 @@ def test_the_bytes_of_a_ring_are_the_formula(workers: int, part: int) -> None:
     numbers = part * workers
     for collective in (RingAllReduce(), Native()):
         for rank in range(workers):
+            assert bytes_sent(traffic(collective, workers, numbers)[rank]) == 2 * (workers - 1) * 4 * numbers // workers
             assert (
-                traffic(collective, workers, numbers)[rank].bytes_sent() == 2 * (workers - 1) * 4 * numbers // workers
-            )
-            assert (
-                traffic(collective, workers, numbers)[rank].bytes_received()
+                traffic(collective, workers, numbers)[rank].in_bytes(range(workers), 4).bytes_received
                 == 2 * (workers - 1) * 4 * numbers // workers
             )
             assert traffic(collective, workers, numbers)[rank].messages_sent == 2 * (workers - 1)
@@ -158,7 +166,7 @@ def test_halving_and_doubling_sends_as_little_as_a_ring(power: int, part: int) -
     workers, numbers = 2**power, part * 2**power
     ring = traffic(RingAllReduce(), workers, numbers)
     for each, of_ring in zip(traffic(HalvingDoubling(), workers, numbers), ring, strict=True):
-        assert each.bytes_sent() == of_ring.bytes_sent()
+        assert bytes_sent(each) == bytes_sent(of_ring)
         assert each.messages_sent == 2 * power
 
 
@@ -167,13 +175,13 @@ def test_halving_and_doubling_sends_as_little_as_a_ring(power: int, part: int) -
 @given(st.integers(1, 64), st.integers(0, 1000))
 def test_trees_and_stars_send_whole_vectors_once_up_and_once_down(workers: int, numbers: int) -> None:
     for collective in (TreeAllReduce(), StarAllReduce()):
-        sent = [traffic(collective, workers, numbers)[rank].bytes_sent() for rank in range(workers)]
+        sent = [bytes_sent(traffic(collective, workers, numbers)[rank]) for rank in range(workers)]
         assert sum(sent) == 2 * (workers - 1) * 4 * numbers
         assert sum(traffic(collective, workers, numbers)[rank].messages_sent for rank in range(workers)) == 2 * (
             workers - 1
         )
-    assert traffic(StarAllReduce(), workers, numbers)[0].bytes_sent() == (workers - 1) * 4 * numbers
-    assert traffic(TreeAllReduce(), workers, numbers)[0].bytes_sent() == (workers - 1).bit_length() * 4 * numbers
+    assert bytes_sent(traffic(StarAllReduce(), workers, numbers)[0]) == (workers - 1) * 4 * numbers
+    assert bytes_sent(traffic(TreeAllReduce(), workers, numbers)[0]) == (workers - 1).bit_length() * 4 * numbers
 
 
 @pytest.mark.slow
@@ -216,7 +224,7 @@ def test_nodes_on_one_host_reduce_without_the_network() -> None:
 @pytest.mark.parametrize("collective", [Native(), *OWN], ids=str)
 def test_one_node_has_nothing_to_reduce(collective: Collective) -> None:
     assert time_ns(collective, Network.star(1, 1e6), [0], 1e9) == 0
-    assert traffic(collective, 1, 1e9)[0].bytes_sent() == traffic(collective, 1, 1e9)[0].messages_sent == 0
+    assert bytes_sent(traffic(collective, 1, 1e9)[0]) == traffic(collective, 1, 1e9)[0].messages_sent == 0
 
 
 def test_the_native_one_has_no_messages_of_its_own() -> None:

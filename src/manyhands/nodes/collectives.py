@@ -31,6 +31,16 @@ if TYPE_CHECKING:
     from manyhands.updates.chunks import Piece, Sliced
 
 
+class Share(NamedTuple):
+    """The `Traffic` of a worker as its ledger counts it."""
+
+    to: dict[int, int]
+    """bytes sent, by rank"""
+    bytes_received: int
+    messages: int
+    """messages sent; as many are received"""
+
+
 class Traffic(NamedTuple):
     """What one worker sends and receives in a collective operation."""
 
@@ -39,15 +49,10 @@ class Traffic(NamedTuple):
     numbers_received: float
     messages_sent: int
 
-    def bytes_to(self, itemsize: int = 4) -> dict[int, int]:
-        """Bytes sent to each other worker, by rank."""
-        return {to: round(sent * itemsize) for to, sent in self.to.items()}
-
-    def bytes_sent(self, itemsize: int = 4) -> int:
-        return sum(self.bytes_to(itemsize).values())
-
-    def bytes_received(self, itemsize: int = 4) -> int:
-        return round(self.numbers_received * itemsize)
+    def in_bytes(self, ranks: Sequence[int], itemsize: int, parts: int = 1) -> Share:
+        """Return the traffic among these ``ranks``, for a vector that travels in so many ``parts``."""
+        to = {ranks[place]: round(sent * itemsize) for place, sent in self.to.items()}
+        return Share(to, round(self.numbers_received * itemsize), self.messages_sent * parts)
 
 
 @dataclass(frozen=True)

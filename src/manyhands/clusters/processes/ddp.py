@@ -24,7 +24,7 @@ from manyhands.clusters.processes.spare_threads import SpareThreads
 from manyhands.learner.learner import Learner
 from manyhands.learner.mesh import Ranks
 from manyhands.nodes.coded_traffic import as_collective
-from manyhands.nodes.collectives import ALL_GATHER, NATIVE, HalfRing, Native, Slices
+from manyhands.nodes.collectives import ALL_GATHER, NATIVE, HalfRing, Native, Share, Slices
 from manyhands.nodes.compressor import CODED_STEPS
 from manyhands.nodes.node import Node
 from manyhands.tasks.profile import Feature
@@ -282,12 +282,8 @@ def sparse_bytes(gradient: Tensor) -> int:
 
 
 @lru_cache(maxsize=1024)
-def _traffic(
-    rank: int, numbers: int, itemsize: int, ranks: Ranks, collective: Counted
-) -> tuple[dict[int, int], int, int]:
-    traffic = collective.traffic(len(ranks), numbers)[ranks.index(rank)]
-    to = {ranks[place]: size for place, size in traffic.bytes_to(itemsize).items()}
-    return to, traffic.bytes_received(itemsize), traffic.messages_sent
+def _traffic(rank: int, numbers: int, itemsize: int, ranks: Ranks, collective: Counted) -> Share:
+    return collective.traffic(len(ranks), numbers)[ranks.index(rank)].in_bytes(ranks, itemsize)
 
 
 def _pytorchs_class() -> type[DistributedDataParallel]:

@@ -17,7 +17,7 @@ from manyhands.clusters.simulated.local_steps import Pending
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.learner.mesh import Ranks
 from manyhands.nodes.coded_traffic import as_collective
-from manyhands.nodes.collectives import ALL_GATHER, Collective, Native, Slices, sum_of_parts
+from manyhands.nodes.collectives import ALL_GATHER, Collective, Native, Share, Slices, sum_of_parts
 from manyhands.nodes.ledger import Ledger
 from manyhands.nodes.node import Node
 from manyhands.tasks.sampler import Batch
@@ -100,16 +100,6 @@ class Parcel(NamedTuple):
     """when all workers have it (ns)"""
 
 
-class _Share(NamedTuple):
-    """What a worker sends and receives in an operation."""
-
-    to: dict[int, int]
-    """bytes sent, by rank"""
-    bytes_received: int
-    messages: int
-    """messages sent; as many are received"""
-
-
 class CollectiveCalls:
     """The collective operation for which the workers gather.
 
@@ -137,7 +127,7 @@ class CollectiveCalls:
         self._free = 0
         """when the last of those before them ends (ns)"""
         self._times: dict[tuple[Collective, int, int], int] = {}  # by numbers, and bytes of each (ns)
-        self._shares: dict[tuple[Collective, int, int, int], list[_Share]] = {}  # and by messages in place of one
+        self._shares: dict[tuple[Collective, int, int, int], list[Share]] = {}  # and by messages in place of one
         self._uses: Counter[tuple[Collective, int, int, int]] = Counter()
 
     async def meet(self, arrival: Arrival) -> Any:
@@ -199,9 +189,8 @@ class CollectiveCalls:
         load = self._load(collective, shares, sum(times))
         spans[-1] = start, self._processed(arrivals, collective, last, end, load)
         for arrival in arrivals:
-            share = shares[self._workers.index(arrival.node.rank)]
             self._book(arrival, spans, last)
-            arrival.node.account.ledger.note_collective(share.to, share.bytes_received, share.messages)
+            arrival.node.account.ledger.note_collective(*shares[self._workers.index(arrival.node.rank)])
         return max(spans[-1][1], last)
 
     def _coded_times(self, collective: Collective, parcels: Sequence[Parcel]) -> tuple[list[int], int]:
@@ -224,13 +213,13 @@ class CollectiveCalls:
         handling = max(0, empty_ring - hops * self._costs.latency)
         return [ring - empty_ring + trips * handling for ring in rings], trips * self._costs.latency
 
-    def _load(self, collective: Collective, shares: Sequence[_Share], wire: int) -> float:
+    def _load(self, collective: Collective, shares: Sequence[Share], wire: int) -> float:
         """The cores that each worker would need to keep up with an operation that uses the wire for so long (ns)."""
         if not self._costs.backend.transfer:
             return self._costs.backend.collective_share if isinstance(collective, Native) else 0.0
         return self._wire_work(shares) / max(1, wire)
 
-    def _wire_work(self, shares: Sequence[_Share]) -> int:
+    def _wire_work(self, shares: Sequence[Share]) -> int:
         """The processor time (ns) of the worker that sends and receives the most."""
         moved = max([sum(share.to.values()) + share.bytes_received for share in shares])
         return self._costs.wire_ns(moved, *self._workers)
@@ -281,18 +270,14 @@ class CollectiveCalls:
             self._times[key] = self._costs.time_of(collective, self._profile, self._workers, numbers, itemsize)
         return self._times[key]
 
-    def _shares_of(self, collective: Collective, numbers: int, itemsize: int, parcels: int) -> list[_Share]:
+    def _shares_of(self, collective: Collective, numbers: int, itemsize: int, parcels: int) -> list[Share]:
         """The share of each worker, by rank."""
         key = collective, numbers, itemsize, parcels
         self._uses[key] += 1
         if key not in self._shares:
+            workers = self._workers
             self._shares[key] = [
-                _Share(
-                    {self._workers[to]: size for to, size in each.bytes_to(itemsize).items()},
-                    each.bytes_received(itemsize),
-                    each.messages_sent * parcels,
-                )
-                for each in traffic(collective, len(self._workers), numbers)
+                each.in_bytes(workers, itemsize, parcels) for each in traffic(collective, len(workers), numbers)
             ]
         return self._shares[key]
 
