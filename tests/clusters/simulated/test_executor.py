@@ -187,7 +187,7 @@ def test_clients_with_little_work_are_computed_one_after_another(
 
 def test_eager_pytorch_needs_no_plug_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("manyhands.trainer.kernel_choice.PROVIDER", "absent:Provider")
-    monkeypatch.setattr("manyhands.clusters.simulated.dispatch.PROVIDER", "absent:Provider")
+    monkeypatch.setattr("manyhands.clusters.simulated.dispatch.FAST_DISPATCHER", "absent:Provider")
     lab.train(specify(rounds=1), task=images(), out=tmp_path)
 
 

@@ -1,11 +1,9 @@
 """How an executor hands its work to learners.
 
 With eager PyTorch, each computation is for one worker and takes one core: that is `Dispatcher`. Faster kernels compute
-several workers in one call, or one worker on several cores. Their plug-in has subclasses for that, and offers them as a
-`DispatchProvider`.
+several workers in one call, or one worker on several cores. Their plug-in has subclasses for that.
 """
 
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
@@ -27,8 +25,8 @@ T = TypeVar("T")
 Submit = Callable[[Callable[[Learner], Any]], Future[Any]]
 """starts a computation in a thread, which calls it with its own learner"""
 
-PROVIDER = "manyhands.plugins.kernels.dispatchers:FastDispatch"
-"""the `DispatchProvider` of the kernels' plug-in"""
+FAST_DISPATCHER = "manyhands.plugins.kernels.dispatchers:fast_dispatcher"
+"""the function of the kernels' plug-in that `dispatcher_for` calls"""
 GROUPS_PER_THREAD = 4
 """a thread gets several groups of clients, so that all threads finish at about the same time"""
 
@@ -90,29 +88,12 @@ class Dispatcher:
         """Leave the rest of the run to PyTorch if the kernels no longer compute what the model does."""
 
 
-class DispatchProvider(ABC):
-    """Offers the dispatchers for cohorts, and for kernels other than eager PyTorch."""
-
-    @abstractmethod
-    def why_no_cohorts(self, runtime: Runtime) -> str:
-        """Why a run cannot use the executor ``cohorts``; empty if it can."""
-
-    @abstractmethod
-    def dispatcher(self, runtime: Runtime, kind: str, cores: int) -> Dispatcher:
-        """A new dispatcher for an executor of this kind, which may use so many cores."""
-
-
-def dispatch_provider() -> DispatchProvider:
-    """Load the plug-in."""
-    provider: DispatchProvider = resolve_name(PROVIDER)()
-    return provider
-
-
 def dispatcher_for(runtime: Runtime, kind: str, cores: int) -> Dispatcher:
     """A new dispatcher for an executor of this kind. It comes from the plug-in only if the run needs that."""
     if runtime.hardware.kernels.name == "torch" and kind != "cohorts":
         return Dispatcher()
-    return dispatch_provider().dispatcher(runtime, kind, cores)
+    dispatcher: Dispatcher = resolve_name(FAST_DISPATCHER)(runtime, kind, cores)
+    return dispatcher
 
 
 def deal(items: Sequence[T], groups: int) -> list[Sequence[T]]:

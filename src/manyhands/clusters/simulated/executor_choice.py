@@ -3,7 +3,6 @@
 from dataclasses import dataclass
 from pkgutil import resolve_name
 
-from manyhands.clusters.simulated.dispatch import dispatch_provider
 from manyhands.learner.reader import holds_open_files
 from manyhands.optim.optimizers import FromTask
 from manyhands.tasks.sources import Items
@@ -16,6 +15,7 @@ from manyhands.utils.system.cores import available_cores
 from manyhands.utils.system.forks import why_no_fork
 from manyhands.utils.system.plain import IS_PLAIN, wants_plain
 
+WHY_NO_COHORTS = "manyhands.plugins.kernels.cohorts:why_no_cohorts"
 WHY_NO_RAY = "manyhands.plugins.ray.connection:why_no_ray"
 """the function of Ray's plug-in that says why Ray cannot be used; it works without Ray"""
 
@@ -84,7 +84,7 @@ def _obstacle(name: str, runtime: Runtime) -> str:
             return IS_PLAIN
         if record_privacy(runtime.experiment.specification):
             return "DP-SGD needs the gradient of each record"
-        return dispatch_provider().why_no_cohorts(runtime)
+        return str(resolve_name(WHY_NO_COHORTS)(runtime))
     return ""
 
 

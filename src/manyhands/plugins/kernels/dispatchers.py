@@ -6,14 +6,14 @@ from typing import TypeGuard, TypeVar
 
 from torch import Tensor
 
-from manyhands.clusters.simulated.dispatch import GROUPS_PER_THREAD, Dispatcher, DispatchProvider, Submit, deal
+from manyhands.clusters.simulated.dispatch import GROUPS_PER_THREAD, Dispatcher, Submit, deal
 from manyhands.clusters.simulated.queued import QueuedSteps
 from manyhands.learner.learner import Learner
 from manyhands.nodes.node import Node
 from manyhands.optim.optimizers import SGD, FromTask, Optimizer
 from manyhands.plugins.kernels.addresses import TensorForm, has_form
 from manyhands.plugins.kernels.choice import has_large_batches
-from manyhands.plugins.kernels.cohorts import cohort_dispatcher, why_no_cohorts
+from manyhands.plugins.kernels.cohorts import cohort_dispatcher
 from manyhands.plugins.kernels.dense.mode import SafeThreads
 from manyhands.plugins.kernels.images import updates
 from manyhands.plugins.kernels.learners import TeamLearner, VectorLearner, WinogradLearner, takes_tokens
@@ -34,27 +34,22 @@ LEAST_NUMBERS = 2**17
 """in a vector, for which it pays to let PyTorch use several threads"""
 
 
-class FastDispatch(DispatchProvider):
-    """The dispatchers for cohorts, and for native, Winograd, dense and compiled kernels."""
-
-    def why_no_cohorts(self, runtime: Runtime) -> str:
-        return why_no_cohorts(runtime)
-
-    def dispatcher(self, runtime: Runtime, kind: str, cores: int) -> Dispatcher:
-        if kind == "cohorts":
-            return cohort_dispatcher(runtime)
-        experiment, specification = runtime.experiment, runtime.experiment.specification
-        match runtime.hardware.kernels.name:
-            case "native":
-                cores_each = cores // specification.strategy.cohort_size(specification.size) if kind == "threads" else 1
-                if cores_each > 1 and takes_tokens(experiment.task) and has_large_batches(experiment):
-                    return TransformerDispatcher(cores, specification.size, shares_cores=True, most=cores_each)
-                return NativeDispatcher(has_one_core=cores == 1 and kind == "threads")
-            case "compiled":
-                return VectorDispatcher()
-            case "winograd" | "dense":
-                return TeamDispatcher(cores, specification.size, shares_cores=kind == "threads", most=cores)
-        return Dispatcher()
+def fast_dispatcher(runtime: Runtime, kind: str, cores: int) -> Dispatcher:
+    """Return a new dispatcher for cohorts, or for native, Winograd, dense or compiled kernels."""
+    if kind == "cohorts":
+        return cohort_dispatcher(runtime)
+    experiment, specification = runtime.experiment, runtime.experiment.specification
+    match runtime.hardware.kernels.name:
+        case "native":
+            cores_each = cores // specification.strategy.cohort_size(specification.size) if kind == "threads" else 1
+            if cores_each > 1 and takes_tokens(experiment.task) and has_large_batches(experiment):
+                return TransformerDispatcher(cores, specification.size, shares_cores=True, most=cores_each)
+            return NativeDispatcher(has_one_core=cores == 1 and kind == "threads")
+        case "compiled":
+            return VectorDispatcher()
+        case "winograd" | "dense":
+            return TeamDispatcher(cores, specification.size, shares_cores=kind == "threads", most=cores)
+    return Dispatcher()
 
 
 class VectorDispatcher(Dispatcher):
