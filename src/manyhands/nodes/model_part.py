@@ -21,6 +21,7 @@ from manyhands.nodes.meter import WorkMeter
 from manyhands.nodes.storage import Storage
 from manyhands.optim.optimizers import Optimizer
 from manyhands.tasks.sampler import Batch
+from manyhands.updates.chunks import equal_parts
 from manyhands.updates.exchange import Started
 
 
@@ -293,14 +294,11 @@ class ModelPart:
 
     def _shares(self, number: int) -> Iterator[tuple[Tensor, list[int]]]:
         """This node's shard of a chunk as it travels, with the sizes of all shards; then that of its frozen weights."""
-
-        def sizes(whole: int) -> list[int]:
-            each, longer = divmod(whole, len(self.workers))
-            return [each + 1] * longer + [each] * (len(self.workers) - longer)
-
-        yield self.compressor.rounded(self.storage.parameters[self.share(number)]), sizes(self.stage.sizes[number])
-        if frozen := self.stage.frozen.sizes[number]:
-            yield self.stage.frozen.shares[number], sizes(frozen)
+        stage, workers = self.stage, len(self.workers)
+        own = self.compressor.rounded(self.storage.parameters[self.share(number)])
+        yield own, equal_parts(stage.sizes[number], workers)
+        if frozen := stage.frozen.sizes[number]:
+            yield stage.frozen.shares[number], equal_parts(frozen, workers)
 
     def _note_weights(self) -> None:
         coming = self.stage.bytes_of(self._prefetched, (self.compressor.wire or self.storage.weights).itemsize)

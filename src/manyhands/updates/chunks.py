@@ -126,3 +126,9 @@ def elementwise(function: F) -> F:
 
 def is_elementwise(function: object) -> bool:
     return getattr(function, "elementwise", False) is True
+
+
+def equal_parts(numbers: int, count: int) -> list[int]:
+    """The lengths of so many parts of a vector, as in `Tensor.tensor_split`."""
+    length, longer = divmod(numbers, count)
+    return [length + 1] * longer + [length] * (count - longer)

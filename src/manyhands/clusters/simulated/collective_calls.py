@@ -21,7 +21,7 @@ from manyhands.nodes.collectives import ALL_GATHER, Collective, Native, Share, S
 from manyhands.nodes.ledger import Ledger
 from manyhands.nodes.node import Node
 from manyhands.tasks.sampler import Batch
-from manyhands.updates.chunks import chunks
+from manyhands.updates.chunks import chunks, equal_parts
 from manyhands.updates.eden_coder import EdenCoder
 from manyhands.updates.exchange import Update
 from manyhands.utils.system.spill import release_pages
@@ -340,12 +340,6 @@ def _parts(arrivals: list[Arrival], numbers: int, last: int) -> list[Parcel]:
         return [Parcel(numbers, last)]
     lengths = equal_parts(numbers, len(times[0]))
     return [Parcel(length, max(ready)) for length, *ready in zip(lengths, *times, strict=True)]
-
-
-def equal_parts(numbers: int, count: int) -> list[int]:
-    """The lengths of so many parts of a vector, as in `Tensor.tensor_split`."""
-    length, longer = divmod(numbers, count)
-    return [length + 1] * longer + [length] * (count - longer)
 
 
 def _rank(arrival: Arrival) -> int:

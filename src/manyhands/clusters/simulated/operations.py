@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 from torch import Tensor, nn
 
-from manyhands.clusters.simulated.collective_calls import Vector, coded_buckets, equal_parts
+from manyhands.clusters.simulated.collective_calls import Vector, coded_buckets
 from manyhands.clusters.simulated.costs import exchange
 from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_loop
 from manyhands.clusters.simulated.node import SimulatedNode
@@ -39,6 +39,7 @@ from manyhands.trainer.heterogeneity import Even
 from manyhands.trainer.networks import is_shared
 from manyhands.trainer.overrides import ResumeOverrides
 from manyhands.trainer.specification import Specification
+from manyhands.updates.chunks import equal_parts
 from manyhands.updates.compression import Uncompressed
 from manyhands.updates.exchange import Started
 from manyhands.utils.config.own_code import in_one_line

@@ -52,8 +52,7 @@ def gpu_count() -> int:
 
 def gpu_names() -> list[str]:
     """Those of the usable GPUs, without their maker. This takes no memory on them."""
-    count = torch.cuda.device_count() if torch.cuda.is_available() else 0
-    return [torch.cuda.get_device_name(index).removeprefix("NVIDIA ") for index in range(count)]
+    return [torch.cuda.get_device_name(index).removeprefix("NVIDIA ") for index in range(gpu_count())]
 
 
 def read_device(name: str) -> torch.device:
