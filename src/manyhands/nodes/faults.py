@@ -199,11 +199,15 @@ class Crash(Fault):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if not self.gone.partition("@")[0]:
+        if not self._who:
             raise UserError("write the ranks of the workers and the moment, e.g. 1@epoch:3")
-        _ = self.start, self.end, named(self.gone.partition("@")[0])  # raises UserError if they cannot be read
+        _ = self.start, self.end, named(self._who)  # raises UserError if they cannot be read
         if self.end and self.end.unit == self.start.unit and self.end.number <= self.start.number:
             raise UserError("the workers must return after they have crashed")
+
+    @property
+    def _who(self) -> str:
+        return self.gone.partition("@")[0]
 
     @property
     def start(self) -> When:
@@ -220,10 +224,10 @@ class Crash(Fault):
         return When.parse(moment)
 
     def ranks(self, workers: int, seed: int) -> list[int]:
-        return named(self.gone.partition("@")[0])
+        return named(self._who)
 
     def check(self, workers: int) -> None:
-        check_named(self, self.gone.partition("@")[0], workers)
+        check_named(self, self._who, workers)
 
 
 def by_rank(faults: Sequence[Fault], workers: int, seed: int) -> dict[int, tuple[Fault, ...]]:

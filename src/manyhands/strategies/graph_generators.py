@@ -9,11 +9,11 @@ import math
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from difflib import get_close_matches
 from types import SimpleNamespace
 from typing import Any
 
 from manyhands.utils import limits
+from manyhands.utils.config.values import perhaps
 from manyhands.utils.errors import UserError
 
 Formula = Callable[[Any], float]
@@ -140,9 +140,8 @@ def generators() -> dict[str, Callable[..., Any]]:
 def _find(name: str, subject: str) -> Callable[..., Any]:
     known = generators()
     if name not in known:
-        close = get_close_matches(name, known, 1)
-        hint = f"perhaps you meant {close[0]}" if close else "see its list of graph generators"
-        raise UserError(f"{subject}: networkx has no generator '{name}'; {hint}")
+        hint = perhaps(name, known) or "; see its list of graph generators"
+        raise UserError(f"{subject}: networkx has no generator '{name}'{hint}")
     return known[name]
 
 
