@@ -56,3 +56,11 @@ def test_runs_with_other_traces_of_your_code_stay_apart_in_reports():
     assert variant(arguments={}, revisions=[]) is None
     traces = [{"arguments": {"loss": "a"}}, {"revisions": [3]}, *({"rehearsal": {"exact": {"a": one}}} for one in "xy")]
     assert len({None, *(variant(**source) for source in traces)}) == 5
+
+
+@pytest.mark.parametrize(("name", "kept"), [("diloco", {}), ("streaming-diloco", {"fragments": 1})])
+def test_only_streaming_diloco_keeps_its_fragments(name, kept):
+    stored = {"specification": {"strategy": {"name": name, "fragments": 1}}}
+    [series] = today("study", {"series": [stored]})["series"]
+    for record in (today("run", stored), series):
+        assert record["specification"]["strategy"] == {"name": name, **kept}

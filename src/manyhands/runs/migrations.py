@@ -77,11 +77,6 @@ def migrated_specification(stored: Json) -> Json:
     return _after([_keep_methods, _keep_scaled_rate, _evaluate_untrained], stored) if _is_first(stored) else stored
 
 
-def with_former_options(strategy: Json) -> Json:
-    """A strategy in JSON, with what programs could read there in earlier versions, although it is no option now."""
-    return strategy | {"fragments": strategy.get("fragments", 1)} if strategy.get("name") == "diloco" else strategy
-
-
 def _after(steps: Sequence[Step], content: Json) -> Json:
     for step in steps:
         # A step fails only on damaged content. The reader checks it afterwards, and can name the wrong field.
@@ -273,7 +268,16 @@ def _list_accelerators(run: Json) -> Json:
     return run | {"script": {"accelerators": kinds} | run["script"]}
 
 
+def _forget_only_fragment(run: Json) -> Json:
+    """DiLoCo was stored with ``fragments: 1``, which is no option. The series of a study have it too."""
+    return run | {"specification": _stream_fragments(run["specification"])}
+
+
 # ---- from format 2 to 3: other files
+
+
+def _forget_only_fragment_of_series(study: Json) -> Json:
+    return study | {"series": list(map(_forget_only_fragment, study["series"]))}
 
 
 def _name_eden_bits_of_script(state: Json) -> Json:
@@ -317,8 +321,10 @@ STEPS: dict[int, dict[Kind, Sequence[Step]]] = {
             _complete_source,
             _complete_run,
             _name_eden_bits,
+            _forget_only_fragment,
             _list_accelerators,
         ],
+        "study": [_forget_only_fragment_of_series],
         "script state": [_name_eden_bits_of_script],
         "advice": [_complete_advice],
         "benchmark": [_complete_benchmark],

@@ -19,7 +19,7 @@ from manyhands.optim.optimizers import OPTIMIZERS, AdamW, Optimizer
 from manyhands.optim.schedule import Constant, LrScaling, Schedule
 from manyhands.runs.folder import RunFolder, first_weights, read_record, require_task
 from manyhands.runs.format import RunRecord
-from manyhands.runs.migrations import migrated_specification, with_former_options
+from manyhands.runs.migrations import migrated_specification
 from manyhands.strategies import STRATEGIES, AllReduce, Strategy
 from manyhands.strategies.subclasses import built_in_base
 from manyhands.tasks.partition import Iid, Partition
@@ -468,8 +468,7 @@ class Specification(Training, Variables):
 
     def to_json(self) -> dict[str, Any]:
         """The specification as nested dictionaries of plain values; values such as partitions become short strings."""
-        content = {field.name: _to_json(getattr(self, field.name)) for field in fields(self)}
-        return content | {"strategy": with_former_options(content["strategy"])}
+        return {field.name: _to_json(getattr(self, field.name)) for field in fields(self)}
 
     @classmethod
     def from_json(cls, data: Any) -> "Specification":
@@ -531,7 +530,7 @@ def with_defaults(stored: dict[str, Any], kind: type[Any] = Specification) -> di
         if name not in stored and option.default is not MISSING:
             filled[name] = _to_json(option.default)
         elif members and isinstance(part := stored.get(name), dict) and str(part.get("name")) in members:
-            filled[name] = with_former_options(with_defaults(part, members[part["name"]]))
+            filled[name] = with_defaults(part, members[part["name"]])
     return filled
 
 
