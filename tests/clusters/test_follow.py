@@ -10,7 +10,7 @@ import pytest
 import torch
 from jobs import Slow, SlowToTrain
 
-from manyhands import lab
+from manyhands import Callback, lab
 from manyhands.strategies import LocalSGD, ParameterServer, Strategy
 from manyhands.tasks.task import Task
 from manyhands.trainer.callback import Row, RunProgress
@@ -20,7 +20,7 @@ from manyhands.trainer.specification import Specification
 pytestmark = pytest.mark.slow
 
 
-class Asking:
+class Asking(Callback):
     """Looks at the gauge all the time, as a bar would, in a thread of its own."""
 
     def __init__(self) -> None:
@@ -28,10 +28,10 @@ class Asking:
         self.rows: list[Row] = []
         self.over = threading.Event()
 
-    def __call__(self, row: Row) -> None:
+    def on_evaluation(self, row: Row) -> None:
         self.rows.append(row)
 
-    def follow(self, progress: Callable[[], RunProgress]) -> None:
+    def on_train_begin(self, record: object, progress: Callable[[], RunProgress]) -> None:
         def look() -> None:
             while not self.over.wait(0.002):
                 self.seen.append(progress())
@@ -70,7 +70,7 @@ def test_a_follower_sees_the_training_move_between_rows(
 
 def test_a_resumed_run_begins_where_it_stopped(tmp_path: Path) -> None:
     class Stopping(Asking):
-        def __call__(self, row: Row) -> None:
+        def on_evaluation(self, row: Row) -> None:
             if row["completed"] == 2:
                 raise KeyboardInterrupt
 
@@ -80,7 +80,7 @@ def test_a_resumed_run_begins_where_it_stopped(tmp_path: Path) -> None:
     first: list[float] = []
 
     class Beginning(Asking):
-        def follow(self, progress: Callable[[], RunProgress]) -> None:
+        def on_train_begin(self, record: object, progress: Callable[[], RunProgress]) -> None:
             first.append(progress().training)
 
     lab.resume(tmp_path / "run", observer=Beginning())

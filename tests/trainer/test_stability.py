@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from manyhands import lab
+from manyhands import Callback, lab
 from manyhands.optim.optimizers import SGD, AdamW, largest_step
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import STRATEGIES, parse_strategy
@@ -93,11 +93,11 @@ def test_settings_that_learn_give_no_warning(strategy: str, options: Mapping[str
 def test_warnings_are_recorded_and_told_before_the_first_row(tmp_path: Path) -> None:
     told: list[str] = []
 
-    class Listening:
-        def __call__(self, row: object) -> None:
+    class Listening(Callback):
+        def on_evaluation(self, row: object) -> None:
             told.append("row")
 
-        def start(self, record: Mapping[str, Any], *, resumed: bool) -> None:
+        def on_start(self, record: Mapping[str, Any], *, resumed: bool) -> None:
             told.extend(record["warnings"])
 
     strategy = parse_strategy("fedbuff:buffer=1,server_lr=4")

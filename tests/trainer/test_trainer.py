@@ -77,26 +77,17 @@ def test_a_callback_that_fails_at_the_start_does_not_leave_the_run_running(tmp_p
     assert manyhands.RunView.read(tmp_path).status == "failed"
 
 
-def test_an_object_that_is_no_callback_gets_the_events_for_which_it_has_methods(tmp_path, early):
+def test_an_object_that_is_no_callback_gets_only_the_rows(tmp_path):
     class Observer(list):
         def __call__(self, row):
-            self.append("row")
+            self.append(row["completed"])
 
-        def start(self, record, *, resumed):
-            self.append("start")
-
-        def brief(self, record):
-            self.append("brief")
-
-        def follow(self, progress):
-            self.append("follow")
-
-        def within_epoch(self, row):
-            self.append("early")
+        def start(self):
+            self.append("a method of its own")
 
     observer = Observer()  # an empty list is false, and must be called all the same
-    lab.train(specify(evaluate_every="1step"), task=TASK, out=tmp_path, observer=observer)
-    assert list(dict.fromkeys(observer)) == ["start", "brief", "follow", "row", "early"]
+    lab.train(specify(), task=TASK, out=tmp_path, observer=observer)
+    assert observer == [row["completed"] for row in manyhands.RunView.read(tmp_path).history]
 
 
 def test_train_is_the_first_frame_of_its_traceback_and_has_its_real_signature():

@@ -83,27 +83,10 @@ def as_callback(observer: Observer | None) -> Callback:
 
 
 class _FunctionCallback(Callback):
-    """Calls a function with each row. A callable object also gets the other events for which it has a method."""
+    """Calls a function with each row."""
 
     def __init__(self, function: Observer) -> None:
         self._function = function
 
-    def on_start(self, record: Json, *, resumed: bool) -> None:
-        self._call("start", record, resumed=resumed)
-
-    def on_train_begin(self, record: Json, progress: Callable[[], RunProgress]) -> None:
-        self._call("brief", record)
-        self._call("follow", progress)
-
-    def on_early_evaluation(self, row: Row) -> None:
-        self._call("within_epoch", row)
-
     def on_evaluation(self, row: Row) -> None:
         self._function(row)
-
-    def on_restart(self, record: Json, warning: str) -> None:
-        self._call("start", record | {"warnings": [warning]}, resumed=False)
-
-    def _call(self, name: str, *arguments: object, **options: object) -> None:
-        if callable(method := getattr(self._function, name, None)):
-            method(*arguments, **options)
