@@ -18,6 +18,7 @@ from emulated_gpu import emulated_gpu
 from manyhands import Advice, RunView, Specification, Task, advise, lab, load_task, write_report
 from manyhands.advice.budget import Budget, OutOfTime
 from manyhands.advice.finalists import Finalists
+from manyhands.advice.folder import AdviceFolder
 from manyhands.advice.question import Device, Question
 from manyhands.advice.search import Candidate
 from manyhands.advice.step import MeasuredStep
@@ -28,10 +29,11 @@ from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.report.builders.advice import advice_sheet
 from manyhands.report.document import Table
 from manyhands.report.live.index import Index
+from manyhands.runs.corrections import CORRECTIONS, Correction
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.targets import seconds_to_target
 from manyhands.studies.bench.timed_steps import TimedSteps
-from manyhands.studies.networks import parse_network
+from manyhands.trainer.networks import parse_network
 from manyhands.trainer.trainer import Trainer
 from manyhands.utils.errors import UserError
 from this_system import words_of
@@ -259,6 +261,30 @@ def test_a_trial_that_the_budget_has_stopped_goes_on_to_the_same_outcome(mine: s
     outcome = trials.run(trial, 1000)
     assert outcome == replace(trials, folder=tmp_path / "b").run(trial, 1000) == trials.run(trial, 0)
     assert outcome.samples == 704
+
+
+@pytest.mark.slow
+def test_a_correction_ends_the_use_of_a_stored_answer_and_of_its_trials(advice, mine, tmp_path, monkeypatch):
+    asked, budget = question(mine), Budget(1, lambda: 0)
+
+    def has_answer():
+        folder = AdviceFolder(tmp_path / "advice", asked, NOMINAL)
+        with folder.opened():
+            stored = folder.answer_within(Budget(24), SMALL["steps"])
+            folder.begin(advice.content, NOMINAL)
+        return bool(stored)
+
+    def folder_of_trial():
+        trials = Trials(question=asked, device=NOMINAL, folder=tmp_path / "study", budget=budget)
+        return trials.run(Trial(setting=asked.single, lr=0.01, seed=0, target=None, most_samples=100), 1).folder
+
+    assert [has_answer(), has_answer()] == [False, True]
+    assert (before := folder_of_trial()) == folder_of_trial()
+    for module in ("runs.corrections", "trainer.run_record", "advice.folder"):
+        later = (*CORRECTIONS, Correction("now counts better", lambda run: True))
+        monkeypatch.setattr(f"manyhands.{module}.CORRECTIONS", later)
+    assert before != folder_of_trial() == folder_of_trial()
+    assert [has_answer(), has_answer()] == [False, True]
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ from manyhands.advice.trials import FEW_TESTS, signed
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.report.builders.advice import ADVICE, advice_sheet, read_advice
 from manyhands.report.views import advice_text, write_sheet
+from manyhands.runs.corrections import CORRECTIONS
 from manyhands.runs.folder import INPUTS, RunFolder
 from manyhands.runs.format import TrialRecord, timestamp
 from manyhands.runs.migrations import NewerFormatError, stamped
@@ -199,5 +200,5 @@ def _key(question: Question, device: Device | None) -> str:
         with suppress(UserError):  # it is impossible, so its code does not matter
             code.append(question.code_of(replace(question.base, strategy=setting.strategy, workers=setting.workers)))
     parts: list[object] = [question.digest, question.base.to_json(), code, link, settings, question.target]
-    parts += [question.per_host, question.slow, device and device.profile.digest]
+    parts += [question.per_host, question.slow, device and device.profile.digest, len(CORRECTIONS)]
     return hashlib.sha256(repr(parts).encode()).hexdigest()[:16]

@@ -8,6 +8,7 @@ from pathlib import Path
 from manyhands.advice.budget import Budget, OutOfTime
 from manyhands.advice.question import Device, Question, digest_of
 from manyhands.advice.settings import Setting
+from manyhands.runs.corrections import corrections_in_words
 from manyhands.runs.folder import TUNING, RunFolder, free_path
 from manyhands.runs.migrations import NewerFormatError
 from manyhands.runs.reading import RunView
@@ -142,19 +143,17 @@ class Trials:
             folder.update_run(status="stopped", error=f"advise stopped it {reason}")
         except OutOfTime:
             folder.update_run(status="stopped", error="the budget of advise was spent")
-        except RunError as error:
-            if not _has_diverged(str(error)):
+        except RunError:
+            if not folder.has_diverged():  # other errors, such as a full disk, say nothing about a setting
                 raise
-
-
-def _has_diverged(error: str) -> bool:
-    """Other errors, such as a full disk, say nothing about a setting."""
-    return "diverged" in error
 
 
 def _is_usable(path: Path) -> bool:
     try:
-        return not RunFolder(path).is_begun() or not (RunView.read(path).ignored or changed_file(RunFolder(path)))
+        if not RunFolder(path).is_begun():
+            return True
+        run = RunView.read(path)
+        return not (run.ignored or corrections_in_words(run.record) or changed_file(RunFolder(path)))
     except NewerFormatError:
         raise
     except UserError:
@@ -197,14 +196,14 @@ class _TrialCallback(Callback):
     def outcome(self, folder: RunFolder) -> TrialOutcome | None:
         """None if it is still open. Later evaluations do not count, so it is the same however far the run has gone."""
         run, key = RunView.read(folder.path), self.metric.validation_key
-        rows, error = run.evaluations, str(run.record.get("error"))
+        rows = run.evaluations
         ends = (place for place, row in enumerate(rows) if self._reaches(row) or self._is_beyond(row))
         if (end := next(ends, None)) is not None:
             rows = rows[: end + 1]
+        elif run.outcome == "diverged":
+            return TrialOutcome(error="the training diverged", folder=folder.path.name)
         elif not run.finished:
-            return (
-                TrialOutcome(error="the training diverged", folder=folder.path.name) if _has_diverged(error) else None
-            )
+            return None
         seconds, samples, reached = rows[-1]["seconds"], rows[-1]["samples"], self._reaches(rows[-1])
         if reached and self.trial.target is not None and (found := crossing(run, self.trial.target)) and found.value:
             seconds, samples = found.value, samples * found.value / seconds
