@@ -13,7 +13,6 @@ from manyhands.learner.precision import Precision
 from manyhands.plugins.zoo.models import build
 from manyhands.trainer import precision_choice as precision_module
 from manyhands.trainer.precision_choice import _Probe, choose, has_bf16
-from manyhands.utils.errors import UserError
 
 CPU = torch.device("cpu")
 
@@ -121,11 +120,6 @@ def test_json_and_value_are_each_others_inverse(name: str, why: str, channels_la
     precision = Precision(name=name, why=why, channels_last=channels_last)
     assert precision.to_json().keys() >= {"chosen", "why"}
     assert Precision.from_json(json.loads(json.dumps(precision.to_json()))) == precision
-
-
-def test_another_name_is_refused() -> None:
-    with pytest.raises(UserError, match="unknown precision 'fp8': choose from fp32, tf32, bf16, fp16, auto"):
-        chosen("fp8")
 
 
 def test_without_bf16_instructions_nothing_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,12 +12,13 @@ from manyhands.learner.torch_optimizer import TorchOptimizer
 from manyhands.optim.schedule import Constant
 from manyhands.runs.format import identity
 from manyhands.strategies import AllReduce, Single, Strategy
-from manyhands.studies.networks import NetworkKind, in_hosts, link_inside
+from manyhands.studies.networks import in_hosts, link_inside
 from manyhands.tasks.metrics import require_direction
 from manyhands.tasks.partition import Iid
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.networks import NetworkKind
 from manyhands.trainer.preparation import Preparations
 from manyhands.trainer.recognition.fingerprint import Findings, Fingerprint
 from manyhands.trainer.recognition.own_parts import own_values
@@ -58,10 +59,6 @@ class Question:
                 f"advise needs a dataset, but the workers of {self.task.name} make their own data: use manyhands "
                 "predict or compare"
             )
-        if not self.workers:
-            raise UserError("--workers needs at least one number")
-        if self.per_host < 1:
-            raise UserError(f"--per-host must be at least 1, not {self.per_host}")
         for workers in self.workers:
             for batch_size in self._batch_sizes(workers):
                 replace(self.base, workers=workers, batch_size=batch_size)  # this checks both

@@ -17,7 +17,6 @@ from manyhands.utils.errors import UserError, brief
 from manyhands.utils.system.device import synchronize
 from manyhands.utils.system.tensors import trainable
 
-PRECISIONS = ("fp32", "tf32", "bf16", "fp16", "auto")
 LEAST_GAIN = 1.1
 """``auto`` chooses bf16 only if it is at least this many times as fast as fp32"""
 LAYER_TOLERANCE = 0.05
@@ -45,10 +44,8 @@ def choose(
     chaotic in a new, deep network with batch norm (Yang et al. 2019, https://arxiv.org/abs/1902.08129): correct
     rounding turned that of ResNet-50 by 77 degrees.
 
-    torch's random state does not change. Raises UserError if the name is unknown.
+    torch's random state does not change.
     """
-    if name not in PRECISIONS:
-        raise UserError(f"unknown precision '{name}': choose from {', '.join(PRECISIONS)}")
     if name in ("fp32", "tf32"):
         return Precision(name=name, why="asked for")
     slow = "" if has_bf16(device) else "this processor has no bfloat16 instructions"

@@ -31,6 +31,7 @@ from manyhands.own_loop.safety import all_stay_plain
 from manyhands.own_loop.startup import RunOptions, start_run
 from manyhands.own_loop.steps.hooks import Arguments, uncompiled
 from manyhands.own_loop.torch_private import compiles_ddp_itself, is_ignored_by_ddp
+from manyhands.runs.folder import free_path
 from manyhands.strategies import Strategy
 from manyhands.strategies.auto import AUTO, AutoStrategy, bucket_bytes
 from manyhands.strategies.capabilities import capabilities_of
@@ -217,12 +218,8 @@ def _free_folder(out: Path | str | None) -> Path | None:
     """Return ``out``, with a number if the script trains other models too."""
     if out is None:
         return None
-    first = folder = Path(out).absolute()
-    taken, number = {training.worker.out for training in DropInTraining.running}, 1
-    while folder in taken:
-        number += 1
-        folder = first.with_name(f"{first.name}-{number}")
-    return folder
+    taken = {training.worker.out for training in DropInTraining.running}
+    return free_path(Path(out).absolute(), lambda folder: folder not in taken)
 
 
 def _end_replaced_trainings(model: nn.Module) -> None:
