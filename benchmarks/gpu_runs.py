@@ -31,7 +31,7 @@ from manyhands.advice.plan.step import StepModel
 from manyhands.advice.plan.transformer import SHAPES, Transformer, gpt, llama
 from manyhands.clusters.simulated.gpus import GPUS, USABLE, Efficiency
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.studies.networks import parse_network
+from manyhands.trainer.networks import parse_network
 
 MPT = {
     "125m": (12, 768, 12),

@@ -10,8 +10,8 @@ from manyhands import RunError, RunView, Specification, UserError, compare, trai
 from manyhands.strategies import AllReduce, FedAvg, FedBuff
 from manyhands.studies.conformance.runs import difference
 from manyhands.studies.conformance.trials import VariantRuns
-from manyhands.studies.networks import parse_network
 from manyhands.studies.retime import retime
+from manyhands.trainer.networks import parse_network
 from manyhands.trainer.traits import traits_of
 from own_methods.exercises import Averaging
 

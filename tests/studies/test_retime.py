@@ -12,10 +12,10 @@ from manyhands.report.results.rows import summary_rows
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.reading import RunView
 from manyhands.strategies import parse_strategy
-from manyhands.studies.networks import NetworkKind, parse_network
 from manyhands.studies.retime import retime
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.trainer.cluster import Processes, Simulated
+from manyhands.trainer.networks import NetworkKind, parse_network
 from manyhands.trainer.specification import read_specification
 from manyhands.utils.errors import UserError
 

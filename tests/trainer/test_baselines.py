@@ -13,9 +13,9 @@ from manyhands import Processes, RunView, Specification, Task, lab
 from manyhands.cli.main import main
 from manyhands.learner.evaluation import Evaluation
 from manyhands.plugins.tabular.model import TableModel
+from manyhands.runs.guessing import POOR_RESULT
 from manyhands.tasks.schema import Column, Schema
 from manyhands.trainer import baselines
-from manyhands.trainer.baselines import POOR_RESULT
 
 pytestmark = pytest.mark.usefixtures("judged")
 

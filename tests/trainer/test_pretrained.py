@@ -15,8 +15,8 @@ from torch import nn
 import manyhands as mh
 from earlier import as_of_release
 from manyhands.runs.folder import RunFolder
-from manyhands.studies.networks import NetworkKind
 from manyhands.studies.retime import retime
+from manyhands.trainer.networks import NetworkKind
 from manyhands.trainer.specification import read_specification
 from manyhands.updates.privacy import epsilon
 

@@ -11,7 +11,8 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.advice.step import lag_of_slowest
-from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_run
+from manyhands.clusters.simulated.dry_run import ModelInfo, dry_run
+from manyhands.clusters.simulated.outline import Outline
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.learner.inspection.measurement import measure_passes
 from manyhands.learner.learner import UNPROFILED

@@ -6,7 +6,8 @@ from dataclasses import replace
 from manyhands.advice.predict.predictor import EpochPredictor
 from manyhands.advice.question import Device, Question
 from manyhands.advice.settings import Setting
-from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_run
+from manyhands.clusters.simulated.dry_run import ModelInfo, dry_run
+from manyhands.clusters.simulated.outline import Outline
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.specification import Specification

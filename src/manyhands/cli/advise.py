@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from manyhands.advice.budget import Budget
 from manyhands.advice.options import AdviceOptions
-from manyhands.cli.clusters import slow_nodes
 from manyhands.cli.flags import (
     FLAT,
     Output,
@@ -17,6 +16,7 @@ from manyhands.cli.flags import (
 )
 from manyhands.cli.predict import Predict, configurations_of, predictions_of
 from manyhands.tasks.partition import Iid
+from manyhands.trainer.cluster import slow_nodes
 from manyhands.utils.bounds import Count
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal

@@ -1,8 +1,6 @@
 """The words for networks and slow workers, which are the same in every command and for every kind of cluster."""
 
-from manyhands.trainer.cluster import slow_nodes as slow_nodes
-from manyhands.trainer.networks import SHARED, is_shared
-from manyhands.trainer.networks import network_options as network_options
+from manyhands.trainer.networks import SHARED, is_shared, network_options
 from manyhands.utils.errors import UserError
 
 NETWORK = (

@@ -6,7 +6,6 @@ from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from manyhands.cli.clusters import network_options
 from manyhands.cli.compare_output import show_study
 from manyhands.cli.export import Format, check_formats, export
 from manyhands.cli.flags import (
@@ -50,6 +49,7 @@ from manyhands.studies.search import is_tunable, search
 from manyhands.tasks.partition import Dirichlet, Partition
 from manyhands.tasks.recipes import recipe_of
 from manyhands.trainer.cluster import CLUSTERS, Cluster, Processes, Simulated
+from manyhands.trainer.networks import network_options
 from manyhands.trainer.specification import Specification, Training, usual_optimizer
 from manyhands.utils.bounds import Count, Finite, Positive, Whole
 from manyhands.utils.config.lists import Lists, changed, check_combinations, combinations, names_of

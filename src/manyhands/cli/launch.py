@@ -9,7 +9,6 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands.cli.clusters import network_options
 from manyhands.cli.flags import parse
 from manyhands.cli.launch_flags import flags_of_variables, take_flags
 from manyhands.cli.launch_options import Launch, check_options, check_script, read_counts, shared_options
@@ -21,6 +20,7 @@ from manyhands.clusters.launch import addresses, gate
 from manyhands.clusters.launch.fingerprint import ScriptFingerprint
 from manyhands.clusters.launch.place import SKIPS_CHECKS, StartsOwnProcesses
 from manyhands.clusters.launch.supervision import Supervision
+from manyhands.trainer.networks import network_options
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system import firewall, network, output, shell, signals, terminal
 from manyhands.utils.system.plain import IS_PLAIN, wants_plain

@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
-from manyhands.cli.clusters import slow_nodes
 from manyhands.cli.flags import (
     FLAT,
     BatchSizes,
@@ -23,6 +22,7 @@ from manyhands.learner.lora import Lora
 from manyhands.learner.mesh import Mesh
 from manyhands.optim.optimizers import Optimizer
 from manyhands.tasks.partition import Iid, Partition
+from manyhands.trainer.cluster import slow_nodes
 from manyhands.trainer.heterogeneity import Even, Heterogeneity
 from manyhands.utils.bounds import Bounds, Count, NotNegative
 from manyhands.utils.config.unstated import plain, unstated
@@ -169,8 +169,9 @@ def configurations_of(options: Predict, strategies: "Sequence[Strategy]", seed: 
     Raises UserError for an unknown network or profile.
     """
     from manyhands.advice.predict.configurations import grid
-    from manyhands.studies.networks import link_inside, parse_network
+    from manyhands.studies.networks import link_inside
     from manyhands.trainer.cluster import Simulated
+    from manyhands.trainer.networks import parse_network
     from manyhands.trainer.specification import Specification
 
     check_one_batch(options.batch_size, options.total_batch)

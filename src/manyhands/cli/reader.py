@@ -7,10 +7,11 @@ from difflib import get_close_matches
 from functools import partial
 from typing import Any
 
-from manyhands.cli.clusters import NETWORK, network_options
+from manyhands.cli.clusters import NETWORK
 from manyhands.optim.optimizers import OPTIMIZERS
 from manyhands.strategies import STRATEGIES
 from manyhands.trainer.cluster import CLUSTERS, Processes, Simulated, set_by_network
+from manyhands.trainer.networks import network_options
 from manyhands.utils.config.options import Option, first_line, options_of, read_texts, singular
 from manyhands.utils.config.values import Family, is_list, is_value
 from manyhands.utils.errors import UserError

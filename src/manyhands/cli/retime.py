@@ -42,8 +42,8 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.clusters.simulated.profile import DeviceProfile
     from manyhands.report.numbers import measured, network_of, timed
     from manyhands.runs.folder import RunFolder
-    from manyhands.studies.networks import parse_network
     from manyhands.studies.retime import retime
+    from manyhands.trainer.networks import parse_network
     from manyhands.trainer.specification import read_specification
     from manyhands.utils.measures import primary_metric_of
 

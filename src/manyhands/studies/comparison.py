@@ -247,12 +247,12 @@ def run_and_report(
     unchanged: bool = False,
 ) -> Study:
     """Compute what is missing of a study, and write its report, which shows the ``command`` that repeats it."""
-    from manyhands.studies.networks import parse_network
     from manyhands.studies.pooled import with_pooled_length
     from manyhands.studies.progress import watching
     from manyhands.studies.retime import add_networks, retime_for
     from manyhands.studies.study import StudyTasks, run_study
     from manyhands.studies.tuning import tune
+    from manyhands.trainer.networks import parse_network
     from manyhands.trainer.recognition.snapshot import CodeSnapshot
 
     networks = [parse_network(one) for one in study.networks]

@@ -6,10 +6,7 @@ from math import ceil
 
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.networks import NETWORKS as NETWORKS
-from manyhands.trainer.networks import NetworkKind as NetworkKind
-from manyhands.trainer.networks import check_window, is_shared, link_rate
-from manyhands.trainer.networks import parse_network as parse_network
+from manyhands.trainer.networks import NETWORKS, NetworkKind, check_window, is_shared, link_rate, parse_network
 from manyhands.trainer.specification import Specification
 from manyhands.utils.config.units import nanoseconds
 

@@ -17,8 +17,9 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from manyhands import lab
-from manyhands.clusters.simulated.dry_run import DryRun, Follow, ModelInfo, Outline, dry_run
+from manyhands.clusters.simulated.dry_run import DryRun, Follow, ModelInfo, dry_run
 from manyhands.clusters.simulated.operations import write_operations
+from manyhands.clusters.simulated.outline import Outline
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.runs.client_models import CLIENT_MODELS
 from manyhands.runs.corrections import corrections_in_words

@@ -13,8 +13,7 @@ from torch import Tensor, nn
 from manyhands.learner.evaluation import Evaluation, evaluate
 from manyhands.learner.learner import Learner
 from manyhands.learner.precision import FP32
-from manyhands.runs.guessing import POOR_RESULT as POOR_RESULT
-from manyhands.runs.guessing import beats_frequencies, entropy, tells_classes_apart
+from manyhands.runs.guessing import POOR_RESULT, beats_frequencies, entropy, tells_classes_apart
 from manyhands.tasks.batches import is_flat
 from manyhands.tasks.labels import are_distributions
 from manyhands.tasks.metrics import Metric

@@ -12,11 +12,11 @@ from manyhands.runs.corrections import CORRECTIONS
 from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import RunFolder, digest_of_weights
 from manyhands.runs.format import timestamp
+from manyhands.runs.guessing import POOR_RESULT
 from manyhands.runs.reading import OWN_MODELS
 from manyhands.strategies.auto import AUTO, short_run_warning
 from manyhands.strategies.single import Single
 from manyhands.tasks.keras_models import AdaptedModel
-from manyhands.trainer.baselines import POOR_RESULT
 from manyhands.trainer.chosen_layers import layer_warnings
 from manyhands.trainer.earlier_privacy import uncounted_runs_warnings, with_earlier_rounds
 from manyhands.trainer.earlier_runs import earlier_runs, other_split_warnings

@@ -8,13 +8,13 @@ from pathlib import Path
 
 from manyhands.runs.corrections import corrections_in_words
 from manyhands.runs.folder import SHORTER, RunFolder, Stage, first_weights, new_run_path, require_task
+from manyhands.runs.guessing import POOR_RESULT
 from manyhands.runs.reading import RunPath
 from manyhands.runs.run_summary import RunSummary
 from manyhands.runs.shorter import forget_shorter_checkpoints, keep_shorter
 from manyhands.tasks.task import Task
 from manyhands.trainer import checks
 from manyhands.trainer.backend import Backend, backend_of
-from manyhands.trainer.baselines import POOR_RESULT
 from manyhands.trainer.callback import Observer, as_callback, check_observer
 from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.chosen_layers import layer_warnings

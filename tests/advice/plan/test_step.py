@@ -18,8 +18,8 @@ from manyhands.cli.flags import parse
 from manyhands.clusters.simulated.dry_run import dry_run
 from manyhands.clusters.simulated.network import Network
 from manyhands.strategies.pipeline_schedules import Interleaved, OneForwardOneBackward
-from manyhands.studies.networks import parse_network
 from manyhands.tasks.registry import outline_task
+from manyhands.trainer.networks import parse_network
 
 
 @pytest.mark.parametrize("chunks", [1, 2])

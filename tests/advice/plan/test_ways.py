@@ -8,8 +8,8 @@ from manyhands.advice.plan.transformer import SHAPES
 from manyhands.advice.plan.ways import ways_of
 from manyhands.learner.lora import Lora
 from manyhands.strategies import parse_strategy
-from manyhands.studies.networks import on_named_network, parse_network
-from manyhands.trainer.networks import network_options, window_warning
+from manyhands.studies.networks import on_named_network
+from manyhands.trainer.networks import network_options, parse_network, window_warning
 from manyhands.utils.config.units import bytes_per_second
 from manyhands.utils.errors import UserError
 

@@ -11,9 +11,9 @@ from manyhands.advice.predict.predictor import Predictor, RunPredictions, predic
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.strategies import parse_strategy
 from manyhands.studies.bench.noise_scale import GradientNoise, Reference
-from manyhands.studies.networks import parse_network
 from manyhands.tasks.registry import outline_task
 from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.networks import parse_network
 from manyhands.trainer.specification import Specification
 
 NOMINAL = DeviceProfile.load("nominal")

@@ -6,9 +6,8 @@ from pathlib import Path
 import pytest
 
 from manyhands.advice.predict.links import MeasuredLink, describe_network, fit_link
-from manyhands.cli.clusters import network_options
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.studies.networks import parse_network
+from manyhands.trainer.networks import network_options, parse_network
 from manyhands.utils.errors import UserError
 
 

@@ -16,11 +16,11 @@ from manyhands.plugins.rl.task import acting_task
 from manyhands.plugins.zoo.models import build
 from manyhands.strategies import STRATEGIES, Single, Strategy, parse_strategy
 from manyhands.strategies.base import register
-from manyhands.studies.networks import parse_network
 from manyhands.tasks.partition import Dirichlet
 from manyhands.tasks.task import Task
 from manyhands.trainer import preparation
 from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.networks import parse_network
 from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import RunError, UserError
 

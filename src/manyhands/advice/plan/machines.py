@@ -9,9 +9,9 @@ from math import ceil, inf
 from manyhands.clusters.simulated.fabric import Fabric, Tier
 from manyhands.clusters.simulated.gpus import USABLE
 from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.studies.networks import INSIDE, NetworkKind, in_hosts
+from manyhands.studies.networks import INSIDE, in_hosts
 from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.networks import SHARED, is_shared
+from manyhands.trainer.networks import SHARED, NetworkKind, is_shared
 from manyhands.utils.config.units import bytes_of, bytes_per_second, nanoseconds
 from manyhands.utils.errors import UserError
 

@@ -8,9 +8,10 @@ from typing import Any
 
 from manyhands.clusters.simulated.gpus import gpu_named
 from manyhands.strategies import Single, Strategy
-from manyhands.studies.networks import NetworkKind, in_hosts
+from manyhands.studies.networks import in_hosts
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.heterogeneity import Even
+from manyhands.trainer.networks import NetworkKind
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.traits import traits_of
 from manyhands.utils.config.lists import check_combinations

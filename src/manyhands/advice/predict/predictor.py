@@ -21,7 +21,8 @@ from numpy.typing import NDArray
 
 from manyhands import lab
 from manyhands.advice.predict.configurations import Configuration, undivided
-from manyhands.clusters.simulated.dry_run import DryRun, ModelInfo, Outline, dry_run
+from manyhands.clusters.simulated.dry_run import DryRun, ModelInfo, dry_run
+from manyhands.clusters.simulated.outline import Outline
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.runs.environment import hardware
 from manyhands.strategies import Single

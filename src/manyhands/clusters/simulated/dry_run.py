@@ -12,8 +12,7 @@ from torch import Tensor, nn
 from manyhands.clusters.simulated.loop import Loop, clock_profile
 from manyhands.clusters.simulated.meta_tensors import as_meta
 from manyhands.clusters.simulated.node import SimulatedNode
-from manyhands.clusters.simulated.outline import DryRuntime
-from manyhands.clusters.simulated.outline import Outline as Outline
+from manyhands.clusters.simulated.outline import DryRuntime, Outline
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.learner.inspection.profiling import profile_of
 from manyhands.learner.learner import Learner

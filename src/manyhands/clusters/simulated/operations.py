@@ -19,8 +19,9 @@ from torch import Tensor, nn
 
 from manyhands.clusters.simulated.collective_calls import Vector, coded_buckets
 from manyhands.clusters.simulated.costs import exchange
-from manyhands.clusters.simulated.dry_run import ModelInfo, Outline, dry_loop
+from manyhands.clusters.simulated.dry_run import ModelInfo, dry_loop
 from manyhands.clusters.simulated.node import SimulatedNode
+from manyhands.clusters.simulated.outline import Outline
 from manyhands.clusters.simulated.overlap import overlaps
 from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile
 from manyhands.learner.loss import Contrast, Objective

@@ -33,7 +33,6 @@ from manyhands.plugins.sites.options import SiteOptions
 from manyhands.plugins.sites.outlet import Outlet, shared_results
 from manyhands.plugins.sites.replies import check_finite, check_vector
 from manyhands.plugins.sites.site_folder import SENT, SiteFolder
-from manyhands.plugins.sites.site_node import DivergedError
 from manyhands.plugins.sites.site_task import SiteTask
 from manyhands.plugins.sites.site_worker import SiteWorker
 from manyhands.plugins.sites.transport import Connect, Connection, LostError, RefusedError
@@ -49,7 +48,7 @@ from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.understood import understood
 from manyhands.utils.config.units import format_size
-from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.errors import DivergedError, RunError, UserError
 from manyhands.utils.system import terminal
 
 PAUSES = 0.05, 5.0

@@ -15,7 +15,6 @@ from manyhands.nodes.collectives import NATIVE, Collective
 from manyhands.nodes.message import Message, Tensors
 from manyhands.nodes.node import Node
 from manyhands.tasks.sampler import Batch
-from manyhands.utils.errors import DivergedError as DivergedError
 from manyhands.utils.errors import RunError
 
 Waits = Literal["message", "mean", "gather", "evaluation"]

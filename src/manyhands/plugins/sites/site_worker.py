@@ -21,11 +21,11 @@ from manyhands.plugins.sites.options import Shared
 from manyhands.plugins.sites.replies import are_finite, check_vector
 from manyhands.plugins.sites.scores import scores_of
 from manyhands.plugins.sites.site_folder import SiteFolder
-from manyhands.plugins.sites.site_node import DivergedError, SiteNode
+from manyhands.plugins.sites.site_node import SiteNode
 from manyhands.runs.saved_model import save_model
 from manyhands.trainer.evaluator import Evaluator
 from manyhands.trainer.runtime import Runtime
-from manyhands.utils.errors import RunError
+from manyhands.utils.errors import DivergedError, RunError
 from manyhands.utils.system import terminal
 
 
