@@ -60,8 +60,8 @@ def test_no_test_accuracy_stands_beside_the_time_to_a_validation_target(stopped)
 def test_the_live_page_ranks_like_the_report(fake, tmp_path):
     study = fake.write_study(tmp_path, [tmp_path / name for name in CURVES])
     index = Index(study)
-    rows = Views(index).compare(["."], "")["rows"]
-    assert [row["cells"][0] for row in rows] == ["all-reduce", "fedavg", "gossip"]
+    (ranking,) = (item for item in Views(index).compare(["."], "")["document"] if item.get("is_ranking"))
+    assert [row["cells"][0][0] for row in ranking["rows"]] == ["all-reduce", "fedavg", "gossip"]
     listed = index.runs["all-reduce"]
     assert (listed["at_target"]["seconds"][0], listed["at_target"]["score"][0], listed["seconds"][0]) == (3, 0.92, 5)
     assert index.runs["gossip"]["at_target"] is None

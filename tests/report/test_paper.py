@@ -42,7 +42,10 @@ def test_a_name_stands_for_the_first_seed_if_a_figure_shows_one_run(files: list[
 def test_all_is_everything_once(study: Path, files: list[list[Figure]]) -> None:
     everything = keys(files, "all")
     assert len(everything) == len(set(everything))
-    assert set(everything) == {*COURSEWORK, *(figure.key for figure in Contents.read([study]).figures)}
+    contents = Contents.read([study])
+    groups = [contents.times_figures, *contents.sections.values(), *contents.of_runs]
+    groups += [part.figures for part in (*contents.sweeps, *contents.joinings)]
+    assert set(everything) == {*COURSEWORK, *(figure.key for group in groups for figure in group)}
 
 
 def test_every_figure_of_the_report_has_a_name(fake: ModuleType, files: list[list[Figure]], tmp_path: Path) -> None:
