@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from manyhands.nodes.trace import NodeTrace, encode
-from manyhands.report.renderers.page import json_for_script
+from manyhands.report.renderers.page import _templates
 from manyhands.report.views import write_report
 from manyhands.utils.errors import UserError
 
@@ -143,7 +143,7 @@ def test_names_from_runs_are_text(fake: ModuleType, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("content", ["</script>", "<!--", "]]>", "&lt;", '"', "\u2028"])
 def test_json_in_a_script_reads_back_and_cannot_end_it(content: str) -> None:
-    text = json_for_script({"a": content})
+    text = _templates().from_string("{{ specifications | tojson }}").render(specifications={"a": content})
     assert json.loads(text) == {"a": content}
     assert not set(text) & set("<>&\u2028")
 

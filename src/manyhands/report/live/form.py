@@ -78,9 +78,9 @@ class Form:
             for known in (flag, flag.rpartition(".")[0]):
                 if known in self._flags:
                     return str(known)
-        what = re.match(r"unknown (strategy|task|dataset|model)", message)
-        names = ("--strategy", "--strategy") if what and what[1] == "strategy" else ("--task",)
-        return next((flag for flag in names if what and flag in self._flags), "")
+        if message.startswith("unknown strategy"):
+            return "--strategy"
+        return "--task" if re.match(r"unknown (task|dataset|model)", message) else ""
 
     @property
     def _options(self) -> list[Option]:

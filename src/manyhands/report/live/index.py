@@ -11,8 +11,12 @@ from pathlib import Path
 
 from manyhands.report import numbers
 from manyhands.report.builders.advice import ADVICE
+from manyhands.report.builders.plan import PLAN
+from manyhands.report.builders.prediction import PREDICTION
+from manyhands.report.colours import INK
+from manyhands.report.contents import read_sheet
+from manyhands.report.document import Sentence
 from manyhands.report.folders import with_later_options
-from manyhands.report.live.findings import KINDS, title_and_sentence
 from manyhands.report.numbers import Number
 from manyhands.report.results.series import collect_series, run_colours, strategy_colours
 from manyhands.report.results.target import goal, time_needed
@@ -28,6 +32,8 @@ from manyhands.utils.config.units import timestamp
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import primary_metric_of
 
+KINDS = {ADVICE: "advice", PLAN: "plan", PREDICTION: "prediction"}
+"""of findings, by the file that such a folder has"""
 MOST_FOLDERS = 20_000  # folders that are searched; the page says if there are more
 PATIENCE, LONGEST_PATIENCE = 120.0, 7200.0
 """seconds without a change after which a run counts as stalled: three evaluations, but within these limits"""
@@ -76,26 +82,24 @@ class Index:
     def refresh(self) -> Changes:
         """Look at the folder again, and read what has changed."""
         with self._lock:
-            found = {}
-            for path, study in self._walk():
-                id_ = path.relative_to(self.root).as_posix()
-                found[id_] = path, study, _stamp(path)
-            changes = Changes.between(self._stamps, {id_: stamp for id_, (_, _, stamp) in found.items()})
+            study_of = dict(self._walk())
+            stamps = {id_: _stamp(self.root / id_) for id_ in study_of}
+            changes = Changes.between(self._stamps, stamps)
             for id_ in changes.gone:
                 if (run := self.runs.get(id_)) and run["study"]:
                     self._to_colour.add(run["study"])
                 for known in (self._stamps, self._records, self.runs, self.studies, self.findings):
                     known.pop(id_, None)
             for id_ in changes.changed:
-                path, study, stamp = found[id_]
-                self._read(id_, path, study, stamp)
-                self._stamps[id_] = stamp
+                self._read(id_, study_of[id_], stamps[id_])
+                self._stamps[id_] = stamps[id_]
             for id_ in self._to_colour & self.studies.keys():
                 self._colour(id_)
             self._to_colour.clear()
             return changes
 
-    def _read(self, id_: str, path: Path, study: str | None, stamp: Stamp) -> None:
+    def _read(self, id_: str, study: str | None, stamp: Stamp) -> None:
+        path = self.root / id_
         names = {name for name, _, _ in stamp}
         if "run.json" in names:
             self.runs[id_] = self._run(id_, path, study, stamp)
@@ -158,8 +162,8 @@ class Index:
         }
         return sorted(ids, key=lambda id_: places.get(id_, (id_, 0)))
 
-    def _walk(self) -> Iterator[tuple[Path, str | None]]:
-        """Folders of findings, studies and runs, each with the id of its study. Links are not followed."""
+    def _walk(self) -> Iterator[tuple[str, str | None]]:
+        """The ids of findings, studies and runs, each with the id of its study. Links are not followed."""
         left: list[tuple[Path, str | None]] = [(self.root, None)]
         looked = 0
         self.cut = False
@@ -174,15 +178,15 @@ class Index:
                     inside = list(entries)
             except OSError:
                 continue
-            names = {entry.name for entry in inside}
+            id_, names = folder.relative_to(self.root).as_posix(), {entry.name for entry in inside}
             if "run.json" in names:
-                yield folder, study
+                yield id_, study
                 continue
             if "study.json" in names:
-                yield folder, None
-                study = folder.relative_to(self.root).as_posix()
+                yield id_, None
+                study = id_
             elif not names.isdisjoint(KINDS):
-                yield folder, None
+                yield id_, None
             if ADVICE in names:  # its runs are trials, most of which it has stopped on purpose
                 continue
             below = [entry for entry in inside if entry.is_dir(follow_symlinks=False) and entry.name[0] != "."]
@@ -199,19 +203,20 @@ class Index:
 
     def _run(self, id_: str, path: Path, study: str | None, stamp: Stamp) -> Json:
         touched = max((when for _, when, _ in stamp), default=0) / 1e9
-        content: Json = {"id": id_, "name": path.name, "study": study, "touched": touched, "status": "damaged"}
+        content: Json = {"id": id_, "name": path.name, "study": study, "touched": touched}
+        damaged = content | {"status": "damaged", "strategy": "", "colour": INK}
         try:
             self._check_links(path)
             record = read_record(path / "run.json", "run", RunRecord)
         except (UserError, OSError) as error:
-            return content | {"problem": _problem(error, path), "strategy": "", "colour": "currentColor"}
+            return damaged | {"problem": _problem(error, path)}
         if study and self._records.get(id_) != record:
             self._records[id_] = record
             self._to_colour.add(study)
         try:
             return content | _described(record) | _progress(path, record, touched)
         except Exception as error:  # one run must not hide all others
-            return content | {"problem": f"cannot be shown: {error!r}", "strategy": "", "colour": "currentColor"}
+            return damaged | {"problem": f"cannot be shown: {error!r}"}
 
     def _study(self, id_: str, path: Path) -> Json:
         content: Json = {"id": id_, "name": path.name, "planned": None, "problem": None}
@@ -230,10 +235,11 @@ class Index:
         content: Json = {"id": id_, "kind": KINDS[file.name], "touched": touched}
         try:
             self._check_links(file.parent)
-            title, sentence = title_and_sentence(file)
+            sheet = read_sheet(file.parent)
         except (UserError, OSError) as error:
             return content | {"title": file.parent.name, "problem": _problem(error, file.parent)}
-        return content | {"title": title, "sentence": sentence}
+        sentence = next((sentence.text for sentence in sheet.find(Sentence)), "")
+        return content | {"title": sheet.title, "sentence": sentence}
 
 
 def _problem(error: UserError | OSError, folder: Path) -> str:

@@ -32,7 +32,6 @@ class LaunchedJob:
     folder: Path
     process: Background
     new: bool  # whether it creates the folder
-    since: float = field(default_factory=time.time)
     interrupted: bool = False
 
     @property

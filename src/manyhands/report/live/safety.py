@@ -1,10 +1,10 @@
 """Protects the server: only a browser on this machine that knows the token gets answers."""
 
 import hmac
-from http.cookies import CookieError, SimpleCookie
-from urllib.parse import parse_qs, urlsplit
+from urllib.parse import urlsplit
 
 from starlette.datastructures import Headers, MutableHeaders
+from starlette.requests import HTTPConnection
 from starlette.responses import HTMLResponse, JSONResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
@@ -48,8 +48,8 @@ class Guard:
             return
         if scope["type"] != "http":
             return
-        headers = Headers(scope=scope)
-        given = parse_qs(scope["query_string"].decode("latin-1")).get("token", [""])[0]
+        request = HTTPConnection(scope)
+        given = request.query_params.get("token", "")
         new = bool(given) and (self._is_token(given) or self._is_first_use(given))
 
         async def answer(message: Message) -> None:
@@ -62,14 +62,15 @@ class Guard:
                     own.append("set-cookie", cookie)
             await send(message)
 
-        refusal = self._refusal(scope["method"], headers, new)
+        has_token = new or self._is_token(request.cookies.get(self.cookie, ""))
+        refusal = self._refusal(scope["method"], request.headers, has_token)
         await (refusal or self.app)(scope, receive, answer)
 
-    def _refusal(self, method: str, headers: Headers, new: bool) -> Response | None:
+    def _refusal(self, method: str, headers: Headers, has_token: bool) -> Response | None:
         host = headers.get("host", "")
         if _name(host) not in NAMES:
             return _refused(headers, "This server only answers requests to 127.0.0.1 and localhost.")
-        if not new and not self._is_token(self._kept(headers)):
+        if not has_token:
             return _refused(headers, "Open the address that manyhands ui printed. It ends with a token.")
         if method not in ("GET", "HEAD"):
             origin = headers.get("origin", "")
@@ -87,13 +88,6 @@ class Guard:
             return False
         self.once.remove(text)
         return True
-
-    def _kept(self, headers: Headers) -> str:
-        try:
-            morsel = SimpleCookie(headers.get("cookie", "")).get(self.cookie)
-        except CookieError:
-            return ""
-        return morsel.value if morsel else ""
 
 
 def _name(host: str) -> str | None:

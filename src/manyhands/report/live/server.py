@@ -4,9 +4,7 @@ import asyncio
 import errno
 import secrets
 import socket
-import tempfile
 import threading
-import time
 import webbrowser
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -26,6 +24,7 @@ from starlette.responses import HTMLResponse, JSONResponse, Response, StreamingR
 from starlette.routing import Route
 
 from manyhands.report.charts.figure import THEME
+from manyhands.report.contents import Contents
 from manyhands.report.live.form import Form
 from manyhands.report.live.index import Index, OutsideError
 from manyhands.report.live.launching import LaunchedJob, Launcher
@@ -33,7 +32,7 @@ from manyhands.report.live.safety import Guard
 from manyhands.report.live.views import SCALES, Views
 from manyhands.report.live.watch import Watch
 from manyhands.report.renderers.page import renderer
-from manyhands.report.views import write_report
+from manyhands.report.views import render
 from manyhands.runs.folder import read_record
 from manyhands.runs.format import RunRecord
 from manyhands.utils.config.json_files import Json, parse_json
@@ -116,10 +115,9 @@ class Application:
 
     async def static(self, request: Request) -> Response:
         name = request.path_params["name"]
-        known = {file.name for file in files("manyhands.report.live").joinpath("static").iterdir()}
-        if name not in known:
+        if name not in _static_files():
             return JSONResponse({"error": f"no file {name}"}, status_code=404)
-        return _cached(request, _static(name), TYPES[name.rpartition(".")[2]])
+        return _cached(request, _static_files()[name], TYPES[name.rpartition(".")[2]])
 
     async def vega(self, request: Request) -> Response:
         return _cached(request, await asyncio.to_thread(_vega), TYPES["js"])
@@ -129,15 +127,11 @@ class Application:
         if not folders:
             raise UserError("no runs selected: select some in the list")
 
-        def make() -> str:
-            with tempfile.TemporaryDirectory() as scratch:
-                return write_report(folders, Path(scratch) / "report.html").read_text(encoding="utf-8")
-
         try:
-            html = await self._make(make)
+            html = await self._make(lambda: render(Contents.read(folders)))
         except UserError as error:
             html = self._page.environment.get_template("problem.html.j2").render(problem=str(error))
-        return HTMLResponse(html, headers={"content-security-policy": ALONE})
+        return HTMLResponse(html.encode(errors="replace"), headers={"content-security-policy": ALONE})
 
     async def events(self, request: Request) -> Response:
         return StreamingResponse(self.watch.events(), media_type="text/event-stream")
@@ -265,8 +259,9 @@ def _cached(request: Request, text: str, kind: str) -> Response:
 
 
 @cache
-def _static(name: str) -> str:
-    return files("manyhands.report.live").joinpath("static", name).read_text(encoding="utf-8")
+def _static_files() -> dict[str, str]:
+    folder = files("manyhands.report.live").joinpath("static")
+    return {file.name: file.read_text(encoding="utf-8") for file in folder.iterdir() if file.name[0] != "."}
 
 
 @cache
@@ -313,12 +308,11 @@ def serve(
     application: Application,
     port: int,
     *,
-    token: str | None = None,
     tell: Callable[[str], None],
     open_browser: bool = False,
 ) -> list[LaunchedJob]:
     """Serve until interrupted; returns the jobs that were interrupted too. ``tell`` receives the address."""
-    token, once = token or secrets.token_urlsafe(24), secrets.token_urlsafe(24)
+    token, once = secrets.token_urlsafe(24), secrets.token_urlsafe(24)
     with bind(port) as listener:
         taken = listener.getsockname()[1]
         if port not in (0, taken):
@@ -326,14 +320,8 @@ def serve(
         address = f"http://{LOOPBACK}:{taken}/?token={token}"
         server = LiveServer(application, token, taken, once)
         tell(address)
-        if open_browser:
-            threading.Thread(target=_open, args=(server, address.replace(token, once)), daemon=True).start()
+        if open_browser:  # the socket listens already, so the first request waits for the server
+            threading.Thread(target=webbrowser.open, args=(address.replace(token, once),), daemon=True).start()
         with suppress(KeyboardInterrupt):  # uvicorn raises it again when it has stopped
             server.run(sockets=[listener])
     return [job for job in application.launcher.all_jobs() if job.interrupted]
-
-
-def _open(server: LiveServer, address: str) -> None:
-    while not server.started and not server.should_exit:
-        time.sleep(0.05)
-    webbrowser.open(address)

@@ -213,8 +213,7 @@ def _figures(series: Sequence[Series], scale: str) -> list[Json]:
 def accounts_figures(nodes: Sequence[Json], *, so_far: bool) -> list[Figure]:
     """What each node spent its time on. ``nodes`` are those of a ledger."""
     kinds = ("compute", "acting", "compression", "exposed_communication", "waiting")
-    parts = {key: key.replace("_", " ") for key in kinds}
-    parts = {key: part for key, part in parts.items() if any(node["seconds"].get(key) for node in nodes)}
+    parts = {key: key.replace("_", " ") for key in kinds if any(node["seconds"].get(key) for node in nodes)}
     shown = nodes[:MOST_NODES]
     drawn = [
         BarSegment(

@@ -22,7 +22,7 @@ class Watch:
     launcher: Launcher
     _listeners: "set[asyncio.Queue[str | None]]" = field(default_factory=set)
     _told: dict[str, Stamp] = field(default_factory=dict)
-    _jobs: dict[str, str] = field(default_factory=dict)
+    _jobs: dict[str, Json] = field(default_factory=dict)
     _has_problem: bool = False
     closed: bool = False
 
@@ -91,11 +91,6 @@ class Watch:
             queue.put_nowait(told)
 
     def _changed_jobs(self) -> list[Json]:
-        changed = []
-        for job in self.launcher.all_jobs():
-            content = job.to_json()
-            text = json.dumps(content)
-            if self._jobs.get(job.id) != text:
-                self._jobs[job.id] = text
-                changed.append(content)
-        return changed
+        before = self._jobs
+        self._jobs = {job.id: job.to_json() for job in self.launcher.all_jobs()}
+        return [job for id_, job in self._jobs.items() if job != before.get(id_)]

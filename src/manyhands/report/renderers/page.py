@@ -1,12 +1,11 @@
 """The report as one HTML page that works offline."""
 
-import json
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from importlib import import_module
 from importlib.metadata import version
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from manyhands.report import numbers
 from manyhands.report.cells import Label
@@ -48,23 +47,16 @@ def preload() -> None:
 def _templates() -> "Environment":
     """One for all pages, because it keeps the templates that it has compiled."""
     from jinja2 import Environment, PackageLoader, StrictUndefined
-    from markupsafe import Markup
 
     environment = Environment(
         loader=PackageLoader("manyhands.report.renderers"), autoescape=True, undefined=StrictUndefined, trim_blocks=True
     )
+    environment.policies["json.dumps_kwargs"] = {"allow_nan": False, "separators": (",", ":")}
     environment.filters["whole"] = numbers.whole
     environment.filters["label"] = Label.of
     environment.filters["kind"] = lambda block: type(block).__name__
-    environment.filters["script_json"] = lambda content: Markup(json_for_script(content))
     environment.filters["below_headline"] = lambda section: replace(section, blocks=section.blocks[1:])
     return environment
-
-
-def json_for_script(content: Any) -> str:
-    """JSON for a script element: nothing in it can end the element or start a comment."""
-    text = json.dumps(content, allow_nan=False, separators=(",", ":"))
-    return text.replace("<", "\\u003c").replace(">", "\\u003e").replace("&", "\\u0026")
 
 
 def renderer() -> str:

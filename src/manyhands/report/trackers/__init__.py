@@ -94,6 +94,12 @@ class Content:
         """The time of the last evaluation, in seconds since 1970."""
         return self.points[-1].time if self.points else self.started
 
+    @property
+    def of_classes(self) -> Scalars:
+        """The ``class_accuracy``, at the step and the time of the last evaluation."""
+        numbers = {f"class_accuracy/{name}": value for name, value in self.class_accuracy.items()}
+        return Scalars(step=self.points[-1].step if self.points else 0, time=self.ended, numbers=numbers)
+
 
 def _numbers(row: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, float]]:
     """All numbers of a row; nested ones have names such as ``figures/late``."""

@@ -10,7 +10,6 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, count
 from pathlib import Path
-from typing import TypeVar
 
 os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")  # MLflow reads it when it is imported
 
@@ -31,10 +30,8 @@ FILES = (
     *("run.json", "evaluation.json", "ledger.json", "partition.json", "report.html"),
     *("model.safetensors", "model.json", "schema.json"),
 )
-AT_ONCE = 1000  # metrics in one request
 LONGEST_KEY = 240  # MLflow takes 250 characters
 STATUS = {"finished": "FINISHED", "failed": "FAILED", "stopped": "KILLED", "running": "RUNNING"}
-Thing = TypeVar("Thing")
 _FORBIDDEN = re.compile(r"[^\w\-. /]")
 
 
@@ -71,10 +68,7 @@ def _write(client: MlflowClient, run: RunView, place: str | None) -> None:
     made = client.create_run(experiment, start_time=started, tags=tags, run_name=run.name).info.run_id
     keys = _keys(content.parameters)
     parameters = [Param(keys[name], str(value)) for name, value in content.parameters.items()]
-    for some_parameters in _parts(parameters, 100):
-        client.log_batch(made, params=some_parameters)
-    for some_metrics in _parts(list(_metrics(content)), AT_ONCE):
-        client.log_batch(made, metrics=some_metrics)
+    client.log_batch(made, metrics=list(_metrics(content)), params=parameters)
     for name in (*FILES, CLIENT_MODELS):
         if (run.folder / name).exists():
             client.log_artifact(made, str(run.folder / name))
@@ -101,14 +95,11 @@ def _restore(client: MlflowClient, experiment: str) -> None:
 
 
 def _metrics(content: Content) -> Iterator[Metric]:
-    of_classes = {f"class_accuracy/{name}": value for name, value in content.class_accuracy.items()}
-    keys = _keys([*(name for point in content.points for name in point.numbers), *of_classes])
-    for point in content.points:
+    points = [*content.points, content.of_classes]
+    keys = _keys(name for point in points for name in point.numbers)
+    for point in points:
         for name, value in point.numbers.items():
             yield Metric(keys[name], value, round(1000 * point.time), point.step)
-    last = content.points[-1].step if content.points else 0
-    for name, value in of_classes.items():
-        yield Metric(keys[name], value, round(1000 * content.ended), last)
 
 
 def _keys(names: Iterable[str]) -> dict[str, str]:
@@ -126,8 +117,3 @@ def _plain(name: str) -> str:
     """MLflow takes a name as a path, so no part of it may be empty or only dots."""
     parts = _FORBIDDEN.sub("_", name[:LONGEST_KEY]).split("/")
     return "/".join(part if part.strip(".") else "_" * max(1, len(part)) for part in parts)
-
-
-def _parts(things: Sequence[Thing], size: int) -> Iterator[Sequence[Thing]]:
-    for start in range(0, len(things), size):
-        yield things[start : start + size]

@@ -13,7 +13,7 @@ from tensorboard.compat.proto.summary_pb2 import Summary
 from tensorboard.plugins.hparams import api_pb2, summary_v2
 from tensorboard.summary.writer.record_writer import RecordWriter
 
-from manyhands.report.trackers import Content
+from manyhands.report.trackers import Content, Scalars
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.reading import RunView
 from manyhands.utils.system import shell
@@ -47,11 +47,9 @@ def encode(content: Content, run: RunView) -> bytes:
         Event(summary=summary_v2.hparams_config_pb(parameters, metrics, content.started)),
         Event(summary=summary_v2.hparams_pb(content.parameters, run.name, content.started)),
     ]
-    for point in content.points:
-        events.append(Event(step=point.step, wall_time=point.time, summary=_summary(point.numbers)))
-    last = {f"class_accuracy/{name}": value for name, value in content.class_accuracy.items()}
-    if content.points and last:
-        events.append(Event(step=content.points[-1].step, wall_time=content.ended, summary=_summary(last)))
+    events += map(_event, content.points)
+    if content.points and content.class_accuracy:
+        events.append(_event(content.of_classes))
     events.append(Event(wall_time=content.ended, summary=summary_v2._summary_pb(_END, end)))
     file = io.BytesIO()
     writer = RecordWriter(file)
@@ -64,5 +62,6 @@ def encode(content: Content, run: RunView) -> bytes:
 _END = summary_v2.metadata.SESSION_END_INFO_TAG
 
 
-def _summary(numbers: dict[str, float]) -> Summary:
-    return Summary(value=[Summary.Value(tag=name, simple_value=value) for name, value in numbers.items()])
+def _event(point: Scalars) -> Event:
+    values = [Summary.Value(tag=name, simple_value=value) for name, value in point.numbers.items()]
+    return Event(step=point.step, wall_time=point.time, summary=Summary(value=values))

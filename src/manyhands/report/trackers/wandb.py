@@ -56,7 +56,7 @@ def _write(run: RunView, folder: Path) -> "wandb.Settings":
         tracked.define_metric("*", step_metric="environment_steps" if run.acts else "samples")
         for point in content.points[tracked.step :]:
             tracked.log(point.numbers)
-        tracked.summary.update({f"class_accuracy/{name}": value for name, value in content.class_accuracy.items()})
+        tracked.summary.update(content.of_classes.numbers)
         used = tracked.settings
     finally:
         tracked.finish(exit_code=int(run.status == "failed"))
