@@ -14,7 +14,7 @@ TASK = "mnist-mini/logistic"
 
 
 def commands(folder: Path) -> list[list[str]]:
-    return [words_of(one.command) for one in Contents.read([folder]).answers[0].missing_baselines]
+    return [words_of(one.text) for one in Contents.read([folder]).answers[0].missing_baselines]
 
 
 def test_it_has_the_users_batch_size_and_the_threads_of_one_worker(

@@ -180,7 +180,7 @@ def test_real_runs_have_no_stragglers() -> None:
     grid = Grid(
         base=BASE,
         strategies=(AllReduce(),),
-        clusters=("simulated", "processes"),
+        clusters=(Simulated(), Processes(threads=1)),
         stragglers=((), ("0:4",)),
         workers=(2,),
     )

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 
 from manyhands.cli.flags import FLAT, Augment, FirstSamples, Output, TaskName, check_one_batch, parse
 from manyhands.cli.hand_in import HandIn
@@ -209,7 +209,14 @@ class LargeBatch:
     output: Output = field(default_factory=Output, metadata=FLAT)
 
 
-KINDS: Mapping[str, tuple[str, Callable[[Sequence[str]], int]]]
+class BenchKind(NamedTuple):
+    """One of the benchmarks."""
+
+    about: str
+    description: str
+    options: type[Any]
+    measure: Callable[[Any, Sequence[str]], Path]
+    """takes the options and the words that they were read from, and returns the folder of the results"""
 
 
 def run(argv: Sequence[str]) -> int:
@@ -220,11 +227,15 @@ def run(argv: Sequence[str]) -> int:
         return 0
     if argv[0] not in KINDS:
         raise UserError(f"unknown benchmark '{argv[0]}': choose from {', '.join(KINDS)}")
-    return KINDS[argv[0]][1](argv[1:])
+    name, *words = argv
+    kind = KINDS[name]
+    options = parse(kind.options, words, f"manyhands bench {name}", kind.description)
+    options.hand_in.check()
+    return show_benchmark(kind.measure(options, words), options.output, options.hand_in)
 
 
 def _usage() -> str:
-    kinds = "\n".join(f"  {name:<15}{about}" for name, (about, _) in KINDS.items())
+    kinds = "\n".join(f"  {name:<15}{kind.about}" for name, kind in KINDS.items())
     return f"""usage: manyhands bench KIND [OPTIONS]
 
 Measure this machine. Writes a new folder in runs/ with result.json, tables as
@@ -239,9 +250,7 @@ benchmarks:
 # ---- the four kinds
 
 
-def _communication(argv: Sequence[str]) -> int:
-    options = parse(Communication, argv, "manyhands bench communication", COMMUNICATION)
-    options.hand_in.check()
+def _communication(options: Communication, argv: Sequence[str]) -> Path:
     if options.cluster.clock == "simulated":
         raise UserError("communication is measured between processes: remove --cluster simulated")
 
@@ -260,13 +269,10 @@ def _communication(argv: Sequence[str]) -> int:
     title = f"Communication among {processes} processes"
     with benchmark("communication", argv, title, {}, options.output) as (bench, say):
         measure.measure_communication(bench, cluster, options.operations, sizes, processes, options.repeats, say)
-    return show_benchmark(bench.path, options.output, options.hand_in)
+    return bench.path
 
 
-def _batch_size(argv: Sequence[str]) -> int:
-    options = parse(BatchSize, argv, "manyhands bench batch-size", BATCH_SIZE)
-    options.hand_in.check()
-
+def _batch_size(options: BatchSize, argv: Sequence[str]) -> Path:
     from manyhands.studies.bench import batch_size as measure
 
     specification = Specification(
@@ -284,15 +290,13 @@ def _batch_size(argv: Sequence[str]) -> int:
     title = f"{name}: one worker against its batch size"
     with benchmark("batch-size", argv, title, conditions, options.output) as (bench, say):
         measure.measure_batch_sizes(bench, experiment, sizes, options.repeats, say)
-    return show_benchmark(bench.path, options.output, options.hand_in)
+    return bench.path
 
 
-def _scaling(argv: Sequence[str]) -> int:
-    options = parse(Scaling, argv, "manyhands bench scaling", SCALING)
+def _scaling(options: Scaling, argv: Sequence[str]) -> Path:
     if "large-batch" not in options.parts and (options.lr_scaling or options.warm_up is not None):
         raise UserError("--lr-scaling and --warm-up are for the accuracy of large batches: add large-batch to --parts")
     check_one_batch(options.batch_size, options.total_batch)
-    options.hand_in.check()
 
     from manyhands import lab
     from manyhands.studies.bench import scaling as measure
@@ -349,13 +353,10 @@ def _scaling(argv: Sequence[str]) -> int:
     }
     with benchmark("scaling", argv, f"{task.name}: scaling", conditions, options.output) as (bench, say):
         measure.measure_scaling(bench, plan, task, say)
-    return show_benchmark(bench.path, options.output, options.hand_in)
+    return bench.path
 
 
-def _large_batch(argv: Sequence[str]) -> int:
-    options = parse(LargeBatch, argv, "manyhands bench large-batch", LARGE_BATCH)
-    options.hand_in.check()
-
+def _large_batch(options: LargeBatch, argv: Sequence[str]) -> Path:
     from manyhands.studies.bench import large_batch as measure
     from manyhands.studies.progress import watching
 
@@ -381,21 +382,20 @@ def _large_batch(argv: Sequence[str]) -> int:
         "seeds": ", ".join(map(str, dict.fromkeys(options.seed))),
         "cluster": "simulated: the accuracy does not depend on it",
     }
-    output = options.output
     with (
-        benchmark("large-batch", argv, f"{task.name}: large batches", conditions, output) as (bench, _),
+        benchmark("large-batch", argv, f"{task.name}: large batches", conditions, options.output) as (bench, _),
         watching(len(runs)) as watcher,
     ):
         bench.result.clock = "simulated"
         measure.measure_large_batches(bench, runs, task, watcher.run)
-    return show_benchmark(bench.path, output, options.hand_in)
+    return bench.path
 
 
 KINDS = {
-    "communication": ("latency and bandwidth by message size", _communication),
-    "batch-size": ("speed of one worker by batch size", _batch_size),
-    "scaling": ("strong and weak scaling, overlap, bytes, accuracy", _scaling),
-    "large-batch": ("accuracy by total batch size", _large_batch),
+    "communication": BenchKind("latency and bandwidth by message size", COMMUNICATION, Communication, _communication),
+    "batch-size": BenchKind("speed of one worker by batch size", BATCH_SIZE, BatchSize, _batch_size),
+    "scaling": BenchKind("strong and weak scaling, overlap, bytes, accuracy", SCALING, Scaling, _scaling),
+    "large-batch": BenchKind("accuracy by total batch size", LARGE_BATCH, LargeBatch, _large_batch),
 }
 
 

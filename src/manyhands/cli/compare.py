@@ -20,7 +20,7 @@ from manyhands.cli.flags import (
     parse,
 )
 from manyhands.cli.hand_in import HandIn
-from manyhands.cli.list_reader import values_of
+from manyhands.cli.reader import values_of
 from manyhands.cli.startup import hide_gpus
 from manyhands.learner.lora import Lora
 from manyhands.learner.mesh import Mesh
@@ -252,11 +252,12 @@ def _use_ray(argv: Sequence[str]) -> None:
 def _job(options: Compare, argv: Sequence[str]) -> str:
     """The job file that `--print` asks for."""
     assert options.print
-    words, name = list(argv), "compare" if options.from_ is None else options.from_.stem
+    words = list(argv)
     place = words.index("--print") if "--print" in words else words.index(f"--print={options.print}")
     del words[place : place + 1 + (words[place] == "--print")]
     if not options.output.out:
-        words += ["--out", f"{'/runs' if options.print == 'kubernetes' else 'runs'}/{name}"]
+        root = "/" if options.print == "kubernetes" else ""
+        words += ["--out", root + _folder(options).as_posix()]
     return job_file(options.print, ["manyhands", "compare", *words], study_of(options, words).specifications)
 
 

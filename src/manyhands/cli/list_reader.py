@@ -7,7 +7,7 @@ from itertools import groupby
 from typing import Any
 
 from manyhands.cli.clusters import NETWORK
-from manyhands.cli.reader import Build, Reader, arguments_for, with_hyphens
+from manyhands.cli.reader import Build, Reader, arguments_for, values_of
 from manyhands.trainer.cluster import CLUSTERS, Processes, Simulated
 from manyhands.utils.config.lists import read_value
 from manyhands.utils.config.options import Option, first_line, options_of, read_texts
@@ -131,11 +131,3 @@ def _values(option: Option, words: list[str] | None) -> list[Any]:
     if not is_list(option.kind):
         return list(dict.fromkeys(words))
     return [list(value) for between, value in groupby(words, "or".__eq__) if not between] or [words]
-
-
-def values_of(argv: Sequence[str], flag: str) -> list[str]:
-    """The values of an option that must be known before the others can be read."""
-    parser = ArgumentParser(add_help=False, allow_abbrev=False)
-    parser.add_argument(flag, dest="values", nargs="*", default=[])
-    values: list[str] = parser.parse_known_args([with_hyphens(word) for word in argv])[0].values
-    return values

@@ -27,12 +27,17 @@ WIDEST_CHOICES = 40
 """columns of the choices after an option; a longer list goes into the help text, where it can wrap"""
 
 
-def value_of(argv: Sequence[str], flag: str, default: str = "") -> str:
-    """The value of an option that must be known before the others can be read."""
+def values_of(argv: Sequence[str], flag: str) -> list[str]:
+    """The values of an option that must be known before the others can be read."""
     parser = ArgumentParser(add_help=False, allow_abbrev=False)
-    parser.add_argument(flag, dest="value", nargs="?", default=default, const=default)
-    value: str = parser.parse_known_args([with_hyphens(word) for word in argv])[0].value
-    return value
+    parser.add_argument(flag, dest="values", nargs="*", default=[])
+    values: list[str] = parser.parse_known_args([with_hyphens(word) for word in argv])[0].values
+    return values
+
+
+def value_of(argv: Sequence[str], flag: str, default: str = "") -> str:
+    """The first of the `values_of` an option."""
+    return next(iter(values_of(argv, flag)), default)
 
 
 class Reader:

@@ -133,7 +133,7 @@ def run(argv: Sequence[str]) -> int:
                 terminal.tell(terminal.wrapped(table.words) + "\n")
     for missing in chain(*(one.missing_baselines for one in contents.answers)):
         terminal.tell(missing.words)
-        terminal.tell(missing.command)
+        terminal.tell(missing.text)
     if options.tables and not options.all_tables and contents.runs:
         terminal.tell("--all-tables also writes a file for each table and figure")
     return _show(page, files, contents.skipped, options)

@@ -5,7 +5,7 @@ from dataclasses import replace
 from textwrap import wrap
 
 from manyhands.report.cells import Label
-from manyhands.report.charts import divided, placed, run_figures
+from manyhands.report.charts import divided, of_each_part, run_figures
 from manyhands.report.charts.adjusting import on_one_scale
 from manyhands.report.charts.coursework import class_results
 from manyhands.report.charts.deciding import on_the_way
@@ -31,6 +31,7 @@ from manyhands.report.document import Figure, Section
 from manyhands.report.results.rows import Row, labels_of
 from manyhands.report.results.series import UNDISTURBED, Series
 from manyhands.report.results.status import naming_absent
+from manyhands.utils.grouping import group_by
 
 MOST_PANELS = 4  # runs in a figure that has a line for each worker
 TITLE = 50  # characters in a line above one of its charts
@@ -45,14 +46,12 @@ def usual_figures(contents: Contents) -> list[Figure]:
 
     Several tasks or conditions have only their curves and times, so that the PDF stays short.
     """
-    groups = list(divided(contents.rows))
     kinds = [_learning, _time, _of_training_set]
-    if len(groups) == 1:
+    if len(list(divided(contents.rows))) == 1:
         kinds = [_learning, _time, _scaling, _of_workers, _partition]
     figures = []
     for kind in kinds:
-        for prefix, where, rows in groups:
-            figures += placed(naming_absent(kind(rows), labels_of(rows)), prefix, where)
+        figures += of_each_part(contents.rows, kind)
         if kind is _learning:
             figures += [figure for part in contents.joinings for figure in part.figures]
     if contents.networks:
@@ -72,12 +71,11 @@ def _learning(rows: Sequence[Row]) -> list[Figure]:
     x = ROUND if rows[0].is_federated else progress(series)
     losses = curves(series, training(series)[1], x)
     own_values = [figure for y in logged(series) for figure in curves(series, y, x)]
+    score, target = judged(series), given_target(rows)
+    by_bytes = curves(series, score, BYTES, target) if _has_rivals(rows) else []
     if rows[0].is_federated:
-        by_bytes = curves(series, judged(series), BYTES, given_target(rows)) if _has_rivals(rows) else []
         return [*federated_curves(rows), *by_bytes, *own_values]
     if rows[0].target_leads:
-        score, target = judged(series), rows[0].target
-        by_bytes = curves(series, score, BYTES, target) if _has_rivals(rows) else []
         return [*on_the_way(rows), *curves(series, score, x, target), *losses, *by_bytes, *own_values]
     whole = whole_curves(series)
     if not _has_rivals(rows) and (sweep := Sweep.of(rows)):
@@ -155,17 +153,14 @@ def _evaluates_training_set(series: Series) -> bool:
 
 def _side_by_side(panels: dict[Label, Figure]) -> Figure:
     """One figure with the charts of several runs, each below its label. Runs with the same numbers share a chart."""
-    alike: dict[object, list[Label]] = {}
-    for label, figure in panels.items():
-        alike.setdefault((figure.chart.numbers, figure.chart.alt), []).append(label)
-    figures = on_one_scale([panels[labels[0]] for labels in alike.values()])
-    titled = list(zip(alike.values(), figures, strict=True))
-    if len(titled) == 1:
-        ((labels, figure),) = titled
-        return replace(figure, title=f"{figure.title}: {', '.join(labels)}")
+    alike = group_by(panels, lambda label: (panels[label].chart.numbers, panels[label].chart.alt)).values()
+    names = list(map(", ".join, alike))
+    figures = on_one_scale([panels[labels[0]] for labels in alike])
+    if len(figures) == 1:
+        return replace(figures[0], title=f"{figures[0].title}: {names[0]}")
     first, *more = [
-        replace(figure, chart=replace(figure.chart, spec=figure.chart.spec | {"title": wrap(", ".join(labels), TITLE)}))
-        for labels, figure in titled
+        replace(figure, chart=replace(figure.chart, spec=figure.chart.spec | {"title": wrap(name, TITLE)}))
+        for name, figure in zip(names, figures, strict=True)
     ]
     return replace(first, more=more)
 

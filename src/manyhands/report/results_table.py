@@ -62,9 +62,6 @@ class _Names(NamedTuple):
         return cell
 
 
-_NO_NAMES = _Names({}, has_math=False)
-
-
 class _PlacedRow(NamedTuple):
     """The place of a series in the table."""
 
@@ -79,8 +76,8 @@ class ResultsTable:
 
     _rows: Sequence[_PlacedRow]
     _columns: Sequence[Quantity]
-    _names: _Names = _NO_NAMES
-    _marks_best: bool = False
+    _names: _Names
+    _marks_best: bool
 
     def to_frame(self) -> "pandas.DataFrame":
         """A pandas DataFrame with a row for each method, and plain numbers in SI units.

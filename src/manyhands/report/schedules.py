@@ -100,7 +100,7 @@ def _line(moves: Sequence["Computed"], total: float, scale: float, width: int) -
 
 def write_schedules(drawn: Sequence["PipelineTimeline"], out: Path, command: str) -> Path:
     """Write the timelines into a file, in the format of its name; returns the file. Raises UserError."""
-    from manyhands.report.renderers.pictures import convert, draw, read_width
+    from manyhands.report.renderers.pictures import Picture
 
     check_format(out)
     if (moves := sum(len(own) for one in drawn for own in one.stages)) > MOST_MOVES:
@@ -108,7 +108,7 @@ def write_schedules(drawn: Sequence["PipelineTimeline"], out: Path, command: str
     figure = figure_of(drawn)
     if out.suffix == ".html":
         return write_file(out, _page(drawn, figure, command))
-    return write_file(out, convert(draw(figure, read_width(WIDTH)), out.suffix[1:]))
+    return Picture.of(figure, WIDTH).save(out)
 
 
 def check_format(out: Path) -> None:

@@ -136,9 +136,7 @@ class Study:
 
         Raises UserError for an unknown name, and lists all known ones.
         """
-        names = [columns] if isinstance(columns, str) else accept("columns", tuple[str, ...], columns)
-        chosen = [rows] if isinstance(rows, str) else accept("rows", tuple[str, ...], rows)
-        by = by if isinstance(by, str) else accept("by", tuple[str, ...], by)
+        names, chosen, by = _texts("columns", columns), _texts("rows", rows), _texts("by", by)
         contents = self.contents
         if (target := accept("target", float | None, target)) is not None:
             for run in self.runs:
@@ -161,6 +159,11 @@ class Study:
         """
         picture = picture_of(self.contents, name, width or (NOTEBOOK_WIDTH if out is None else WIDTH), bands, look)
         return picture if out is None else picture.save(out)
+
+
+def _texts(argument: str, given: Sequence[str] | str) -> Sequence[str]:
+    """One text is one name, even if it has spaces."""
+    return [given] if isinstance(given, str) else accept(argument, tuple[str, ...], given)
 
 
 def _history(run: RunView) -> list[Json]:

@@ -23,6 +23,7 @@ from manyhands.utils.config.own_code import errors_name_the_line
 from manyhands.utils.config.own_files import run_file
 from manyhands.utils.config.values import write
 from manyhands.utils.errors import UserError
+from manyhands.utils.grouping import group_by
 
 FIRST = Specification(workers=8, batch_size=16, until=0.95, validation=0.104, evaluate_every=0.25)
 """What the runs of ``manyhands compare`` without options have in common.
@@ -94,8 +95,7 @@ class Grid:
 
     base: Specification
     strategies: tuple[Strategy, ...]
-    clusters: tuple[Cluster | str, ...] = ("simulated",)
-    """clusters, their names, or ``FILE.py:NAME``"""
+    clusters: tuple[Cluster, ...] = (Simulated(),)
     workers: tuple[int, ...] = ()
     partitions: tuple[Partition, ...] = ()
     """default: that of ``base``"""
@@ -120,7 +120,7 @@ class Grid:
         batches: list[dict[str, Any]] = [{"total_batch": total} for total in self.total_batches]
         batches = batches or [{"batch_size": size} for size in self.batch_sizes] or [{}]
         for seed, batch, cluster in product(self.seeds, batches, self.clusters):
-            base = replace(self.base, seed=seed, cluster=self._cluster(cluster), **batch)
+            base = replace(self.base, seed=seed, cluster=cluster, **batch)
             if isinstance(base.cluster, Sites):
                 raise UserError("sites join one run at a time: compare in simulation, then use train --cluster sites")
             whole = replace(base, mesh=None, micro_batch=None, sequence_parallel=False)
@@ -154,11 +154,6 @@ class Grid:
                 _check_stragglers(slowed.require(Simulated), run.size)
             runs.append(replace(run, cluster=slowed))
         return runs
-
-    def _cluster(self, given: Cluster | str) -> Cluster:
-        if not isinstance(given, str):
-            return given
-        return self.base.cluster if given == self.base.cluster.name else cluster_named(given)
 
 
 def cluster_named(text: str) -> Cluster:
@@ -280,11 +275,9 @@ def _given(specification: Specification) -> Json:
 
 def factors(specifications: Sequence[Specification]) -> list[str]:
     """The names of the fields in which the runs differ; slow nodes count as ``stragglers``, not as ``cluster``."""
-    rows: list[dict[str, Any]] = []
-    for specification in specifications:
-        row = _given(specification)
-        slow = row["cluster"].pop("slow", [])
-        rows.append(row | {"stragglers": slow})
+    rows = list(map(_given, specifications))
+    for row in rows:
+        row["stragglers"] = row["cluster"].pop("slow", [])
     return [key for key in rows[0] if any(row[key] != rows[0][key] for row in rows)]
 
 
@@ -314,8 +307,7 @@ def labels(specifications: Sequence[Specification]) -> list[str]:
     differ = factors(specifications)
     short = [label(one, differ) for one in specifications]
     found = list(short)
-    for text in dict.fromkeys(short):
-        places = [place for place, other in enumerate(short) if other == text]
+    for text, places in group_by(range(len(short)), short.__getitem__).items():
         for place, options in zip(places, differences([specifications[place] for place in places]), strict=True):
             found[place] = f"{text} {options}".rstrip()
     return found
@@ -335,11 +327,11 @@ def title(specifications: Sequence[Specification], task_name: str = "") -> str:
     ``task_name``: of a task that replaces those of the specifications.
     """
     shared = [one for one in specifications if not isinstance(one.strategy, Single)] or list(specifications)
-    strategies = list(dict.fromkeys(str(one.strategy) for one in shared))
+    strategies = group_by(shared, lambda one: str(one.strategy))
     tasks = list(dict.fromkeys(task_name or one.task for one in shared))
     compared = ", ".join(strategies) if len(strategies) <= FEW else f"{len(strategies)} strategies"
-    alike = [[one for one in shared if str(one.strategy) == name] for name in strategies]
-    changed = {name for runs in alike for name in factors(runs)}  # not what only follows from the strategy
+    # An option that only follows from the strategy does not count.
+    changed = {name for runs in strategies.values() for name in factors(runs)}
     others = [name for name in factors(shared) if name in changed - {"task", "cluster", "seed"}]
     varied = " and ".join(filter(None, [", ".join(others[:-1]), *others[-1:]])).replace("_", " ")
     return f"{compared} on {', '.join(tasks)}{f', by {varied}' if varied else ''}"

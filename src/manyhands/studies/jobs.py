@@ -5,9 +5,9 @@ The processes are copies of this one, so they share its data. What a run compute
 
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, suppress
 from math import nan
 from multiprocessing.connection import Connection
 from typing import Any
@@ -178,12 +178,9 @@ class _Teller(Callback):
                 interrupt()
                 return
 
-    @contextmanager
-    def telling(self) -> Iterator[None]:
-        try:
-            yield
-        finally:
-            self._over.set()
+    def close(self) -> None:
+        """Stop reporting the progress."""
+        self._over.set()
 
 
 def _serve(pipe: Connection, runs: Sequence[Run], cores: Sequence[int]) -> None:
@@ -196,7 +193,7 @@ def _serve(pipe: Connection, runs: Sequence[Run], cores: Sequence[int]) -> None:
             teller = _Teller(pipe)
             error: BaseException | None = None
             try:
-                with teller.telling():
+                with closing(teller):
                     runs[place](teller)
             except (Exception, KeyboardInterrupt) as raised:
                 error = raised

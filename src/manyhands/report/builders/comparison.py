@@ -27,7 +27,7 @@ from manyhands.report.document import (
     each_as,
 )
 from manyhands.report.findings.answers import Answers
-from manyhands.report.findings.crashes import has_crash
+from manyhands.report.findings.crashes import crashes_of
 from manyhands.report.findings.doubts import doubts_about
 from manyhands.report.findings.exercises import answer_section, checks_and_code
 from manyhands.report.findings.films import films
@@ -135,9 +135,9 @@ class _ComparisonBuilder:
     def _headline(self, sentence: Sentence, answers: Answers, *, is_first: bool = True) -> Sentence:
         """The first sentence, after what it is about. The first one of a task also says what has not finished."""
         text = sentence.text
-        has_crashes = [has_crash(row.series.runs[0]) for row in answers.shown]
-        if answers.rows and any(has_crashes):
-            text = f"{'With' if any(has_crashes[: len(answers.rows)]) else 'Without'} crashes: {text}"
+        crashes = [crashes_of(row.series.runs[0]) for row in answers.shown]
+        if answers.rows and any(crashes):
+            text = f"{'With' if any(crashes[: len(answers.rows)]) else 'Without'} crashes: {text}"
         if is_first and answers.unfinished:
             text = f"{answers.unfinished} {text}"
         if len(self.contents.answers) > 1:
@@ -186,8 +186,7 @@ class _ComparisonBuilder:
         yield from each_as(
             "note", [*answers.about_spread, *(one for one in answers.notes if one not in table.footnotes)]
         )
-        for missing in answers.missing_baselines:
-            yield Command(missing.command, missing.words)
+        yield from answers.missing_baselines
 
     def _first_curves(self, answers: Answers, key: str) -> Figures:
         curves = first_curves(answers, key)

@@ -17,7 +17,7 @@ The page, the files (``report --figures`` and ``--tables``) and the live page th
 read by `manyhands.runs.reading.RunView`.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
 from manyhands.report.cells import Label
@@ -80,10 +80,14 @@ def study_figures(rows: Sequence[Row]) -> dict[str, list[Figure]]:
 
 def asked_figures(rows: Sequence[Row], name: str) -> list[Figure]:
     """The curves that a name such as ``drift_by_step`` can mean. There are too many to make all in advance."""
+    return of_each_part(rows, lambda own: asked_curves([row.series for row in own], name, given_target(own)))
+
+
+def of_each_part(rows: Sequence[Row], draw: Callable[[Sequence[Row]], list[Figure]]) -> list[Figure]:
+    """The figures of each part of `divided`, which also name the series that they lack."""
     figures = []
     for prefix, where, own in divided(rows):
-        curves = asked_curves([row.series for row in own], name, given_target(own))
-        figures += placed(naming_absent(curves, labels_of(own)), prefix, where)
+        figures += placed(naming_absent(draw(own), labels_of(own)), prefix, where)
     return figures
 
 
@@ -141,4 +145,4 @@ def times_figures(tables: Sequence[Times]) -> list[Figure]:
     """The times to an accuracy, where strategies ran under several conditions."""
     figures = [figure for table in tables for figure in target_figures(table)]
     names = prefixes([figure.title for figure in figures])
-    return [one for figure, name in zip(figures, names, strict=True) for one in placed([figure], name)]
+    return [replace(figure, key=name + figure.key) for figure, name in zip(figures, names, strict=True)]

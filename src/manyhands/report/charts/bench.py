@@ -80,6 +80,16 @@ def _lines(
     return lines(drawn, x, y, each=by.capitalize() or "Series")
 
 
+def _value(row: Json, key: str) -> float | None:
+    """The number in a cell, without its interval."""
+    return numbers.mean(numbers.number(row.get(key)))
+
+
+def _first_value(table: Json, key: str) -> float:
+    """The first number in a column that is not zero; zero if there is none."""
+    return next((value for row in table["rows"] if (value := _value(row, key))), 0.0)
+
+
 def _point(x: float, cell: Json | float) -> Point:
     low, high = (cell["low"], cell["high"]) if isinstance(cell, dict) and cell.get("n", 2) > 1 else (None, None)
     return Point(x, numbers.number(cell), low, high)
@@ -91,7 +101,7 @@ def _stacked(table: Json, parts: dict[str, str], *, totals: bool = False) -> Cha
     drawn = [
         BarSegment(
             name=_label(row) + _batch(table, row),
-            value=max(0.0, numbers.mean(numbers.number(row[key])) or 0.0),
+            value=max(0.0, _value(row, key) or 0.0),
             part=name,
             colour=ACTIVITIES.get(name, ACTIVITIES["compute"]),
             text=numbers.cell_text(row[key], unit),
@@ -162,7 +172,7 @@ def _large_batch(table: Json) -> list[Figure]:
 
 
 def _communication(table: Json) -> list[Figure]:
-    limit = next((value for row in table["rows"] if (value := numbers.mean(numbers.number(row.get("limit"))))), None)
+    limit = _first_value(table, "limit")
     caption = "algbw · factor: 2 (n − 1) / n for all-reduce, (n − 1) / n for all-gather and reduce-scatter, else 1."
     ideal = (lambda size: limit) if limit else None
     return [
@@ -224,7 +234,7 @@ def _scaling(
 def _time_parts(table: Json) -> Figure:
     parts = {"compute": "compute", "exposed": "exposed communication", "waiting": "waiting"}
     for rare in ("compression", "acting"):
-        if any(numbers.mean(numbers.number(row.get(rare))) for row in table["rows"]):
+        if _first_value(table, rare):
             parts[rare] = rare
     caption = "Time of an average worker in an epoch. Hidden communication costs no time."
     if table["key"] == "weak":
@@ -270,7 +280,7 @@ def _load(table: Json) -> list[Figure]:
 
 
 def _accuracy(table: Json) -> list[Figure]:
-    margin = next((value for row in table["rows"] if (value := numbers.mean(numbers.number(row.get("margin"))))), 0.0)
+    margin = _first_value(table, "margin")
     rows = [row for row in table["rows"] if isinstance(row.get("difference"), dict)]
     metric = _metric(table, "difference")
     drawn = [
@@ -301,17 +311,16 @@ def _agreement(table: Json) -> list[Figure]:
     y = replace(_metric(table, "measured", log=True), title="Measured")
     known = {}
     for row in table["rows"]:
-        place, point = numbers.mean(numbers.number(row.get("predicted"))), row.get("measured")
-        if place and numbers.mean(numbers.number(point)):
-            known[str(row["configuration"])] = _point(place, point)
+        if (place := _value(row, "predicted")) and _value(row, "measured"):
+            known[str(row["configuration"])] = _point(place, row["measured"])
     drawn = [Line(name=name, points=[point], joined=False) for name, point in known.items()]
     if known:
         places = [point.x for point in known.values()]
         ends = [Point(end, end, end * (1 - CLOSE), end * (1 + CLOSE)) for end in (min(places) / 1.1, max(places) * 1.1)]
         drawn.insert(0, Line(name="equal", points=ends, colour=INK, thin=True))
-    errors = [(numbers.mean(numbers.number(row.get("error"))), str(row["configuration"])) for row in table["rows"]]
-    errors = sorted((error, name) for error, name in errors if error is not None)
-    wrong = [BarSegment(name=name, value=error, text=f"{error:+.1%}") for error, name in errors if error is not None]
+    errors = [(_value(row, "error"), str(row["configuration"])) for row in table["rows"]]
+    known_errors = sorted((error, name) for error, name in errors if error is not None)
+    wrong = [BarSegment(name=name, value=error, text=f"{error:+.1%}") for error, name in known_errors]
     both = f"Time of a step for each configuration. Both are equal on the line; the band is ±{CLOSE:.0%}."
     return [
         Figure(

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from statistics import fmean
 
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis
@@ -24,15 +25,14 @@ RECALL = "Share of each class’s test samples that were classified correctly (r
 @or_note("Accuracy of each class")
 def class_figures(series: Sequence[Series], most_classes: int = MOST_CLASSES) -> list[Figure]:
     """How accurate each series is for each class, as means over the seeds; of many classes, the least accurate."""
-    known = [one for one in series if all(run.evaluation is not None for run in one.runs)]
-    known = [one for one in known if _classes(one.runs[0]) == _classes(known[0].runs[0])]
+    classes, known = _with_same_classes([one for one in series if all(run.evaluation for run in one.runs)])
     if not known:
         return []
-    classes, rows = _classes(known[0].runs[0]), [_accuracies(one) for one in known]
+    rows = [_accuracies(one) for one in known]
     means = [estimate(column) for column in zip(*rows, strict=True)]
     worst = sorted(range(len(classes)), key=lambda place: mean.mean if (mean := means[place]) else 1.0)
     drawn = sorted(worst[:most_classes])
-    errors = [[None if row[place] is None else 1 - (row[place] or 0.0) for place in drawn] for row in rows]
+    errors = [[None if (share := row[place]) is None else 1 - share for place in drawn] for row in rows]
     most = max([error for row in errors for error in row if error is not None], default=0.0) or 1.0
     chart = heat_map(
         [[None if error is None else error / most for error in row] for row in errors],
@@ -49,8 +49,8 @@ def class_figures(series: Sequence[Series], most_classes: int = MOST_CLASSES) ->
         if value is not None
     ]
     least, name, label = min(values, default=(None, "", ""))
-    caption = f"{RECALL}{', as a mean over the seeds' if any(len(one.runs) > 1 for one in known) else ''}, in percent."
-    caption += " Darker cells are less accurate."
+    seeds = ", as a mean over the seeds" if any(one.has_several_seeds for one in known) else ""
+    caption = f"{RECALL}{seeds}, in percent. Darker cells are less accurate."
     if len(drawn) < len(classes):
         caption += f" The chart shows the {len(drawn)} least accurate of {len(classes)} classes."
     return [
@@ -92,7 +92,7 @@ def ranked_class_figures(series: Sequence[Series]) -> list[Figure]:
 def confused_figures(series: Sequence[Series]) -> list[Figure]:
     """The pairs of classes that are confused most, in all series together, with test images where runs kept some."""
     known = [one for one in series if one.has_results and (one.runs[0].evaluation or {}).get("confused")]
-    known = [one for one in known if _classes(one.runs[0]) == _classes(known[0].runs[0])]
+    classes, known = _with_same_classes(known)
     if not known:
         return []
     images: dict[tuple[int, int], list[str]] = {}
@@ -102,7 +102,6 @@ def confused_figures(series: Sequence[Series]) -> list[Figure]:
             images[kind] = max(images.get(kind, []), pair["images"], key=len)
     counts = {one: {pair: _count(one, *pair) for pair in images} for one in known}
     pairs = sorted(images, key=lambda pair: -sum(own[pair] for own in counts.values()))[:MOST_PAIRS]
-    classes = _classes(known[0].runs[0])
     names = [f"{classes[true]} → {classes[guess]}" for true, guess in pairs]
     most = max(counts[one][pair] for one in known for pair in pairs)
     heat = [[counts[one][pair] / most for pair in pairs] for one in known]
@@ -127,7 +126,7 @@ def confused_figures(series: Sequence[Series]) -> list[Figure]:
     )
     alt = f"How often classes were confused. Most often: {what} by {who}, {numbers.general(round(often))} times."
     caption = "How many test samples of one class were taken for another"
-    caption += ", as a rounded mean over the seeds" if any(len(one.runs) > 1 for one in known) else ""
+    caption += ", as a rounded mean over the seeds" if any(one.has_several_seeds for one in known) else ""
     return [
         Figure(
             key="confused_classes",
@@ -141,8 +140,7 @@ def confused_figures(series: Sequence[Series]) -> list[Figure]:
 
 def _count(series: Series, true: int, predicted: int) -> float:
     """How often one class was taken for another, as a mean over the seeds."""
-    known = [int(run.evaluation["confusion"][true][predicted]) for run in series.runs if run.evaluation]
-    return sum(known) / len(known)
+    return fmean(run.evaluation["confusion"][true][predicted] for run in series.runs if run.evaluation)
 
 
 @or_note("Confusion matrix")
@@ -205,10 +203,16 @@ def _classes(run: RunView) -> list[str]:
     return [short(str(name)) for name in run.evaluation["classes"]] if run.evaluation else []
 
 
+def _with_same_classes(series: Sequence[Series]) -> tuple[list[str], list[Series]]:
+    """The classes of the first series, and all series that have these."""
+    classes = _classes(series[0].runs[0]) if series else []
+    return classes, [one for one in series if _classes(one.runs[0]) == classes]
+
+
 def _accuracies(series: Series) -> list[float | None]:
     """For each class the mean over the seeds."""
     columns = zip(*(run.evaluation["per_class_accuracy"] for run in series.runs if run.evaluation), strict=True)
-    return [None if (mean := estimate(column)) is None else mean.mean for column in columns]
+    return [numbers.mean(estimate(column)) for column in columns]
 
 
 def _scores(confusion: Sequence[Sequence[int]]) -> list[list[str]]:

@@ -1,5 +1,6 @@
 """Clients of federated learning: how accurate the model is at each of them, and what became of their replies."""
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import pairwise
@@ -123,21 +124,20 @@ def _by_round(run: RunView, key: str, y: Axis, field: str) -> Figure:
 
 
 def _distribution(run: RunView, key: str) -> Figure:
-    values, own, enough = accuracies(run), own_accuracies(run), bool(telling(run))
-    counts = [0] * BINS
-    for value in values:
-        counts[min(BINS - 1, int(value * BINS))] += 1
+    values, own = accuracies(run), own_accuracies(run)
+    counts = Counter(min(BINS - 1, int(value * BINS)) for value in values)
     bins = [
         Bin(place / BINS, (place + 1) / BINS, count, f"{100 * place // BINS} to {100 * (place + 1) // BINS} %")
-        for place, count in enumerate(counts)
-        if count
+        for place, count in sorted(counts.items())
     ]
     low, high = _ends(has_tenths([run]))
     measures = {"Mean over the clients": mean_of, low: worst_decile, high: best_decile, "Spread": spread}
-    shown = list(measures.items()) if enough else list(measures.items())[:1]
-    table = [[name, numbers.percent(of(values)), numbers.percent(of(own))] for name, of in shown]
-    if enough:
-        table.insert(2, ["Worst if all were alike", numbers.percent(by_chance(run)), numbers.NONE])
+    table: list[list[str]] = [
+        [name, numbers.percent(of(values)), numbers.percent(of(own))] for name, of in measures.items()
+    ]
+    table.insert(2, ["Worst if all were alike", numbers.percent(by_chance(run)), numbers.NONE])
+    if not telling(run):
+        del table[1:]
     least, most = (numbers.percent(of(telling(run)), 1) for of in (worst_decile, best_decile))
     chart = replace(
         histogram(bins, Axis(title="accuracy", unit="share"), Axis(title="clients")),

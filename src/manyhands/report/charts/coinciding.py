@@ -3,8 +3,8 @@
 from math import inf, log
 
 from manyhands.report import numbers
+from manyhands.report.cells import Label
 from manyhands.report.document import Chart
-from manyhands.report.results.series import in_text
 from manyhands.utils.config.json_files import Json
 
 SAME, NEAR = 0.001, 0.025
@@ -24,7 +24,7 @@ def coinciding(chart: Chart) -> list[str]:
     sentences = []
     for first, *others in groups:
         if others:
-            names = numbers.listed([in_text(line["series"]) for line in (first, *others)])
+            names = numbers.listed([Label.of(line["series"]).in_text for line in (first, *others)])
             are_same = all(_distance(chart, first, line) <= SAME for line in others)
             sentences.append(f"The lines of {names} {'coincide' if are_same else 'nearly coincide'}.")
     return sentences

@@ -6,6 +6,8 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain
 
+import numpy as np
+
 from manyhands.report import numbers
 from manyhands.report.cells import Label
 from manyhands.report.charts import by_task, placed
@@ -147,7 +149,7 @@ def _choose(rows: Sequence[Row], most: int) -> tuple[list[Row], str]:
 
 
 def _matrix_words(series: Sequence[Series]) -> str:
-    seeds = ", added up over the seeds" if any(len(one.runs) > 1 for one in series) else ""
+    seeds = ", added up over the seeds" if any(one.has_several_seeds for one in series) else ""
     return f"Rows are the true classes, columns the predicted ones. Cells count test samples{seeds}."
 
 
@@ -159,8 +161,7 @@ def _matrices(series: Sequence[Series], most: int = MOST_CLASSES) -> list[Figure
         known = [run.evaluation for run in one.runs if run.evaluation is not None and one.has_results]
         classes = [short(str(name)) for name in known[0]["classes"]] if known else []
         if 0 < len(classes) <= most:
-            cells = [zip(*rows, strict=True) for rows in zip(*(other["confusion"] for other in known), strict=True)]
-            chart = confusion_matrix(classes, [list(map(sum, row)) for row in cells])
+            chart = confusion_matrix(classes, np.sum([other["confusion"] for other in known], axis=0).tolist())
             title = Label(short(one.label.bare), status=one.status)
             chart = replace(chart, spec=chart.spec | {"title": title}, alt=f"{one.label}: {chart.alt}")
             found.append(Figure(key=one.label, title=one.label, caption="", chart=chart))
@@ -173,7 +174,7 @@ def _comparison(rows: Sequence[Row], to_target: bool) -> list[Figure]:
     clock, _ = Counter(one.clock for one in series).most_common(1)[0]
     timed = [row for row in rows if row.series.clock == clock]
     timing = numbers.timing(clock)
-    seeds = " Thin lines: 95 % interval over the seeds." if any(len(one.runs) > 1 for one in series) else ""
+    seeds = " Thin lines: 95 % interval over the seeds." if any(one.has_several_seeds for one in series) else ""
     speedup = f"How many times as fast as one worker. {timing_words(series)}"
     figures = _bars(rows, SCORE.key, f"At the end of the training.{seeds}")
     if to_target:

@@ -9,7 +9,7 @@ from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import BLUE, RED, BarSegment, Bin, bars, histogram
 from manyhands.report.document import Chart, Figure
 from manyhands.report.results.joining import ClientGain, Joining
-from manyhands.report.results.series import in_text, prefixes
+from manyhands.report.results.series import prefixes
 
 MOST_BARS = 20
 """more clients than this get a histogram"""
@@ -29,7 +29,7 @@ def joining_figures(joining: Joining, prefix: str = "", where: str = "") -> list
     keys = prefixes([method.variant for method in joining.gains])
     for (method, clients), key in zip(joining.gains.items(), keys, strict=True):
         draw = _bars if len(clients) <= MOST_BARS else _histogram
-        title = ": ".join(filter(None, [f"What each {noun} gains with {in_text(method.variant)}", where]))
+        title = ": ".join(filter(None, [f"What each {noun} gains with {method.variant.in_text}", where]))
         chart = draw(clients, gain, noun)
         figures.append(Figure(key=f"{prefix}{key}gain_by_joining", title=title, caption=caption, chart=chart))
     return figures

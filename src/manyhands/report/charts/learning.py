@@ -20,7 +20,7 @@ from manyhands.report.colours import INK
 from manyhands.report.document import Figure
 from manyhands.report.results.clients import GAIN_WORDS, TESTED, has_tenths
 from manyhands.report.results.rows import Row
-from manyhands.report.results.series import Bands, Series, in_text, prefixes
+from manyhands.report.results.series import Bands, Series, as_key
 from manyhands.report.results.target import data_of, goal
 from manyhands.runs.quantities import noted, quantities
 from manyhands.runs.reading import RunView, final
@@ -164,7 +164,7 @@ def _axis(key: str, known: dict[str, Axis], about: str) -> Axis:
 
 def figure_name(y: Axis) -> str:
     """What the names of its figures begin with."""
-    return prefixes([y.key.removeprefix("test_"), ""])[0].rstrip("_")
+    return as_key(y.key.removeprefix("test_"))
 
 
 def scaled(y: Axis, series: Sequence[Series]) -> Axis:
@@ -234,7 +234,7 @@ def in_rounds(series: Sequence[Series]) -> bool:
 def progress(series: Sequence[Series]) -> Axis:
     """The rounds if the length of all runs was given in rounds, and otherwise the epochs or steps in environments."""
     x, _ = training(series)
-    return ROUND if x is EPOCH and all(one.runs[0].specification.get("rounds") for one in series) else x
+    return ROUND if x is EPOCH and all(one.is_given_in_rounds for one in series) else x
 
 
 def training(series: Sequence[Series]) -> tuple[Axis, Axis]:
@@ -283,7 +283,7 @@ def curves(series: Sequence[Series], y: Axis, x: Axis, target: float | None = No
         pooled = _pooled_levels(series, y, whole) if x is ROUND else {}
         if pooled:
             shown = [*shown, *pooled.values()]
-            names = numbers.listed([in_text(one.label) for one in pooled])
+            names = numbers.listed([one.label.in_text for one in pooled])
             note = f" The flat line of {names} is the final result of training on the pooled data."
         target_remark = ""
         if target is not None and y.key in ((headline := series[0].headline).key, headline.validation_key):
@@ -315,7 +315,7 @@ def curves(series: Sequence[Series], y: Axis, x: Axis, target: float | None = No
 
 def timing_words(series: Sequence[Series]) -> str:
     """For captions: which times are simulated, and which are measured."""
-    measured = [in_text(one.label) for one in series if one.timing == "measured"]
+    measured = [one.label.in_text for one in series if one.timing == "measured"]
     if 0 < len(measured) < len(series):
         return f"Times are measured for {numbers.listed(measured)}, and otherwise simulated."
     return f"Times are {series[0].timing}."
@@ -323,12 +323,11 @@ def timing_words(series: Sequence[Series]) -> str:
 
 def spread_words(series: Sequence[Series], marks: str) -> str:
     """For captions: what the ``marks``, such as bands, show of the seeds. Empty if no series has several."""
-    several = [one for one in series if len(one.runs) > 1]
-    if not several:
-        return ""
     counts = sorted({len(one.runs) for one in series})
+    if counts[-1] == 1:
+        return ""
     seeds = f"{counts[0]} to {counts[-1]}" if len(counts) > 1 else counts[0]
-    spread = SPREADS[several[0].bands]
+    spread = SPREADS[series[0].bands]
     return f"Mean of {seeds} seeds." + (f" {marks}: {spread}." if spread else "")
 
 
@@ -352,7 +351,7 @@ def _absent(series: Sequence[Series], scale: str) -> str:
     if not series:
         return ""
     what = {"round": "rounds", "step": "recorded steps", "bytes": "bytes sent"}.get(scale, scale.replace("_", " "))
-    return f"Not shown, without {what}: {', '.join(in_text(one.label) for one in series)}."
+    return f"Not shown, without {what}: {', '.join(one.label.in_text for one in series)}."
 
 
 def _ragged(series: Sequence[Series]) -> str:
@@ -367,8 +366,8 @@ def _pooled_levels(series: Sequence[Series], y: Axis, drawn: Sequence[Line]) -> 
     places = [point.x for line in drawn for point in line.points]
     levels = {}
     for one in series:
-        stops_at_target = one.runs[0].specification.get("until") is not None  # then its last result says nothing
-        if one.is_baseline and not stops_at_target and (result := one.estimate(partial(final, quantity=y.key))):
+        # The last result says nothing if the runs stop at a target.
+        if one.is_baseline and not one.stops_at_target and (result := one.estimate(partial(final, quantity=y.key))):
             points = [Point(place, result.mean) for place in (min(places), max(places))]
             levels[one] = Line(name=one.label, points=points, colour=one.colour, dash=one.dash + 1)
     return levels

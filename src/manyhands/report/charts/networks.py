@@ -15,7 +15,7 @@ from manyhands.report.results.length import are_equally_long
 from manyhands.report.results.quantities import BY_KEY, Quantity
 from manyhands.report.results.ranking import rank
 from manyhands.report.results.rows import Row
-from manyhands.report.results.series import Series, in_text, prefixes
+from manyhands.report.results.series import Series, prefixes
 from manyhands.report.results.target import Needed, aim, data_of, missed, too_far_apart
 from manyhands.runs.statistics import Estimate, Interval, difference
 from manyhands.trainer.networks import link_rate
@@ -163,7 +163,7 @@ class ByNetwork:
 
     def _winner(self, network: str) -> str:
         alone = (self.factor(network, self.baselines) or 1) < 1
-        return "one worker alone" if alone else in_text(self.fastest(network).variant)
+        return "one worker alone" if alone else self.fastest(network).variant.in_text
 
     def _first_win(self, network: str) -> int:
         """The place of the first network with the same winner."""
@@ -176,7 +176,7 @@ class ByNetwork:
         times = {one: self._quantity.by_seed(one.on_network(network), self.target) for one in timed}
         others = [one for one in times if best in times and one not in (best, *self.baselines)]
         gaps = {one: difference(times[one], times[best]) for one in others}
-        return [in_text(one.variant) for one, gap in gaps.items() if gap and gap.value.half and not gap.settled]
+        return [one.variant.in_text for one, gap in gaps.items() if gap and gap.value.half and not gap.settled]
 
     def to_json(self) -> Json:
         """For programs: the seconds by network and label, each as {"mean", "half", "n"}."""
@@ -203,7 +203,7 @@ class ByNetwork:
         if early := too_far_apart(self.series, self.target):
             words.append(early)
         if self.left_out:
-            names = numbers.listed([in_text(one.variant) for one in self.left_out])
+            names = numbers.listed([one.variant.in_text for one in self.left_out])
             words.append(f"Not compared: {names}. What asynchronous strategies learn depends on the network.")
         first, title = self.series[0], "Training time"
         if self.target is not None:
@@ -249,7 +249,7 @@ class ByNetwork:
         ]
         rows = [[one.variant, *(self.text(name, one) for name in self.times)] for one in self.series]
         caption = f"The same trainings, timed on {numbers.listed(list(shown.values()))}."
-        if failed := [in_text(one.variant) for one in self.series if self._missed(one)]:
+        if failed := [one.variant.in_text for one in self.series if self._missed(one)]:
             caption += f" {numbers.listed(failed)} missed the target with at least one seed."
         chart = lines(drawn, BANDWIDTH, replace(TIME, scale="log"))
         title = self._quantity.named(self.series[0].headline, self.target).heading

@@ -39,7 +39,7 @@ def speedup_by_target(rows: Sequence[Row]) -> list[Figure]:
     headline, name = first.headline, f"{data_of([first])} {first.headline.name}"
     write = partial(numbers.measured, headline, decimals=1)
     x = Axis(title=f"target: {name}", unit="share" if headline.share else "", write=write, zero=False)
-    seeds = " Lines are means over the seeds, bands their range." if len(first.runs) > 1 else ""
+    seeds = " Lines are means over the seeds, bands their range." if first.has_several_seeds else ""
     caption = (
         f"How many times as fast as one worker (thin line) each strategy first reached a {name}.{seeds} A point is "
         "missing if a run did not reach the target, or if its evaluations are too far apart."

@@ -28,10 +28,9 @@ from manyhands.report.document import Figure, Priority, Table
 from manyhands.report.results.columns import RowColumn, baseline_column, column_of, table_of
 from manyhands.report.results.quantities import BY_KEY, SCORE
 from manyhands.report.results.rows import Row
-from manyhands.report.results.series import Series, in_text, prefixes, styled, styles
+from manyhands.report.results.series import Series, as_key, factors_of, styled, styles
 from manyhands.runs import reading
 from manyhands.runs.files import finite
-from manyhands.runs.format import without_memory
 from manyhands.runs.reading import RunView
 from manyhands.utils.config.json_files import Json, flatten
 from manyhands.utils.config.units import bytes_per_second
@@ -116,7 +115,7 @@ class Sweep:
             series = styled([replace(one, label=_own_name(one, shared)) for one in line.values()])
             progress, loss = training(series)
             name = f"{loss.key}_for_each_{_name(key)}"
-            title = f"{loss.title} by {_title(key)}: {in_text(shared)}"
+            title = f"{loss.title} by {_title(key)}: {shared.in_text}"
             figures += [replace(one, key=name, name=name, title=title) for one in curves(series, loss, progress)]
         return figures
 
@@ -169,7 +168,7 @@ class Sweep:
             if any(len({_options(one).get(other) for one in line}) > 1 for line in own)
         ]
         x = _axis(key, min(place for line in found for place in line))
-        name = prefixes([f"{y.key.removeprefix('test_')} by {_name(key)}", ""])[0].rstrip("_")
+        name = as_key(f"{y.key.removeprefix('test_')} by {_name(key)}")
         chart = lines(drawn, x, y)
         caption = " ".join(filter(None, [*said, spread_words(series, "Bars"), *coinciding(chart)]))
         return [Figure(key=name, name=name, title=f"{y.title} by {x.title}", caption=caption, chart=chart)]
@@ -196,8 +195,7 @@ class Sweep:
 
 
 def _options(series: Series) -> Json:
-    options = flatten(without_memory(series.runs[0].given_options))
-    return {key: value for key, value in options.items() if key != "seed"}
+    return flatten(factors_of(series.runs[0]))
 
 
 def _value(series: Series, key: str) -> float | None:
@@ -246,15 +244,15 @@ def _from_one_worker(line: dict[float, Series], series: Sequence[Series]) -> dic
     return {1: alone[0]} | line if alone else line
 
 
-def _shared_name(series: Sequence[Series]) -> str:
+def _shared_name(series: Sequence[Series]) -> Label:
     """The parts that all their labels have: "gossip · ring" for "gossip · ring · 2 workers" and "… · 4 workers"."""
     first, *others = (one.label.parts for one in series)
     return Label(*(part for part in first if all(part in other for other in others)))
 
 
-def _own_name(series: Series, shared: str) -> Label:
+def _own_name(series: Series, shared: Label) -> Label:
     """The rest of a label after the parts that it shares with others: "2 workers" for "gossip · 2 workers"."""
-    return series.label.only(lambda part: part not in Label.of(shared).parts) or series.label
+    return series.label.only(lambda part: part not in shared.parts) or series.label
 
 
 def _name(key: str) -> str:

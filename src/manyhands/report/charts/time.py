@@ -93,13 +93,9 @@ def memory_by_purpose(run: RunView, booked: Mapping[str, int]) -> dict[str, int]
 @or_note("Memory of a worker")
 def memory_figures(series: Sequence[Series]) -> list[Figure]:
     """The memory of the worker that needs most, for each strategy and number of workers; nothing if it is not known."""
-    shown: dict[tuple[str, int], Series] = {}
-    for one in series:
-        shown.setdefault((one.subject, one.workers), one)
     drawn = []
-    for one in shown.values():
-        needed = [node["memory"] for node in worker_accounts(one.runs[0]) if node.get("memory")]
-        if needed:
+    for one, *_ in group_by(series, lambda one: (one.subject, one.workers)).values():
+        if needed := [node["memory"] for node in worker_accounts(one.runs[0]) if node.get("memory")]:
             most = max(needed, key=lambda own: sum(own.values()))
             drawn += [
                 BarSegment(name=one.label, value=size, part=part, colour=PURPOSES[part])
@@ -127,26 +123,23 @@ def speedup_figures(rows: Sequence[Row]) -> list[Figure]:
         f"{work}; ideal: n.",
         "efficiency": "The speedup divided by the number of workers; ideal: 100 %.",
     }
+    methods = [row for row in rows if row.series.finished and not row.series.is_baseline]
     figures = []
     for key, caption in captions.items():
         quantity = "speedup_per_epoch" if key == "throughput" else key  # the column of that name is no ratio
         title = BY_KEY[quantity].named(headline, rows[0].target).heading
         if key == "throughput" and rows[0].target_leads:
             title = RELATIVE_THROUGHPUT
-        known = {row: row.estimate(quantity) for row in rows if row.series.finished and not row.series.is_baseline}
-        if chart := _gain({row: value for row, value in known.items() if value}, key, title):
-            seeds = (
-                " Thin lines: 95 % interval over the seeds, or both values of two."
-                if any(one and one.half for one in known.values())
-                else ""
-            )
-            timing = timing_words([row.series for row, value in known.items() if value])
-            said = " ".join([f"{caption} {timing}{seeds}", *coinciding(chart)])
-            figures.append(Figure(key=key, title=title, caption=said, chart=chart))
+        if gains := {row: gain for row in methods if (gain := row.estimate(quantity))}:
+            chart = _gain(gains, key, title)
+            said = [caption, timing_words([row.series for row in gains])]
+            if any(gain.half for gain in gains.values()):
+                said.append("Thin lines: 95 % interval over the seeds, or both values of two.")
+            figures.append(Figure(key=key, title=title, caption=" ".join(said + coinciding(chart)), chart=chart))
     return figures
 
 
-def _gain(gains: Mapping[Row, Estimate], key: str, title: str) -> Chart | None:
+def _gain(gains: Mapping[Row, Estimate], key: str, title: str) -> Chart:
     """A chart of a quantity of rows."""
     families = group_by(gains, lambda row: row.series.family)
     metric = EFFICIENCY if key == "efficiency" else Axis(title=title, unit="×", write=numbers.times)
@@ -160,10 +153,8 @@ def _gain(gains: Mapping[Row, Estimate], key: str, title: str) -> Chart | None:
             drawn.append(Line(name=family, points=points, colour=colour, dash=dash))
         # The ideal is a straight line, as the number of workers is logarithmic too.
         chart = lines(drawn, WORKERS, metric if metric is EFFICIENCY else replace(metric, scale="log"))
-    elif gains:
-        chart = bars([_bar(row.series, gain, metric) for row, gain in gains.items()], metric)
     else:
-        return None
+        chart = bars([_bar(row.series, gain, metric) for row, gain in gains.items()], metric)
     table = [
         [row.series.label, row.series.timing, f"{row.series.workers:,}", metric.write(gain)]
         for row, gain in gains.items()

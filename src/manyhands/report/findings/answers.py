@@ -6,8 +6,8 @@ from itertools import product
 
 from manyhands.report import numbers
 from manyhands.report.cells import Label
-from manyhands.report.document import Sentence, Table
-from manyhands.report.findings.baselines import MissingBaseline, missing_baselines
+from manyhands.report.document import Command, Sentence, Table
+from manyhands.report.findings.baselines import missing_baselines
 from manyhands.report.findings.doubts import doubts_about
 from manyhands.report.findings.headline import headline
 from manyhands.report.findings.notes import notes
@@ -18,7 +18,6 @@ from manyhands.report.results.differences import gap, leading_quantities, may_be
 from manyhands.report.results.quantities import BY_KEY, SCORE_AT_TARGET, Quantity
 from manyhands.report.results.ranking import Ranking, rank
 from manyhands.report.results.rows import Row, labels_of, stop_at_target
-from manyhands.report.results.series import in_text
 from manyhands.report.results.settings import command, settings, untrusted_files
 from manyhands.report.results.status import about_unfinished, with_empty_rows
 from manyhands.report.results.twins import with_twins
@@ -57,7 +56,7 @@ class Answers(Ranking):
     notes: tuple[str, ...]
     by_target: Ranking
     """the ranking by the time to the target, whether that leads or not"""
-    missing_baselines: tuple[MissingBaseline, ...] = ()
+    missing_baselines: tuple[Command, ...] = ()
     unfinished: str = ""
     """the sentence that names the series that have not finished. It comes before any result"""
 
@@ -78,7 +77,7 @@ class Answers(Ranking):
     def repeating(self) -> Table:
         """The rate and period of each row, and the command that repeats its first seed."""
         said = []
-        if any(len(row.series.runs) > 1 for row in self.shown):
+        if any(row.series.has_several_seeds for row in self.shown):
             said.append("Each command repeats the first seed of its row; change --seed for the others.")
         if files := sorted({file for row in self.shown for file in untrusted_files(row.series.runs[0])}):
             said.append(f"Read {numbers.listed(files)} first. Then add --trust to the commands that run this code.")
@@ -100,7 +99,7 @@ class Answers(Ranking):
         if len(self.rivals) < 2 or all(len(row.series.runs) == 1 for row in self.rivals):
             return None
         first, *others = self.rivals
-        *compared, last = leading_quantities(self.rivals[0])
+        *compared, last = leading_quantities(first)
         if first.is_federated:
             keys = (
                 ["bytes_received_to_target", "rounds_to_target"] if self.target_leads else ["bytes_received_per_worker"]
@@ -155,7 +154,7 @@ class Answers(Ranking):
     @property
     def about_spread(self) -> list[str]:
         """What ± and parentheses mean, if a row has several seeds."""
-        return [SPREAD] if any(len(row.series.runs) > 1 for row in self.shown) else []
+        return [SPREAD] if any(row.series.has_several_seeds for row in self.shown) else []
 
     def to_json(self) -> Json:
         """For programs, with labels instead of rows. Differences are {"mean", "half", "n"}.
@@ -175,7 +174,7 @@ class Answers(Ranking):
             "unfinished": {label.bare: label.status for label in labels_of(self.shown) if label.status},
             "compared_with_the_first": list(self._differences_for_programs()),
             "commands": {Label.of(label).bare: text for label, _, text in self.repeating.rows},
-            "missing_baselines": [one.command for one in self.missing_baselines],
+            "missing_baselines": [one.text for one in self.missing_baselines],
         }
 
 
@@ -219,10 +218,10 @@ def _undecided(rows: Sequence[Row]) -> list[str]:
         return []
     first = rows[0]
     quantity = leading_quantities(first)[0]
-    names = [in_text(row.series.variant) for row in rows[1:] if may_be_chance(row, first, quantity)]
+    names = [row.series.variant.in_text for row in rows[1:] if may_be_chance(row, first, quantity)]
     if not names:
         return []
-    who, best = numbers.listed(names), in_text(first.series.variant)
+    who, best = numbers.listed(names), first.series.variant.in_text
     return [f"{who} may be as fast as {best}: with these seeds, the difference could be due to chance."]
 
 

@@ -1,13 +1,13 @@
 """The command for the baseline that is missing where a report has both simulated and measured times."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from itertools import chain, count
 from math import ceil
 from pathlib import Path
 
 from manyhands.report import numbers
-from manyhands.report.results.series import UNDISTURBED, Series, in_text
+from manyhands.report.document import Command
+from manyhands.report.results.series import UNDISTURBED, Series
 from manyhands.report.results.settings import trust_for, written_out
 from manyhands.runs import reading
 from manyhands.runs.files import finite
@@ -15,15 +15,7 @@ from manyhands.runs.reading import BASELINE, RunView
 from manyhands.utils.system import shell
 
 
-@dataclass(frozen=True, kw_only=True)
-class MissingBaseline:
-    """Why a speedup is missing, and the command that trains one worker for it."""
-
-    words: str
-    command: str
-
-
-def missing_baselines(series: Sequence[Series]) -> tuple[MissingBaseline, ...]:
+def missing_baselines(series: Sequence[Series]) -> tuple[Command, ...]:
     """For the series of one task: one for each clock that has distributed runs without a baseline."""
     if len({one.clock for one in series}) < 2:
         return ()
@@ -37,15 +29,15 @@ def missing_baselines(series: Sequence[Series]) -> tuple[MissingBaseline, ...]:
     return tuple(_missing(own[0], next(iter(singles), None)) for own in lacking.values())
 
 
-def _missing(series: Series, single: RunView | None) -> MissingBaseline:
+def _missing(series: Series, single: RunView | None) -> Command:
     run = series.runs[0]
     options = dict([*_alone(run), *_cluster(run), *(_like(single, run) if single else ())])
     words = [word for name, value in options.items() for word in (f"--{name.replace('_', '-')}", value)]
     where = " on the same machine" if series.timing == "measured" else ""
-    return MissingBaseline(
-        words=f"Simulated and measured times cannot be compared, so {in_text(series.name)} has no speedup. For a "
+    return Command(
+        words=f"Simulated and measured times cannot be compared, so {series.name.in_text} has no speedup. For a "
         f"{series.timing} baseline, run this{where}, and add its folder to the report:",
-        command=shell.join(["manyhands", "train", *_start(run, options), *words, "--out", str(_folder(run))]),
+        text=shell.join(["manyhands", "train", *_start(run, options), *words, "--out", str(_folder(run))]),
     )
 
 

@@ -53,22 +53,18 @@ def crash_tables(rows: Sequence[Row]) -> list[Table]:
 def _is_same(with_crashes: Series, other: Series) -> bool:
     """Whether two series differ only in the crashes of the first."""
     first, second = with_crashes.runs[0], other.runs[0]
-    conditions = [(run.partition_text, run.stragglers) for run in (first, second)]
-    return (
-        bool(_crashes(first))
-        and not _crashes(second)
-        and (with_crashes.subject, with_crashes.task, with_crashes.clock) == (other.subject, other.task, other.clock)
-        and conditions[0] == conditions[1]
-        and _others(first) == _others(second)
-    )
+    return bool(crashes_of(first)) and not crashes_of(second) and _besides(with_crashes) == _besides(other)
 
 
-def _crashes(run: RunView) -> list[str]:
+def crashes_of(run: RunView) -> list[str]:
     return [fault for fault in run.specification.get("faults", []) if fault.startswith(f"{Crash.name}:")]
 
 
-def _others(run: RunView) -> set[str]:
-    return {*run.specification.get("faults", [])} - {*_crashes(run)}
+def _besides(series: Series) -> tuple[object, ...]:
+    """What tells a series from others, besides its crashes."""
+    run = series.runs[0]
+    other_faults = {*run.specification.get("faults", [])} - {*crashes_of(run)}
+    return series.subject, series.task, series.clock, run.partition_text, run.stragglers, other_faults
 
 
 def _cost(series: Series, without: Series) -> _Cost | None:
@@ -134,7 +130,3 @@ def _table(task: str, clock: str, workers: int, condition: str, costs: Sequence[
         header=("Strategy", f"{headline.name} while away".capitalize(), "At the end", "Time", "Samples missed"),
         rows=lines,
     )
-
-
-def has_crash(run: RunView) -> bool:
-    return bool(_crashes(run))

@@ -6,7 +6,7 @@ from manyhands.report import numbers
 from manyhands.report.document import Block, Command, Facts, Priority, Section, Sentence, each_as
 from manyhands.report.findings.roles import RoleTraffic, traffic_by_role
 from manyhands.report.results.rows import Row
-from manyhands.report.results.series import UNDISTURBED, in_text
+from manyhands.report.results.series import UNDISTURBED
 from manyhands.report.results.target import aim, data_of
 from manyhands.runs.format import SolutionRecord
 
@@ -47,7 +47,7 @@ def _model_bytes(traffic: RoleTraffic) -> int:
 
 def _sends(traffic: RoleTraffic) -> str:
     who = "each worker" if traffic.role == "worker" else "the server"
-    return f"In {in_text(traffic.series.label)}, {who} sends {numbers.size(traffic.sent)} per {traffic.unit}"
+    return f"In {traffic.series.label.in_text}, {who} sends {numbers.size(traffic.sent)} per {traffic.unit}"
 
 
 def _of_ring(rows: Sequence[Row]) -> Iterator[str]:
@@ -89,7 +89,7 @@ def _of_averaging(rows: Sequence[Row]) -> Iterator[str]:
         if row.target is None:
             continue
         series = row.series
-        name, target = in_text(series.label), aim(row.target, series.headline, data_of([series]))
+        name, target = series.label.in_text, aim(row.target, series.headline, data_of([series]))
         if row not in rounds:
             yield f"{name} does not reach {target}. Give it more --rounds, or a lower --target."
             continue

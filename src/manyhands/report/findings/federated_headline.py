@@ -15,7 +15,6 @@ from manyhands.report.results.noise import judge
 from manyhands.report.results.quantities import BY_KEY
 from manyhands.report.results.ranking import Ranking, conditions_of, is_ranked
 from manyhands.report.results.rows import Row, stop_at_target
-from manyhands.report.results.series import in_text
 from manyhands.report.results.target import Needed
 
 MOST_NAMED = 5
@@ -81,17 +80,17 @@ def _winner(rows: Sequence[Row]) -> str:
 
 def _best_score(rows: Sequence[Row]) -> str:
     best, *others = sorted(rows, key=lambda row: -row.merit)
-    said = f"{_name(best)} ends with a test {best.series.headline.name} of {_score(best)}"
+    said = f"{_name(best)} ends with a test {best.series.headline.name} of {best.score_text}"
     if rounds := best.estimate("rounds"):
         said += f" after {_rounds(rounds.mean)}"
     if best.series.runs[0].has_own_models:
         said += ", on each client’s own samples"
     if not others:
         return said
-    said += f", against {_score(others[0])} for {_name(others[0])}"
+    said += f", against {others[0].score_text} for {_name(others[0])}"
     if not length.are_equally_long([best.series, others[0].series]):
         said += ", which has trained on another number of samples"
-    if _score(best) != _score(others[0]) and judge(best.series, others[0].series) != "better":
+    if best.score_text != others[0].score_text and judge(best.series, others[0].series) != "better":
         said += "; that lead could be chance"
     return said
 
@@ -111,7 +110,7 @@ def _fewest_rounds(rows: Sequence[Row]) -> str:
     if len(rows) == 1:
         return said
     if not others:
-        seeds = " with all seeds" if any(len(row.series.runs) > 1 for row in rows) else ""
+        seeds = " with all seeds" if any(row.series.has_several_seeds for row in rows) else ""
         return f"{said}, and no other method gets there{seeds}"
     if ties := [_name(row) for row in others if needs[row].at_most == needs[best].at_most]:
         verb = "does" if len(ties) == 1 else "do"
@@ -171,14 +170,10 @@ def _reference(pooled: Row, first: Row) -> Sentence:
         return remark("")
     if not length.are_equally_long([pooled.series, first.series]):
         return remark(
-            after_other_work(first.series, pooled.series, _score(pooled), "Training on the pooled data"), pooled
+            after_other_work(first.series, pooled.series, pooled.score_text, "Training on the pooled data"), pooled
         )
-    return remark(f"For reference, training on the pooled data ends with {_score(pooled)}.", pooled)
+    return remark(f"For reference, training on the pooled data ends with {pooled.score_text}.", pooled)
 
 
 def _name(row: Row) -> str:
-    return in_text(row.series.subject.only(lambda part: part.key != "task"))
-
-
-def _score(row: Row) -> str:
-    return numbers.measured(row.series.headline, numbers.mean(row.score))
+    return row.series.subject.only(lambda part: part.key != "task").in_text

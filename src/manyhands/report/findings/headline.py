@@ -15,7 +15,6 @@ from manyhands.report.results.differences import may_be_as_fast
 from manyhands.report.results.quantities import how_far
 from manyhands.report.results.ranking import Ranking, order
 from manyhands.report.results.rows import Row, time_text
-from manyhands.report.results.series import in_text
 from manyhands.report.results.target import FEW, aim, data_of, last_judged, misses_narrowly, names_or_count, seeds_at
 from manyhands.runs.reading import guessed, has_learned_nothing
 from manyhands.runs.statistics import differs_from_one
@@ -54,7 +53,7 @@ def headline(ranking: Ranking) -> tuple[Sentence, ...]:
     if len(failed) == len(every):
         said.append(claim(_nothing_learned(failed, "The model has" if len(every) == 1 else "")))
     elif failed:
-        names = names_or_count([in_text(row.series.subject) for row in failed], "models")
+        names = names_or_count([row.series.subject.in_text for row in failed], "models")
         said.append(claim(_nothing_learned(failed, f"{names} {'has' if len(failed) == 1 else 'have'}"), *failed[:FEW]))
     said.append(claim(_met_untrained(ranking.rows)))
     if ranking.rows[0].is_federated:
@@ -108,13 +107,13 @@ def _near_misses(rows: Sequence[Row]) -> Sentence:
     if not rows:
         return claim("")
     rows = sorted(rows, key=lambda row: numbers.mean(row.seconds) or 0.0)
-    names = [in_text(row.series.subject) for row in rows[:FEW]]
+    names = [row.series.subject.in_text for row in rows[:FEW]]
     verb = "misses" if len(names) == 1 else "miss"
     seeds = " with some seeds" if all(row.target and seeds_at(row.series, row.target) for row in rows[:FEW]) else ""
     endings = numbers.listed([how_far(row.series) for row in rows[:FEW]])
     more = f", as do {len(rows) - FEW} more" if len(rows) > FEW + 1 else ""
     if len(rows) == FEW + 1:
-        more = f", as does {in_text(rows[-1].series.subject)} ({how_far(rows[-1].series)})"
+        more = f", as does {rows[-1].series.subject.in_text} ({how_far(rows[-1].series)})"
     return claim(f"{numbers.listed(names)} narrowly {verb} the target{seeds} ({endings}){more}.", *rows[:FEW])
 
 
@@ -136,12 +135,12 @@ def _sweep(rows: Sequence[Row], alone: Row | None, at: str) -> _Verdict | None:
         return None
     best = min(rows, key=lambda row: (order(row)[0], -(numbers.mean(row.epoch_speedup) or 0.0)))
     own = [row for row in rows if row.series.family == best.series.family]
-    name, is_timed = in_text(best.series.variant), any(row.speedups for row in own)
+    name, is_timed = best.series.variant.in_text, any(row.speedups for row in own)
     what = "take steps in environments" if best.series.runs[0].acts else "process samples"
     rates = numbers.listed([numbers.factor(numbers.mean(row.epoch_speedup)) for row in own])
     missing = ""
     if best.time and (missed := [row for row in own if not row.time]):
-        seeds = " with all seeds" if len(best.series.runs) > 1 else ""
+        seeds = " with all seeds" if best.series.has_several_seeds else ""
         missing = f"; {_numbers_of_workers(missed)} workers did not reach {'it' if is_timed else best.aim}{seeds}"
     if not is_timed:
         rate = f"{_numbers_of_workers(own)} workers with {name} {what} {rates} times as fast as one{missing}."
@@ -173,9 +172,9 @@ def _ranked(rows: Sequence[Row], alone: Row | None, at: str, *, has_near_misses:
     if first.series.runs[0].acts and len(first.series.runs) == 1:
         at, warnings = _opening(at, "in this one comparison, "), [claim(SEEDS_VARY)]
     many, target = numbers.count(first.series.workers, "worker"), first.aim
-    names = names_or_count([in_text(row.series.variant) for row in best])
+    names = names_or_count([row.series.variant.in_text for row in best])
     if all(fmean(row.speedups) + ALIKE <= 1 for row in best):
-        longer = _factors([1 / (numbers.mean(row.speedup) or 1.0) for row in best])
+        longer = _factors([1 / fmean(row.speedups) for row in best])
         who = names if len(rows) == 1 or has_near_misses else f"{names}, the fastest,"
         takes = f"{'takes' if len(best) == 1 else 'take'} {longer} times as long to reach {target}"
         verdict = "are slower than"
@@ -190,7 +189,7 @@ def _ranked(rows: Sequence[Row], alone: Row | None, at: str, *, has_near_misses:
     if len(best) == 1:  # nothing may come between "They" and what it refers to
         lead.append(remark(_why_not_faster(first, "They")))
     else:
-        reasons.append(remark(_why_not_faster(first, f"With {in_text(first.series.variant)}, they")))
+        reasons.append(remark(_why_not_faster(first, f"With {first.series.variant.in_text}, they")))
     if usual := _all_reduce(reached, best):
         reasons.append(remark(_gain_of_all_reduce(usual), usual))
         best.append(usual)
@@ -220,7 +219,7 @@ def _all_reduce(reached: Sequence[Row], best: Sequence[Row]) -> Row | None:
 
 def _gain_of_all_reduce(row: Row) -> str:
     """Its speedup over one worker, with the reason if that is a loss, or if it mostly communicates."""
-    speedup, name = fmean(row.speedups), in_text(row.series.variant)
+    speedup, name = fmean(row.speedups), row.series.variant.in_text
     gain = f"{_about([row])}{numbers.factor(speedup)} times as fast as one worker"
     if speedup + ALIKE <= 1:
         return f"With {name}, they are only {gain}{_because([row], they=True)}."
@@ -247,7 +246,7 @@ def _spread(ratios: Sequence[float], seeds: int) -> str:
 def _times(best: Sequence[Row], alone: Row | None, at: str, *, rivals: bool) -> _Verdict:
     """The times themselves, where there is no speedup."""
     first, kind = best[0], f" ({best[0].series.timing})"
-    names = names_or_count([in_text(row.series.subject) for row in best])
+    names = names_or_count([row.series.subject.in_text for row in best])
     if len(best) == 1:
         said = f"{names} reaches {first.aim}{' first,' if rivals else ''} in {_time(first)}{kind}"
         said += _fallen(first, "ends")
@@ -271,7 +270,7 @@ def _per_epoch(row: Row) -> Sentence:
     """The speedup for the same samples, which is known even if that to the target is not."""
     if row.epoch_speedup is None or row.series.workers == 1:
         return remark("")
-    who = f"{numbers.count(row.series.workers, 'worker')} with {in_text(row.series.variant)}"
+    who = f"{numbers.count(row.series.workers, 'worker')} with {row.series.variant.in_text}"
     return remark(f"Per epoch, {who} are {numbers.factor(row.epoch_speedup.mean)} times as fast as one.", row)
 
 
@@ -307,7 +306,7 @@ def _are_as_fast_as_one(rows: Sequence[Row]) -> bool:
 
 def _gain(rows: Sequence[Row]) -> str:
     """How much faster several workers are than one, with the range over the seeds, and whether these prove it."""
-    means = [numbers.mean(row.speedup) or 0.0 for row in rows]
+    means = [fmean(row.speedups) for row in rows]
     spread = _spread([value for row in rows for value in row.speedups], len(rows[0].speedups))
     if _are_as_fast_as_one(rows):
         return f"about as fast as one{spread}"
@@ -350,7 +349,7 @@ def _slower(reached: Sequence[Row], named: Sequence[Row]) -> Sentence:
         return remark("")
     faster = {row.series.strategy for row in reached if row not in rows}
     names = dict.fromkeys(
-        in_text(row.series.variant) if row.series.strategy in faster else row.series.strategy for row in rows
+        row.series.variant.in_text if row.series.strategy in faster else row.series.strategy for row in rows
     )
     who = names_or_count(list(names), "other strategies")
     several = len(names) > 1
@@ -369,7 +368,7 @@ def _because(rows: Sequence[Row], *, they: bool) -> str:
             return said
         if len(held_up) == len(rows):
             return f"{said} and {_spend(rows, one=one)}"
-        names = names_or_count([in_text(row.series.variant) for row in held_up], "of them")
+        names = names_or_count([row.series.variant.in_text for row in held_up], "of them")
         return f"{said}, and {names} {_spend(held_up, one=len(held_up) == 1)}"
     if min(map(_communicating, rows)) <= MOSTLY:
         return ""
@@ -398,7 +397,7 @@ def _without_target(rows: Sequence[Row], alone: Row | None, at: str, *, with_spe
     """Who came closest if no row has reached the target, whether one worker has, and the best speedup per epoch."""
     known, headline = [row for row in rows if how_far(row.series)], rows[0].series.headline
     if not known:
-        name = in_text(rows[0].series.variant)
+        name = rows[0].series.variant.in_text
         took = numbers.timed(rows[0].seconds, rows[0].series.clock)
         return _Verdict([claim(f"{at}{name} took {took}; its {headline.name} was not measured.", rows[0])])
     fastest = max(known, key=lambda row: numbers.mean(row.epoch_speedup) or 0.0)
@@ -409,14 +408,14 @@ def _without_target(rows: Sequence[Row], alone: Row | None, at: str, *, with_spe
     closest = [row for row in known if _last(row) == _last(best)]  # as far as the reader can see
     if any(seeds.values()):
         best = max(known, key=lambda row: (seeds[row], row.merit))
-        name, count = in_text(best.series.subject), len(best.series.runs)
+        name, count = best.series.subject.in_text, len(best.series.runs)
         said = f" with all seeds: {name} did with {seeds[best]} of {count}, and ends with {how_far(best.series)}"
         untimed = [row for row in known if row is not best]
     elif len(closest) > 1:
-        said = f": {names_or_count([in_text(row.series.subject) for row in closest])} came closest, with {_last(best)}"
+        said = f": {names_or_count([row.series.subject.in_text for row in closest])} came closest, with {_last(best)}"
         untimed = known
     else:
-        said = f": {in_text(best.series.subject)} came closest, with {how_far(best.series)}"
+        said = f": {best.series.subject.in_text} came closest, with {how_far(best.series)}"
         untimed = [row for row in known if row is not best]
     near = _near_misses([row for row in untimed if misses_narrowly(row.series, row.target)])
     lead = [claim(f"{_opening(at, 'no strategy')} reached {best.aim}{said}.", best)]

@@ -7,7 +7,7 @@ from manyhands.report import numbers
 from manyhands.report.document import RowMarks, Table, TableColumn
 from manyhands.report.results.joining import ClientGain, Joining
 from manyhands.report.results.quantities import BY_KEY
-from manyhands.report.results.series import Series, in_text
+from manyhands.report.results.series import Series
 from manyhands.report.results.target import FEW
 
 MOST_ROWS = 20
@@ -32,7 +32,7 @@ def _about_lengths(alone: Series, method: Series) -> str:
     own, other = (numbers.general(BY_KEY["rounds"].estimate(series)) for series in (method, alone))
     if own == other:
         return ""
-    return f" But their numbers of rounds differ: {own} with {in_text(method.variant)}, and {other} alone."
+    return f" But their numbers of rounds differ: {own} with {method.variant.in_text}, and {other} alone."
 
 
 def _gains_and_losses(joining: Joining, method: Series) -> str:
@@ -42,7 +42,7 @@ def _gains_and_losses(joining: Joining, method: Series) -> str:
     clients = numbers.count(len(gains), joining.noun)
     if not joining.has_same_clients:
         clients += f" (from {numbers.count(len(joining.seeds), 'seed')})"
-    opening = f"Compared with training alone, {in_text(method.variant)}"
+    opening = f"Compared with training alone, {method.variant.in_text}"
     if not (winners or losers):
         return f"{opening} leaves the {joining.measure.name} unchanged at all {clients}."
     mean = joining.write_gain(fmean(client.gain for client in gains))

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from manyhands.report import numbers
-from manyhands.report.results.series import Series, in_text
+from manyhands.report.results.series import Series
 from manyhands.runs.format import SHORT_LAST_BATCH
 from manyhands.runs.reading import RunView
 
@@ -16,13 +16,13 @@ def doubt_from_last_batch(series: Series) -> str:
         return "Also, both end each epoch with a tiny batch, which can spoil their results: add --drop-last."
     if not (is_own or is_of_baseline):
         return ""
-    start = f"Also, {in_text(series.variant)}" if is_own else "But one worker"
+    start = f"Also, {series.variant.in_text}" if is_own else "But one worker"
     return f"{start} ends each epoch with a tiny batch, which can spoil its result: add --drop-last."
 
 
 def about_short_batches(series: Iterable[Series]) -> str:
     """A note that names all series that have warned of their last batch; empty if there are none."""
-    names = [in_text(one.label) for one in series if any(map(_has_warned, one.runs))]
+    names = [one.label.in_text for one in series if any(map(_has_warned, one.runs))]
     if not names:
         return ""
     return (

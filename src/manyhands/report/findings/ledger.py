@@ -59,22 +59,19 @@ def _times(run: RunView, nodes: Sequence[Json], key: str) -> Table:
     rows, shares = [], core_shares(nodes)
     for node in nodes[:MOST_NODES]:
         seconds = node["seconds"]
-        exposed, moving = (
-            seconds["exposed_communication"],
-            seconds["exposed_communication"] + seconds["hidden_communication"],
-        )
-        held, messages = samples.get(node["rank"]), node.get("messages_sent")
+        exposed = seconds["exposed_communication"]
+        moving = exposed + seconds["hidden_communication"]
         rows.append(
             [
                 str(node["rank"]),
                 str(node["role"]),
-                _count(held),
+                _count(samples.get(node["rank"])),
                 *(
                     f"{numbers.plain(float(seconds[part]))}\u00a0s" if part in seconds else numbers.NONE
                     for part in parts
                 ),
                 numbers.percent(1 - exposed / moving, 0) if moving > 0 else numbers.NONE,
-                _count(messages),
+                _count(node.get("messages_sent")),
                 f"{numbers.size(rate)}/s" if (rate := bandwidth([node])) else numbers.NONE,
             ]
         )

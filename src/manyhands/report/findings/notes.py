@@ -9,7 +9,6 @@ from manyhands.report.findings.sites import untested
 from manyhands.report.results.quantities import SCORE
 from manyhands.report.results.ranking import Ranking
 from manyhands.report.results.rows import FALLS_WORDS, Row, time_text
-from manyhands.report.results.series import in_text
 from manyhands.report.results.status import UNFINISHED_WORDS
 from manyhands.report.results.target import goal, interpolated, too_far_apart, too_noisy
 from manyhands.runs.guessing import BALANCED_ACCURACY
@@ -28,7 +27,7 @@ def _pace(row: Row, *, named: bool) -> str:
     if (pace := row.series.runs[0].pace) is None:
         return ""
     sentences = " ".join(pace.sentences())
-    return f"{in_text(row.series.label)}: {sentences}" if named else sentences
+    return f"{row.series.label.in_text}: {sentences}" if named else sentences
 
 
 def _about_rare_class(rows: Sequence[Row]) -> list[str]:
@@ -69,7 +68,7 @@ def notes(ranking: Ranking) -> tuple[str, ...]:
     said += filter(None, (_pace(row, named=len(ranking.shown) > 1) for row in ranking.shown))
     if others := [row for row in ranking.unranked if row.other_clock and row.series.has_results]:
         target, measure = others[0].target if others[0].target_leads else None, others[0].series.headline
-        times = "; ".join(f"{in_text(row.series.name)} {time_text(replace(row, target=target))}" for row in others)
+        times = "; ".join(f"{row.series.name.in_text} {time_text(replace(row, target=target))}" for row in others)
         to = "" if target is None else f" to {goal(target, measure)}"
         said.append(f"{others[0].series.timing.capitalize()} time{to}, not comparable with the table: {times}.")
     return tuple(said)

@@ -56,7 +56,7 @@ def traffic_by_role(series: Series) -> list[RoleTraffic]:
 def role_tables(all_series: Sequence[Series]) -> list[Table]:
     """Return a table for the series that count steps, and one for those that count rounds."""
     roles = [traffic for series in all_series for traffic in traffic_by_role(series)]
-    seed = ", in the first seed" if any(len(series.runs) > 1 for series in all_series) else ""
+    seed = ", in the first seed" if any(series.has_several_seeds for series in all_series) else ""
     return [
         Table(
             key=f"bytes_per_{unit}",

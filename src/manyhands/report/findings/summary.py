@@ -8,7 +8,7 @@ from manyhands.report.findings.training_headline import ALIKE
 from manyhands.report.results.clients import fairness, in_words
 from manyhands.report.results.noise import judge
 from manyhands.report.results.rows import Row
-from manyhands.report.results.series import UNDISTURBED, conditions, in_text
+from manyhands.report.results.series import UNDISTURBED, conditions
 from manyhands.report.results.target import NOT_REACHED
 from manyhands.report.results.time_to_accuracy import Times, times_tables
 from manyhands.utils.config.json_files import Json
@@ -49,10 +49,9 @@ def _worse_result(pairs: Sequence[tuple[Row, Row]]) -> Iterator[str]:
     """The strategy that loses most, if that is beyond the noise. Each pair is a row and its undisturbed twin."""
     if losers := [(row, usual) for row, usual in pairs if judge(row.series, usual.series) == "worse"]:
         row, usual = max(losers, key=lambda pair: pair[1].merit - pair[0].merit)
-        headline = row.series.headline
-        before, after = (numbers.measured(headline, numbers.mean(one.score)) for one in (usual, row))
+        name, before, after = row.series.headline.name, usual.score_text, row.score_text
         most = " most" if len(pairs) > 1 else ""
-        yield f"{in_text(row.series.subject)} suffers{most}: its final {headline.name} goes from {before} to {after}"
+        yield f"{row.series.subject.in_text} suffers{most}: its final {name} goes from {before} to {after}"
 
 
 def _longer_training(pairs: Sequence[tuple[Row, Row]]) -> Iterator[str]:
@@ -65,7 +64,7 @@ def _longer_training(pairs: Sequence[tuple[Row, Row]]) -> Iterator[str]:
     slowest = max(ratios, key=ratios.__getitem__, default=None)
     if slowest and ratios[slowest] > 1 + ALIKE:
         most = " slows down most, and" if len(pairs) > 1 else ""
-        yield f"{in_text(slowest.series.subject)}{most} takes {numbers.factor(ratios[slowest])} times as long"
+        yield f"{slowest.series.subject.in_text}{most} takes {numbers.factor(ratios[slowest])} times as long"
 
 
 def _slowed_down(table: Times) -> list[str]:
@@ -75,9 +74,7 @@ def _slowed_down(table: Times) -> list[str]:
         if name == table.reference or table.reference is None:
             continue
         usual = table.conditions.index(table.reference)
-        known = [
-            (in_text(line.series.subject), cell) for line in table.lines if (cell := line.cells[place]) is not None
-        ]
+        known = [(line.series.subject.in_text, cell) for line in table.lines if (cell := line.cells[place]) is not None]
         ranked = [(subject, cell.factor) for subject, cell in known if cell.factor]
         ranked.sort(key=lambda pair: pair[1].mean)
         if len(ranked) < 2:
@@ -88,7 +85,7 @@ def _slowed_down(table: Times) -> list[str]:
             continue
         missed = [subject for subject, cell in known if cell.text == NOT_REACHED]
         coarse = [
-            in_text(line.series.subject)
+            line.series.subject.in_text
             for line in table.lines
             if any(cell and cell.needed and not cell.seconds for cell in (line.cells[place], line.cells[usual]))
         ]
@@ -105,20 +102,18 @@ def _fairness(rows: Sequence[Row]) -> str:
     """How results differ between the clients, and what local training gains them."""
     rows = [row for row in rows if row.series.clock == rows[0].series.clock]  # on another, clients learn the same
     rows = [row for row in rows if row.series.runs[0].partition_text != UNDISTURBED]  # else they differ only by chance
-    known = [(in_text(row.series.label), found) for row in rows if (found := fairness(row.series)) is not None]
-    if not known:
+    known = [(row.series.label.in_text, found) for row in rows if (found := fairness(row.series)) is not None]
+    ranked = [(label, found) for label, found in known if found.worst]
+    if not ranked:  # there are no clients, or they have too few test samples
         return ""
-    told = [(found.worst.mean, label, found) for label, found in known if found.worst]
-    ranked = sorted(told, key=lambda one: -one[0])
-    if not ranked:  # the clients have too few test samples
-        return ""
-    (_, first, best), (_, last, least) = ranked[0], ranked[-1]
+    ranked.sort(key=lambda pair: -(numbers.mean(pair[1].worst) or 0.0))
+    (first, best), (last, least) = ranked[0], ranked[-1]
     worst = numbers.percent(best.worst)
     chance = ""
     if best.by_chance:
         expected = numbers.percent(best.by_chance)
         chance = f" (if all clients were served equally well, their few test samples would still give {expected})"
-    part = "tenth" if max(found.clients for _, _, found in ranked) >= 10 else "one"
+    part = "tenth" if max(found.clients for _, found in ranked) >= 10 else "one"
     if len(ranked) == 1:
         sentence = (
             f"{first} has a mean accuracy of {numbers.percent(best.mean)} over its "
@@ -143,7 +138,7 @@ def _fairness(rows: Sequence[Row]) -> str:
 def _replies(rows: Sequence[Row]) -> str:
     """The servers that did not get all replies in time."""
     known = [(row, in_words([run.history[-1] for run in row.series.runs])) for row in rows]
-    told = [f"{in_text(row.series.label)} got {said}" for row, said in known if said]
+    told = [f"{row.series.label.in_text} got {said}" for row, said in known if said]
     return f"Not all replies counted: {'. '.join(told)}." if told else ""
 
 
@@ -154,7 +149,7 @@ def _privacy(rows: Sequence[Row]) -> str:
         facts = row.series.runs[0].facts
         if "epsilon" in facts and "delta" in facts:
             unit = " for each of their records" if facts.get("privacy_unit") == "record" else ""
-            guaranteed.append(f"{in_text(row.series.label)} with {guarantee(facts)}{unit}")
+            guaranteed.append(f"{row.series.label.in_text} with {guarantee(facts)}{unit}")
     return f"Differential privacy of the clients: {', '.join(guaranteed)}." if guaranteed else ""
 
 
@@ -167,6 +162,6 @@ def guarantee(facts: Json) -> str:
 
 def _compression(rows: Sequence[Row]) -> str:
     """The runs whose compression saved no bytes in an all-reduce."""
-    counted = [(in_text(row.series.label), row.series.runs[0].history[-1].get("figures")) for row in rows]
+    counted = [(row.series.label.in_text, row.series.runs[0].history[-1].get("figures")) for row in rows]
     useless = [label for label, figures in counted if isinstance(figures, dict) and figures.get("uncompressed")]
     return f"Compression saved no bytes, so workers sent decompressed updates: {', '.join(useless)}." if useless else ""

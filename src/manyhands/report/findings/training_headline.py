@@ -13,7 +13,7 @@ from manyhands.report.results.differences import may_be_chance
 from manyhands.report.results.noise import judge
 from manyhands.report.results.quantities import BY_KEY, SCORE
 from manyhands.report.results.rows import Row
-from manyhands.report.results.series import Series, are_of_one_study, in_text, other_settings, unfair_settings
+from manyhands.report.results.series import Series, are_of_one_study, other_settings, unfair_settings
 from manyhands.report.results.target import FEW
 from manyhands.runs import reading
 from manyhands.runs.statistics import Estimate
@@ -89,18 +89,15 @@ def _baseline(row: Row, every: Sequence[Row]) -> Series | None:
 def _time(row: Row, alone: Series | None, *, is_winner: bool) -> str:
     """``4 workers with fedavg train for 3 epochs in 350 ms (simulated), 3.87 times as fast as one.``"""
     series, is_one = row.series, row.series.workers == 1
-    who = in_text(series.variant)
+    who = series.variant.in_text
     if not is_one:
         who = f"{numbers.count(series.workers, 'worker')} with {who}"
     if is_winner:
         who += ", the fastest,"
-    words = [who, "trains" if is_one else "train"]
+    time = numbers.timed(numbers.mean(row.seconds), series.clock)
     if how_long := length.in_words(series):
-        words.append(f"for {how_long} in")
-    else:
-        words.append("for")
-    words.append(numbers.timed(numbers.mean(row.seconds), series.clock))
-    return f"{' '.join(words)}{_gain(row, alone)}."
+        time = f"{how_long} in {time}"
+    return f"{who} {'trains' if is_one else 'train'} for {time}{_gain(row, alone)}."
 
 
 def _gain(row: Row, alone: Series | None) -> str:
@@ -144,7 +141,7 @@ def _result(row: Row, alone: Series | None) -> str:
     theirs = numbers.mean(SCORE.estimate(alone)) if alone else None
     if ours is None:
         return f"The final {headline.name} was not measured."
-    score = numbers.measured(headline, ours)
+    score = row.score_text
     said = f"The final test {headline.name} is {score}"
     if series.runs[0].has_own_models:
         return f"{said}, with each client’s own model on its own samples."
@@ -216,11 +213,11 @@ def _alternative(first: Row, slower: Sequence[Row], every: Sequence[Row]) -> Sen
         chosen, verdict = usual[0], "ends with"
     else:
         return remark("")
-    who = in_text(chosen.series.variant)
+    who = chosen.series.variant.in_text
     if chosen.series.workers != first.series.workers:
         who += f" with {numbers.count(chosen.series.workers, 'worker')}"
-    score = numbers.measured(chosen.series.headline, numbers.mean(chosen.score))
-    return remark(f"{who} {verdict} {score} after {numbers.duration(numbers.mean(chosen.seconds))}.", chosen)
+    time = numbers.duration(numbers.mean(chosen.seconds))
+    return remark(f"{who} {verdict} {chosen.score_text} after {time}.", chosen)
 
 
 def _rates(row: Row) -> str:
@@ -251,12 +248,10 @@ def _as_fast(first: Row, fastest: Sequence[Row]) -> Sentence:
     others = [row for row in fastest if row.series.strategy != first.series.strategy and row.score]
     if not 0 < len(others) <= FEW:
         return remark("")
-    names = numbers.listed([in_text(row.series.variant) for row in others])
-    scores = numbers.listed([numbers.measured(row.series.headline, numbers.mean(row.score)) for row in others])
+    names = numbers.listed([row.series.variant.in_text for row in others])
+    scores = numbers.listed([row.score_text for row in others])
     verb, ends = ("is", "ends") if len(others) == 1 else ("are", "end")
-    return remark(
-        f"{names} {verb} about as fast as {in_text(first.series.variant)}, and {ends} with {scores}.", *others
-    )
+    return remark(f"{names} {verb} about as fast as {first.series.variant.in_text}, and {ends} with {scores}.", *others)
 
 
 def _other_numbers_of_workers(first: Row, rivals: Sequence[Row]) -> str:
@@ -266,4 +261,4 @@ def _other_numbers_of_workers(first: Row, rivals: Sequence[Row]) -> str:
         return ""
     workers = numbers.listed([f"{row.series.workers:,}" for row in known])
     speedups = numbers.listed([_ratio(row.epoch_speedup) for row in known])
-    return f"With {workers} workers, the speedup of {in_text(first.series.variant)} is {speedups}."
+    return f"With {workers} workers, the speedup of {first.series.variant.in_text} is {speedups}."

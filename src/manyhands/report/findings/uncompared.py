@@ -7,10 +7,11 @@ from manyhands.report import numbers
 from manyhands.report.findings.answers import Answers
 from manyhands.report.results.ranking import is_ranked
 from manyhands.report.results.rows import ONE_WORKER, Row
-from manyhands.report.results.series import are_of_one_study, in_text, why_no_baseline
+from manyhands.report.results.series import are_of_one_study, why_no_baseline
 from manyhands.report.results.status import UNFINISHED
 from manyhands.runs.reading import RunView
 from manyhands.runs.targets import judged_on
+from manyhands.utils.grouping import group_by
 
 
 def why_not_compared(runs: Sequence[RunView], rows: Sequence[Row], answers: Sequence[Answers]) -> list[str]:
@@ -23,7 +24,7 @@ def why_not_compared(runs: Sequence[RunView], rows: Sequence[Row], answers: Sequ
 def why_not_ranked(answers: Sequence[Answers]) -> list[str]:
     """For those who see no table: a sentence for each group of rows that stands below the ranking."""
     return [of_task.unfinished for of_task in answers if of_task.unfinished] + [
-        f"Not ranked with {in_text(of_task.rows[0].series.label)}: {_names(rows)}. Reason: {reason}."
+        f"Not ranked with {of_task.rows[0].series.label.in_text}: {_names(rows)}. Reason: {reason}."
         for of_task in answers
         for reason, rows in of_task.apart
         if of_task.rows and reason not in (ONE_WORKER, UNFINISHED) and not is_ranked(rows)
@@ -44,16 +45,14 @@ def about_skipped(folders: Sequence[Path], most: int | None = None) -> str:
 
 
 def _names(rows: Sequence[Row]) -> str:
-    return numbers.listed([in_text(row.series.label) for row in rows])
+    return numbers.listed([row.series.label.in_text for row in rows])
 
 
 def _other_tasks(runs: Sequence[RunView]) -> Iterator[str]:
-    first_of: dict[str, RunView] = {}
-    for run in runs:
-        first_of.setdefault(run.specification["task"], run)
-    if len(first_of) < 2 or are_of_one_study(runs):
+    by_task = group_by(runs, lambda run: run.specification["task"])
+    if len(by_task) < 2 or are_of_one_study(runs):
         return
-    tasks = numbers.listed([f"{run.name} has {task}" for task, run in first_of.items()])
+    tasks = numbers.listed([f"{own[0].name} has {task}" for task, own in by_task.items()])
     sentence = f"Runs of different tasks are not compared with each other: {tasks}."
     if any(run.is_script for run in runs):
         sentence += " The task of a script is its file’s name and its model’s class: to compare, run the same file."
@@ -73,7 +72,7 @@ def _without_speedup(answers: Answers) -> Iterator[str]:
     singles = {series.clock: series.runs[0] for series in finished if series.is_baseline}
     for series in finished:
         run, baseline = series.runs[0], series.baselines[0]
-        subject = f"{in_text(series.label)} has no speedup"
+        subject = f"{series.label.in_text} has no speedup"
         if baseline is None and series.clock in singles:
             yield f"{subject}, because single {why_no_baseline(run, singles[series.clock])}."
         elif baseline and answers.target is not None and judged_on(run) != judged_on(baseline):

@@ -88,12 +88,7 @@ def measure_of_clients(runs: Sequence[RunView]) -> Measure:
 def mean_results(runs: Sequence[RunView], measure: Measure) -> dict[int, float]:
     """Return the mean of the runs' final results by rank, for each client that all of them have tested."""
     by_run = [_final_results(run, measure) for run in runs]
-    means = {}
-    for rank, values in enumerate(zip(*by_run, strict=False)):
-        known = [value for value in values if value is not None]
-        if len(known) == len(values):
-            means[rank] = fmean(known)
-    return means
+    return {rank: fmean(values) for rank, values in enumerate(zip(*by_run, strict=False)) if None not in values}
 
 
 def named_results(series: Series) -> tuple[Measure, dict[str, float]] | None:

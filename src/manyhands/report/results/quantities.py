@@ -16,7 +16,7 @@ from manyhands.report.cells import Cell
 from manyhands.report.document import Priority
 from manyhands.report.results import length
 from manyhands.report.results.series import Series
-from manyhands.report.results.target import Needed, goal, last_judged, missed, speedup, speedups
+from manyhands.report.results.target import Needed, goal, last_judged, missed, speedup, speedups, time_needed
 from manyhands.runs import reading
 from manyhands.runs.files import finite
 from manyhands.runs.guessing import AUC, BALANCED_ACCURACY
@@ -204,7 +204,7 @@ def _differ_in_rounds(series: Sequence[Series]) -> bool:
 def _count_in_rounds(series: Sequence[Series]) -> bool:
     methods = [one for one in series if not one.is_baseline and one.runs[0].history]
     are_federated = bool(methods) and all(one.has_rounds for one in methods)
-    return are_federated or any(one.runs[0].specification.get("rounds") for one in series)
+    return are_federated or any(one.is_given_in_rounds for one in series)
 
 
 def _receive_other_amounts(series: Sequence[Series]) -> bool:
@@ -261,7 +261,7 @@ def how_far(series: Series) -> str:
 
 
 def _miss(series: Series, target: float | None) -> str:
-    if BY_KEY["seconds_to_target"].needed(series, target):
+    if time_needed(series, target):
         return ""
     cell = Cell(missed(series, target))
     if ending := how_far(series):

@@ -1,10 +1,10 @@
 """Which series of a task can be compared with each other, the best first, and which cannot, with the reason."""
 
-from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from math import inf
+from operator import attrgetter
 from typing import TypeVar
 
 from manyhands.report import numbers
@@ -38,7 +38,7 @@ class Ranking:
     @property
     def network(self) -> str:
         """The network of all rows, on which their order depends; empty if they differ or it is not known."""
-        return _network(self.rows)
+        return _shared(self.rows, attrgetter("network"))
 
     @property
     def unranked(self) -> list[Row]:
@@ -81,7 +81,8 @@ def rank(rows: Sequence[Row]) -> Ranking:
             reasons[row.series] = f"{numbers.count(row.series.workers, 'worker')}, {reasons[row.series]}"
     others = [replace(row, other_clock=row.series.clock != clock) for row in others]
     before = [_workers(competing), conditions_of(usual.runs[0]), f"{usual.timing} time"]
-    after = [_network(competing) or _transport(competing), _seeds(competing[0].series)]
+    link = _shared(competing, attrgetter("network")) or _shared(competing, attrgetter("transport"))
+    after = [link, _seeds(competing[0].series)]
     return Ranking(
         rows=tuple(competing),
         apart=_grouped(others, lambda row: reasons[row.series]),
@@ -122,12 +123,8 @@ def _workers(rows: Sequence[Row]) -> str:
 def _rivals(series: Sequence[Series]) -> list[Series]:
     """Finished series with several workers and one model for all; if there are none, the next best kind."""
     done = [one for one in series if not _problem(one)]
-    kinds = sorted({_kind(one) for one in done})
-    return [one for one in done if _kind(one) == kinds[0]] if kinds else []
-
-
-def _kind(series: Series) -> tuple[bool, bool]:
-    return series.workers == 1, series.runs[0].has_own_models
+    by_kind = group_by(done, lambda one: (one.workers == 1, one.runs[0].has_own_models))
+    return by_kind[min(by_kind)] if by_kind else []
 
 
 def _problem(series: Series) -> str:
@@ -138,9 +135,7 @@ def _problem(series: Series) -> str:
 
 def _most(values: Sequence[T], preferred: T) -> T:
     """The most frequent value, or the preferred one if it is as frequent."""
-    counts = Counter(values)
-    most = max(counts.values())
-    return preferred if counts[preferred] == most else next(value for value in counts if counts[value] == most)
+    return max([preferred, *values], key=values.count)
 
 
 def ranked_by(row: Row) -> Quantity:
@@ -203,18 +198,14 @@ def conditions_of(run: RunView) -> str:
     return ", ".join(filter(None, [_data(run), run.faults, slow]))
 
 
-def _network(rows: Sequence[Row]) -> str:
-    networks = {row.series.network for row in rows if not row.series.is_baseline}
-    return networks.pop() if len(networks) == 1 else ""
-
-
-def _transport(rows: Sequence[Row]) -> str:
-    transports = {row.series.transport for row in rows if not row.series.is_baseline}
-    return transports.pop() if len(transports) == 1 else ""
+def _shared(rows: Sequence[Row], text_of: Callable[[Series], str]) -> str:
+    """The text that all rows have besides the baselines; empty if they differ."""
+    texts = {text_of(row.series) for row in rows if not row.series.is_baseline}
+    return texts.pop() if len(texts) == 1 else ""
 
 
 def _seeds(series: Series) -> str:
-    return numbers.count(len(series.runs), "seed") if len(series.runs) > 1 else ""
+    return numbers.count(len(series.runs), "seed") if series.has_several_seeds else ""
 
 
 def _data(run: RunView) -> str:

@@ -9,7 +9,7 @@ from manyhands.report.cells import Label
 from manyhands.report.results.clients import own_names
 from manyhands.report.results.quantities import BY_KEY, SCORE
 from manyhands.report.results.series import Series, collect_series, conditions, styled
-from manyhands.report.results.target import Needed, aim, common_target, data_of, missed
+from manyhands.report.results.target import Needed, aim, common_target, data_of, missed, speedups, time_needed
 from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import Estimate, estimate
 from manyhands.utils.grouping import group_by
@@ -72,6 +72,11 @@ class Row:
         return self.score.mean if self.series.headline.higher_is_better else -self.score.mean
 
     @property
+    def score_text(self) -> str:
+        """The score in a sentence, without its interval."""
+        return numbers.measured(self.series.headline, numbers.mean(self.score))
+
+    @property
     def missed(self) -> str:
         """Why there is no time to the target: ``not reached``."""
         return missed(self.series, self.target)
@@ -91,7 +96,7 @@ FALLS_WORDS = "A run can reach the target and then end with a worse result."
 
 def stop_at_target(rows: Sequence[Row]) -> bool:
     """Whether runs stop because of a target. Each then ends at a moment of its own, so their ends do not compare."""
-    return any(row.time and row.series.runs[0].specification.get("until") is not None for row in rows)
+    return any(row.time and row.series.stops_at_target for row in rows)
 
 
 def time_text(row: Row) -> str:
@@ -110,10 +115,21 @@ def summary_rows(runs: Sequence[RunView], target: float | None = None) -> list[R
     rows: dict[Series, Row] = {}
     for of_task in group_by(series, lambda one: one.data_and_model).values():
         chosen = common_target(of_task) if target is None else target
-        stops = any(one.runs[0].specification.get("until") is not None for one in of_task)
+        stops = any(one.stops_at_target for one in of_task)
         leads = target is not None or (stops and chosen is not None)
         is_federated = _compares_federated(of_task)
-        rows |= {one: replace(_row(one, chosen, target_leads=leads), is_federated=is_federated) for one in of_task}
+        for one in of_task:
+            rows[one] = Row(
+                series=one,
+                target=chosen,
+                target_leads=leads,
+                time=time_needed(one, chosen),
+                speedups=tuple(speedups(one, chosen)),
+                score=SCORE.estimate(one),
+                seconds=BY_KEY["seconds"].estimate(one),
+                epoch_speedup=BY_KEY["speedup_per_epoch"].estimate(one),
+                is_federated=is_federated,
+            )
     return [rows[one] for one in series]
 
 
@@ -134,19 +150,6 @@ def _compares_federated(series: Sequence[Series]) -> bool:
         return True
     first = methods[0].runs[0]
     return bool(first.specification.get("rounds") or first.sites or own_names(first))
-
-
-def _row(series: Series, target: float | None, *, target_leads: bool) -> Row:
-    return Row(
-        series=series,
-        target=target,
-        target_leads=target_leads,
-        time=BY_KEY["seconds_to_target"].needed(series, target),
-        speedups=tuple(BY_KEY["speedup_to_target"].by_seed(series, target).values()),
-        score=SCORE.estimate(series),
-        seconds=BY_KEY["seconds"].estimate(series),
-        epoch_speedup=BY_KEY["speedup_per_epoch"].estimate(series),
-    )
 
 
 def labels_of(rows: Sequence[Row]) -> list[Label]:

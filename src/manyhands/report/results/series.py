@@ -206,6 +206,20 @@ class Series:
         return any(row.get("round") is not None for row in self.runs[0].history[-1:])
 
     @property
+    def is_given_in_rounds(self) -> bool:
+        """Whether the user has set its length with ``--rounds``."""
+        return bool(self.runs[0].specification.get("rounds"))
+
+    @property
+    def stops_at_target(self) -> bool:
+        """Whether its runs have an ``--until``."""
+        return self.runs[0].specification.get("until") is not None
+
+    @property
+    def has_several_seeds(self) -> bool:
+        return len(self.runs) > 1
+
+    @property
     def is_plain_all_reduce(self) -> bool:
         """Whether it trains as DDP does, without compression."""
         compression = self.runs[0].specification["strategy"].get("compression", "none")
@@ -226,7 +240,7 @@ class Series:
 
 def _grouped(runs: Sequence[RunView]) -> list[list[RunView]]:
     """The runs of each series: first the baseline, then strategies in the order of the runs, few workers first."""
-    groups = group_by(runs, lambda run: json.dumps([run.clock, _factors(run), run.source], sort_keys=True))
+    groups = group_by(runs, lambda run: json.dumps([run.clock, factors_of(run), run.source], sort_keys=True))
     strategies = [BASELINE, *dict.fromkeys(run.strategy for run in runs)]
     apart = [part for group in groups.values() for part in _by_behaviour(group)]
     return sorted(apart, key=lambda group: (strategies.index(group[0].strategy), group[0].workers))
@@ -505,13 +519,14 @@ def _measured(planned: tuple[RunView, ...]) -> tuple[RunView, ...]:
     return tuple(run for run in planned if run.finished) or begun or planned
 
 
-def _factors(run: RunView) -> Json:
+def factors_of(run: RunView) -> Json:
+    """The options that decide to which series a run belongs."""
     return {key: value for key, value in without_memory(run.given_options).items() if key != "seed"}
 
 
 def written_options(run: RunView) -> dict[str, LabelPart]:
     """All factors of a run as labels write them: ``{"workers": "8 workers", "strategy.topology": "ring"}``."""
-    flat = flatten({**_factors(run), "clock": run.clock})
+    flat = flatten({**factors_of(run), "clock": run.clock})
     flat["faults"] = run.faults
     flat["algorithm"] = run.facts.get("algorithm")  # only for `_differing`: it follows from task and strategy
     flat["mesh"] = flat.get("mesh") and f"mesh {'×'.join(map(str, run.mesh))}"
@@ -557,21 +572,18 @@ def _differing(own: dict[str, LabelPart], others: list[dict[str, LabelPart]]) ->
     }
 
 
-def in_text(name: str) -> str:
-    """A name or label in running text: ``gossip (ring, 4 workers)`` for "gossip · ring · 4 workers"."""
-    return Label.of(name).in_text
+def as_key(text: str) -> str:
+    """Keys name files and are part of addresses, so they have only letters of English, digits and underscores."""
+    return "_".join(re.findall(r"[a-z0-9]+", text.lower()))[:_LONGEST].strip("_") or "other"
 
 
 def prefixes(texts: Sequence[str]) -> list[str]:
-    """Beginnings of keys, all different: ``gossip_ring_`` for "gossip · ring"; empty if there is only one text.
-
-    Keys name files and are part of addresses, so that they have only letters of English, digits and underscores.
-    """
+    """Beginnings of keys, all different: ``gossip_ring_`` for "gossip · ring"; empty if there is only one text."""
     if len(texts) < 2:
         return [""] * len(texts)
     found: dict[str, None] = {}
     for text in texts:
-        plain = "_".join(re.findall(r"[a-z0-9]+", Label.of(text).bare.lower()))[:_LONGEST].strip("_") or "other"
+        plain = as_key(Label.of(text).bare)
         names = chain([f"{plain}_"], (f"{plain}_no_{number}_" for number in count(2)))
         found[next(name for name in names if name not in found)] = None
     return list(found)

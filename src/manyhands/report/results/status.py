@@ -8,6 +8,7 @@ from manyhands.report import numbers
 from manyhands.report.cells import Label
 from manyhands.report.document import Figure, RowMarks, Table
 from manyhands.runs.reading import DAMAGED, NOT_BEGUN, RunView
+from manyhands.utils.grouping import group_by
 
 UNFINISHED = "not finished"
 """why a row has no rank"""
@@ -42,15 +43,13 @@ def status_of(seeds: Sequence[RunView]) -> str:
 
 def about_unfinished(labels: Iterable[Label]) -> str:
     """Write a sentence on the labels that have a status: ``gossip diverged with 2 of 3 seeds; single was stopped.``"""
-    by_status: dict[str, list[str]] = {}
-    for label in sorted(labels, key=lambda label: _severity(label.status)):
-        if label.status:
-            by_status.setdefault(label.status, []).append(label.bare.in_text)
-    clauses = [_clause(names, status) for status, names in by_status.items()]
+    by_status = group_by(labels, lambda label: label.status)
+    clauses = [_clause(by_status[status], status) for status in sorted(by_status, key=_severity) if status]
     return f"{'; '.join(clauses)}." if clauses else ""
 
 
-def _clause(names: Sequence[str], status: str) -> str:
+def _clause(labels: Sequence[Label], status: str) -> str:
+    names = [label.bare.in_text for label in labels]
     if len(names) > MOST_NAMED:
         names = [*names[: MOST_NAMED - 1], f"{len(names) - MOST_NAMED + 1:,} more"]
     verbs = [forms[len(names) > 1] for outcome, forms in _VERBS.items() if status.startswith(outcome)]

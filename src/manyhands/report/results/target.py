@@ -8,7 +8,7 @@ from statistics import fmean
 from manyhands.report import numbers
 from manyhands.report.cells import Cell
 from manyhands.report.results.noise import sampling_noise
-from manyhands.report.results.series import Series, conditions, in_text
+from manyhands.report.results.series import Series, conditions
 from manyhands.report.results.status import outcomes
 from manyhands.runs.files import finite
 from manyhands.runs.guessing import BALANCED_ACCURACY
@@ -148,13 +148,12 @@ def misses_narrowly(series: Series, target: float | None) -> bool:
 
 def too_far_apart(series: Sequence[Series], target: float | None) -> str:
     """A sentence that names the series whose time to the target is only an interval; empty if there are none."""
-    names = [in_text(one.label) for one in series if (time := time_needed(one, target)) and time.value is None]
+    names = [one.label.in_text for one in series if (time := time_needed(one, target)) and time.value is None]
     if not names:
         return ""
-    how = "in your script" if _are_scripts(series) else "with --evaluate-every"
     return (
         f"The evaluations of {names_or_count(names, 'rows')} are too far apart for more than an interval, which gives "
-        f"no speedup. Choose a harder target, or evaluate more often {how}."
+        f"no speedup. Choose a harder target, or {_evaluate_more_often(series)}."
     )
 
 
@@ -162,17 +161,16 @@ def interpolated(series: Sequence[Series], target: float | None) -> str:
     """A sentence that explains the brackets after rough times; empty if there are none."""
     if not any((time := time_needed(one, target)) and time.is_rough for one in series):
         return ""
-    how = "in your script" if _are_scripts(series) else "with --evaluate-every"
     return (
         "A time with brackets is estimated: it lies between these two evaluations. "
-        f"For exact times, evaluate more often {how}."
+        f"For exact times, {_evaluate_more_often(series)}."
     )
 
 
 def too_noisy(series: Sequence[Series], target: float | None) -> str:
     """A sentence that names the series that may have touched the target much sooner; empty if there are none."""
     names = [
-        in_text(one.label)
+        one.label.in_text
         for one in series
         if target is not None and time_needed(one, target) and any(may_have_touched(run, target) for run in one.runs)
     ]
@@ -182,6 +180,10 @@ def too_noisy(series: Sequence[Series], target: float | None) -> str:
     return (
         f"Noisy near the target: {names_or_count(names, 'rows')} may have touched it sooner. {how} gives exact times."
     )
+
+
+def _evaluate_more_often(series: Sequence[Series]) -> str:
+    return "evaluate more often in your script" if _are_scripts(series) else "evaluate more often with --evaluate-every"
 
 
 def _are_scripts(series: Sequence[Series]) -> bool:

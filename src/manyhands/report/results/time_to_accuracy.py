@@ -263,7 +263,7 @@ class RoundsTable:
 
 def rounds_tables(rows: Sequence[Row]) -> list[RoundsTable]:
     """A table for each task and clock whose rows have a target."""
-    groups = _by_task_clock_and_target([row for row in rows if row.series.runs[0].specification.get("rounds")])
+    groups = _by_task_clock_and_target([row for row in rows if row.series.is_given_in_rounds])
     return [
         RoundsTable(task=task, clock=clock, target=target, headline=lines[0].series.headline, lines=lines)
         for (task, clock, target), lines in groups.items()

@@ -22,32 +22,32 @@ def with_twins(apart: Groups, rows: Sequence[Row], usual: str) -> Groups:
     groups = []
     for reason, own in apart:
         compared = [row for row in own if row.series.clock != usual and not row.series.is_baseline]
-        found = {row: _largest_difference(row, runs) if row in compared else None for row in own}
-        same = [row for row, value in found.items() if value is not None and value <= SAME]
-        other = [row for row, value in found.items() if value is not None and value > SAME]
-        for relation, members, pick in (("the same", same, max), ("other", other, min)):
-            if members:
-                where = "in the simulation" if members[0].series.clock == "real" else "on real processes"
-                value = pick(found[row] or 0.0 for row in members)
-                if value == 0:
-                    groups.append((f"{reason}, exactly the same weights as {where}", tuple(members)))
-                    continue
-                bound = "" if len(members) == 1 else " at most" if relation == "the same" else " at least"
-                words = f"{relation} weights {'as' if relation == 'the same' else 'than'} {where}"
-                why = "" if relation == "the same" else ", from rounding or the order of messages"
-                groups.append(
-                    (f"{reason}, {words} (relative difference{bound} {numbers.scientific(value)}{why})", tuple(members))
-                )
-        if rest := tuple(row for row, value in found.items() if value is None):
+        found = {row: value for row in compared if (value := _largest_difference(row, runs)) is not None}
+        same = {row: value for row, value in found.items() if value <= SAME}
+        other = {row: value for row, value in found.items() if value > SAME}
+        groups += [(f"{reason}, {_in_words(members)}", tuple(members)) for members in (same, other) if members]
+        if rest := tuple(row for row in own if row not in found):
             groups.append((reason, rest))
     return tuple(groups)
+
+
+def _in_words(differences: dict[Row, float]) -> str:
+    """How the weights of these rows differ from those of their twins. Either all or none of them are the `SAME`."""
+    where = "in the simulation" if next(iter(differences)).series.clock == "real" else "on real processes"
+    least, most, are_several = min(differences.values()), max(differences.values()), len(differences) > 1
+    if most == 0:
+        return f"exactly the same weights as {where}"
+    if most <= SAME:
+        size = f"{'at most ' if are_several else ''}{numbers.scientific(most)}"
+        return f"the same weights as {where} (relative difference {size})"
+    size = f"{'at least ' if are_several else ''}{numbers.scientific(least)}"
+    return f"other weights than {where} (relative difference {size}, from rounding or the order of messages)"
 
 
 def _largest_difference(row: Row, runs: Sequence[RunView]) -> float | None:
     """The largest of the differences between the runs of a row and their twins; None if there are no twins."""
     found = [relative_difference(run, other) for run in row.series.runs for other in runs if are_twins(run, other)]
-    known = [value for value in found if value is not None]
-    return max(known) if known else None
+    return max((value for value in found if value is not None), default=None)
 
 
 def are_twins(run: RunView, other: RunView) -> bool:
