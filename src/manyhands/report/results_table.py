@@ -62,6 +62,9 @@ class _Names(NamedTuple):
         return cell
 
 
+_NO_NAMES = _Names({}, has_math=False)
+
+
 class _PlacedRow(NamedTuple):
     """The place of a series in the table."""
 
@@ -76,8 +79,8 @@ class ResultsTable:
 
     _rows: Sequence[_PlacedRow]
     _columns: Sequence[Quantity]
-    _names: _Names
-    _marks_best: bool
+    _names: _Names = _NO_NAMES
+    _marks_best: bool = False
 
     def to_frame(self) -> "pandas.DataFrame":
         """A pandas DataFrame with a row for each method, and plain numbers in SI units.
