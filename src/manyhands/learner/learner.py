@@ -339,12 +339,14 @@ class Learner:
         if contrast is None:
             with self.precision.autocast(self.device):
                 return (module or self.stepping.forward)(data, look), None
-        like, unlike = (
-            self.representation(weights, data, contrast.head) for weights in (contrast.like, contrast.unlike)
-        )
+        like, unlike = self._contrasted(contrast, data)
         with inputs_of(head_of(self.module, contrast.head)) as representations, self.precision.autocast(self.device):
             outcome = self.stepping.forward(data, look)
         return outcome, contrast.term(representations[-1], like, unlike)
+
+    def _contrasted(self, contrast: Contrast, data: Any) -> list[Tensor]:
+        """The representations of the model to get closer to, and of the model to move away from."""
+        return [self.representation(weights, data, contrast.head) for weights in (contrast.like, contrast.unlike)]
 
     def representation(self, weights: Tensor, data: Any, head: str = "") -> Tensor:
         """The inputs of a `Contrast.head` [b, …] with these weights, in evaluation mode; training can go on."""

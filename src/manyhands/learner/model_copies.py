@@ -1,13 +1,11 @@
 """The task's model as a plain module, for the code of a strategy, which otherwise sees only vectors."""
 
-import torch
 from torch import Tensor, nn
 
 from manyhands.learner.learner import Learner
-from manyhands.learner.state import ModelState, names_of_tensors, tensors_by_name
+from manyhands.learner.state import ModelState, as_vector, names_of_tensors, tensors_by_name, tensors_in_vector
 from manyhands.tasks.shapes import copy_of
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.tensors import statistics_buffers, trainable
 
 
 def model_with(learner: Learner, weights: Tensor) -> nn.Module:
@@ -26,8 +24,8 @@ def model_with(learner: Learner, weights: Tensor) -> nn.Module:
 def weights_of(learner: Learner, model: nn.Module) -> Tensor:
     """The weights [P] of such a copy. Tensors are matched by name, because some may have been frozen since."""
     names = names_of_tensors(learner.module)
-    order = [names[tensor] for tensor in (*trainable(learner.module), *statistics_buffers(learner.module))]
+    order = [names[tensor] for tensor in tensors_in_vector(learner.module)]
     tensors = tensors_by_name(model)
     if missing := [name for name in order if name not in tensors]:
         raise RunError(f"node.weights_of needs a module from node.model, but this one has no {missing[0]}")
-    return torch.cat([tensors[name].detach().flatten().float() for name in order])
+    return as_vector(tensors[name] for name in order)

@@ -27,6 +27,11 @@ def groups_of(optimizers: Sequence[Optimizer]) -> list[dict[str, Any]]:
     return [group for optimizer in optimizers for group in optimizer.param_groups]
 
 
+def parameters_in(optimizers: Sequence[Optimizer]) -> list[Tensor]:
+    """The parameters of all their groups."""
+    return [parameter for group in groups_of(optimizers) for parameter in group["params"]]
+
+
 def wrapped_by(optimizer: Optimizer) -> list[Optimizer]:
     """The optimizers inside a wrapper, such as Lookahead or that of Opacus."""
     return [one for one in vars(optimizer).values() if isinstance(one, Optimizer)]

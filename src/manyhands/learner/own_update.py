@@ -15,8 +15,9 @@ from manyhands.learner.counting import counting_step, not_counting
 from manyhands.learner.learner import Learner, read_losses
 from manyhands.learner.loss import PLAIN, Contrast, Objective, head_of
 from manyhands.learner.model_copies import model_with
-from manyhands.learner.optimizer_state import OptimizerState, innermost
+from manyhands.learner.optimizer_state import OptimizerState, innermost, parameters_in
 from manyhands.learner.scheduler import as_list
+from manyhands.learner.state import as_vector
 from manyhands.learner.step import naming_faults
 from manyhands.learner.torch_optimizer import TorchOptimizer, optimizer_for, replace_state
 from manyhands.optim.optimizers import Optimizer, State
@@ -177,9 +178,7 @@ class UpdatingLearner(Learner):
     @contextmanager
     def _contrasting(self, contrast: Contrast, data: Any) -> Iterator[None]:
         """Let each backward pass through the model's head add the gradient of the contrastive term."""
-        like, unlike = (
-            self.representation(weights, data, contrast.head) for weights in (contrast.like, contrast.unlike)
-        )
+        like, unlike = self._contrasted(contrast, data)
 
         def attach(_: nn.Module, arguments: tuple[Tensor, ...]) -> None:
             if arguments[0].requires_grad and torch.is_grad_enabled():
@@ -269,8 +268,8 @@ class _Optimizers:
     @not_counting()
     def _adjust(self, optimizer: torch.optim.Optimizer) -> Tensor:
         """Change the gradients of an optimizer's parameters. Returns the value of the terms, for a line search."""
-        own = dict.fromkeys(one for group in optimizer.param_groups for one in group["params"])
-        objective, values = self._objective, _joined(self._parameters)
+        own = dict.fromkeys(parameters_in([optimizer]))
+        objective, values = self._objective, as_vector(self._parameters)
         if objective.traffic:
             gradient = _gradient_of(self._parameters)
             self._note_gradient(gradient, own)
@@ -327,7 +326,7 @@ class _BuiltIn(torch.optim.Optimizer):
         loss, (group,) = closure() if closure else None, self.param_groups
         parameters = group["params"]
         with not_counting(), torch.no_grad(), torch.autocast(parameters[0].device.type, enabled=False):
-            values = _joined(parameters)
+            values = as_vector(parameters)
             state = self.state[parameters[0]] = self.state[parameters[0]] or self._init(values)
             self._descend(values, _gradient_of(parameters), state, group["lr"])
             for parameter, part in cut(values, parameters):
@@ -335,13 +334,9 @@ class _BuiltIn(torch.optim.Optimizer):
         return loss
 
 
-def _joined(tensors: Iterable[Tensor]) -> Tensor:
-    return torch.cat([tensor.flatten().float() for tensor in tensors])
-
-
 def _gradient_of(parameters: Iterable[Tensor]) -> Tensor:
     """The gradients of some parameters as a vector, in which `tensors.without_gradient` finds the missing ones."""
-    return _joined(
+    return as_vector(
         mark_unused(torch.empty_like(parameter)) if parameter.grad is None else parameter.grad.to_dense() + 0.0
         for parameter in parameters
     )

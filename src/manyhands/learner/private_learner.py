@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from manyhands.learner.learner import Learner
+from manyhands.learner.state import names_of_tensors
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.sources import Samples
 from manyhands.updates import secret_noise
@@ -122,8 +123,8 @@ class PrivateLearner(Learner):
             data = tuple([tensor.unsqueeze(0) for tensor in record])
             return torch.func.functional_call(self.stepping, parameters, (data, False))[0]
 
-        names = {id(one): name for name, one in self.stepping.named_parameters()}
-        trained = {names[id(one)]: one.detach().clone() for one in self.state.parameters}
+        names = names_of_tensors(self.stepping)
+        trained = {names[one]: one.detach().clone() for one in self.state.parameters}
         of_each = torch.func.vmap(torch.func.grad_and_value(loss_of), in_dims=(None, 0), randomness="different")
         data = tuple(self.loader.inputs(batch, rank))
         with self._seeded(batch, rank), self.precision.autocast(self.device), warnings.catch_warnings():

@@ -4,7 +4,7 @@ The vector is float32 [P]: the T trainable parameters, then the statistics (`ten
 the model is constant, and the same in each of its copies.
 """
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import accumulate, chain
 
 import torch
@@ -14,7 +14,16 @@ from manyhands.tasks.profile import Feature, Traits
 from manyhands.utils.errors import LateChange, RunError
 from manyhands.utils.system.device import CPU, is_gpu
 from manyhands.utils.system.spill import release_pages
-from manyhands.utils.system.tensors import CALLED, MARKS, acts_as, bytes_of, cut, statistics_of, trainable
+from manyhands.utils.system.tensors import (
+    CALLED,
+    MARKS,
+    acts_as,
+    bytes_of,
+    cut,
+    statistics_buffers,
+    statistics_of,
+    trainable,
+)
 
 EXACT = 2**24
 """float32 has all whole numbers up to here"""
@@ -53,7 +62,7 @@ class ModelState:
 
     def read(self) -> Tensor:
         """A new vector with the values that the module has now."""
-        return torch.cat([piece.detach().flatten().float() for piece in self._pieces])
+        return as_vector(self._pieces)
 
     def bind(self, weights: Tensor, *, protect: bool = False) -> None:
         """Compute with this vector from now on. With ``protect``, the module cannot change its statistics in it."""
@@ -87,7 +96,7 @@ class ModelState:
         """
         norms = [layer for layer in self.module.modules() if isinstance(layer, nn.modules.batchnorm._NormBase)]
         of_norms = {id(parameter) for layer in norms for parameter in layer.parameters(recurse=False)}
-        starts = accumulate((piece.numel() for piece in self._pieces), initial=0)
+        starts = accumulate(map(Tensor.numel, self._pieces), initial=0)
         return [
             place
             for place, (piece, start) in enumerate(zip(self._pieces, starts, strict=False))
@@ -295,6 +304,21 @@ def marks_of(module: nn.Module) -> tuple[dict[str, bool], list[str]]:
 def tensors_by_name(module: nn.Module) -> dict[str, Tensor]:
     """Return the parameters of a model and then its buffers, each once."""
     return dict(chain(module.named_parameters(), module.named_buffers()))
+
+
+def tensors_in_vector(module: nn.Module) -> list[Tensor]:
+    """Return the trainable parameters of a model and then its statistics, in the order of the vector."""
+    return [*trainable(module), *statistics_buffers(module)]
+
+
+def starts_of(tensors: Sequence[Tensor]) -> dict[Tensor, int]:
+    """Return where each tensor starts in a vector of all."""
+    return dict(zip(tensors, accumulate(map(Tensor.numel, tensors), initial=0), strict=False))
+
+
+def as_vector(tensors: Iterable[Tensor]) -> Tensor:
+    """Return a new vector in float32 with the values of some tensors."""
+    return torch.cat([tensor.detach().flatten().float() for tensor in tensors])
 
 
 def names_of_tensors(module: nn.Module) -> dict[Tensor, str]:

@@ -9,8 +9,16 @@ from typing import Any, Self
 import torch
 from torch import Tensor, nn
 
-from manyhands.learner.optimizer_state import OptimizerState, Settings, collections_of, groups_of, innermost
+from manyhands.learner.optimizer_state import (
+    OptimizerState,
+    Settings,
+    collections_of,
+    groups_of,
+    innermost,
+    parameters_in,
+)
 from manyhands.learner.scheduler import SchedulerValues, as_list, rate_of
+from manyhands.learner.state import as_vector
 from manyhands.optim.optimizers import SGD, FromTask, Mask, Shapes, State
 from manyhands.optim.schedule import Tick
 from manyhands.tasks.task import Task
@@ -38,7 +46,7 @@ def optimizer_for(task: Task, module: nn.Module) -> Any:
             raise UserError(f"optimizer= must return an optimizer of torch.optim, or a list of them, not {kind}")
         if hasattr(each, "eval") and "train_mode" in each.param_groups[0]:
             raise UserError(f"{kind} has other weights for evaluation, which a run cannot keep: use another optimizer")
-    stepped = {one for group in groups_of(as_list(optimizer)) for one in group["params"]}
+    stepped = set(parameters_in(as_list(optimizer)))
     if not stepped <= set(module.parameters()):
         raise UserError("optimizer= must use the parameters of the model that it is given: lambda model: …")
     left_out = {name for name, one in module.named_parameters() if one.requires_grad and one not in stepped}
@@ -68,7 +76,7 @@ class FlatOptimizer:
         self._stepping = innermost(self.optimizers) if task.update else self.optimizers
         self.scheduled = SchedulerValues(task, partial(optimizer_for, task, module), epochs, steps)
         self._lock = threading.Lock()
-        weights = torch.cat([parameter.detach().flatten().float() for parameter in self._parameters])
+        weights = as_vector(self._parameters)
         for frozen in (parameter for parameter in module.parameters() if not parameter.requires_grad):
             frozen.data = frozen.new_empty(()).expand(frozen.shape)  # a group may have them
         before = collections_of(self.optimizers)
@@ -150,8 +158,9 @@ def is_plain_sgd(optimizers: list[torch.optim.Optimizer]) -> bool:
 
 def _step(optimizer: torch.optim.Optimizer) -> None:
     if isinstance(optimizer, torch.optim.SparseAdam):
-        for parameter in (one for group in optimizer.param_groups for one in group["params"] if one.grad is not None):
-            parameter.grad = parameter.grad.to_sparse(1)
+        for parameter in parameters_in([optimizer]):
+            if parameter.grad is not None:
+                parameter.grad = parameter.grad.to_sparse(1)
     with blaming(f"{type(optimizer).__name__} cannot take a step", RunError):
         optimizer.step()
 

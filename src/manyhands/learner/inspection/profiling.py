@@ -26,7 +26,7 @@ from manyhands.learner.inspection.saving import SavingCheck
 from manyhands.learner.inspection.scaling import with_scaling
 from manyhands.learner.inspection.sketches import ROUNDING, Sketch
 from manyhands.learner.loss import loss_of
-from manyhands.learner.optimizer_state import groups_of
+from manyhands.learner.optimizer_state import parameters_in
 from manyhands.learner.precision import FP32, Precision
 from manyhands.learner.state import device_of, mark
 from manyhands.learner.step import TaskStep
@@ -132,7 +132,7 @@ def _unfrozen_parts(task: Task, model: nn.Module, learning: set[torch.Tensor]) -
     if not paths or "" in paths:
         return []
     if callable(task.optimizer):
-        learning = learning & {one for group in groups_of(optimizers_for(task, model)) for one in group["params"]}
+        learning = learning & set(parameters_in(optimizers_for(task, model)))
     for path, part in model.named_modules():
         is_outermost = path in paths and path.rpartition(".")[0] not in paths
         if is_outermost and (own := trainable(part)) and learning.isdisjoint(own):

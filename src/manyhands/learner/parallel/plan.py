@@ -19,7 +19,7 @@ from manyhands.learner.parallel.empty_weights import EmptyWeights, absent
 from manyhands.learner.parallel.passes import try_pass
 from manyhands.learner.parallel.places import Holders, Places, Spans, joined, sliced, span, spans_of
 from manyhands.learner.parallel.splitting import Chunk, Splitting, blocks_in, ends_of, modules_of, parameters_of
-from manyhands.learner.state import device_of
+from manyhands.learner.state import device_of, starts_of, tensors_in_vector
 from manyhands.optim.optimizers import Optimizer
 from manyhands.tasks.batches import is_flat
 from manyhands.tasks.profile import FEW, ForwardPass
@@ -265,7 +265,7 @@ class ParallelPlan:
     @cached_property
     def size(self) -> int:
         """P, the number of the model's weights."""
-        return sum(tensor.numel() for tensor in (*trainable(self.skeleton), *statistics_buffers(self.skeleton)))
+        return sum(map(Tensor.numel, self._starts))
 
     # ---- where the weights of each worker are
 
@@ -337,8 +337,7 @@ class ParallelPlan:
     @cached_property
     def _starts(self) -> dict[Tensor, int]:
         """Where each tensor of the skeleton is in the model's weights."""
-        tensors = [*trainable(self.skeleton), *statistics_buffers(self.skeleton)]
-        return dict(zip(tensors, accumulate(map(Tensor.numel, tensors), initial=0), strict=False))
+        return starts_of(tensors_in_vector(self.skeleton))
 
     @cached_property
     def _spans(self) -> list[tuple[Spans, Spans]]:

@@ -20,7 +20,7 @@ from manyhands.learner.parallel.plan import weighted
 from manyhands.learner.parallel.recomputation import recomputed_flops
 from manyhands.learner.parallel.splitting import Chunk, modules_in, modules_of, parameters_of
 from manyhands.learner.precision import Precision
-from manyhands.learner.state import Constants, can_be_views, check_statistic
+from manyhands.learner.state import Constants, can_be_views, check_statistic, starts_of
 from manyhands.learner.step import StepOutput, TaskStep
 from manyhands.optim.optimizers import is_weight
 from manyhands.tasks.layers.dropout import Dropout
@@ -159,8 +159,8 @@ class Stage:
 
     def _owned(self) -> Iterator[tuple[Tensor, int]]:
         for own, part in zip(self._own, self._shards, strict=True):
-            for parameter, end in zip(own, accumulate(map(Tensor.numel, own)), strict=True):
-                if (size := min(end, part.stop) - max(end - parameter.numel(), part.start)) > 0:
+            for parameter, start in starts_of(own).items():
+                if (size := min(start + parameter.numel(), part.stop) - max(start, part.start)) > 0:
                     yield parameter, size
 
     def decay_mask(self) -> Tensor:
@@ -506,8 +506,7 @@ class _Dense(torch.autograd.Function):
 def _norms(chunk: Chunk, own: Sequence[Tensor]) -> list[slice]:
     """Where the parameters are among a chunk's that see only the worker's own positions."""
     norms = {one for layer in chunk if layer.by_position and layer.whole for one in layer.whole.parameters()}
-    ends = accumulate(parameter.numel() for parameter in own)
-    return [slice(end - one.numel(), end) for one, end in zip(own, ends, strict=True) if one in norms]
+    return [slice(start, start + one.numel()) for one, start in starts_of(own).items() if one in norms]
 
 
 def _before_weights(modules: nn.ModuleList) -> Iterator[nn.Module]:

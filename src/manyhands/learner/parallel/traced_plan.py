@@ -8,7 +8,7 @@ where only one tensor flows on. Workers then run the model's own code, and stop 
 from collections import Counter
 from collections.abc import Sequence
 from functools import cached_property
-from itertools import accumulate, chain
+from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
 from torch import Tensor, nn
@@ -22,7 +22,7 @@ from manyhands.learner.parallel.route import Route, follow
 from manyhands.learner.parallel.splitting import Chunk, Layer
 from manyhands.learner.parallel.stage import LayerCost
 from manyhands.learner.precision import Precision
-from manyhands.learner.state import device_of, names_of_tensors, tensors_by_name
+from manyhands.learner.state import device_of, names_of_tensors, starts_of, tensors_by_name
 from manyhands.learner.step import TaskStep
 from manyhands.optim.optimizers import Optimizer
 from manyhands.tasks.batches import on_device
@@ -82,7 +82,9 @@ class Tracer:
                 with seeds.seeded(0):
                     self._routes[samples] = follow(self.model, self.blocks, lambda model: self.loss(model, samples))
             except Exception as error:
-                raise self._untraceable(error) from error
+                raise UserError(
+                    f"the model of {self.step.task.name} cannot be divided: {in_one_line(error)}"
+                ) from error
         return self._routes[samples]
 
     def flops(self, sections: range) -> int:
@@ -108,9 +110,6 @@ class Tracer:
             return next(later, forward.end) if section else ForwardProgress()
 
         return start_of(sections.start), start_of(sections.stop)
-
-    def _untraceable(self, error: Exception) -> UserError:
-        return UserError(f"the model of {self.step.task.name} cannot be divided: {in_one_line(error)}")
 
     def tensors_in(self, section: int) -> set[Tensor]:
         """The parameters and buffers of the block that begins a section."""
@@ -266,9 +265,6 @@ class TracedParallelPlan(ParallelPlan):
         outside = max(0, whole - layers(range(len(blocks) + 1))) if cut.start == 0 else 0
         return LayerCost(self.tracer.flops(cut) // FEW, (layers(cut) + outside) / max(1, whole))
 
-    def _trained(self, stage: int, number: int) -> list[str]:
-        return [name for name in self._names[stage][number] if self._named[name].requires_grad]
-
     def _tensors_of(self, holder: int) -> list[Sequence[Tensor]]:
         chunks = [[self._named[name] for name in names] for names in self._names[holder]]
         statistics = [tensor for tensor in chain(*chunks) if tensor in self._starts and not tensor.requires_grad]
@@ -283,13 +279,10 @@ class TracedParallelPlan(ParallelPlan):
 
     def ties(self, rank: int) -> list[Tie]:
         stage = rank % self.mesh.holders
-        names = [name for number in range(len(self._cuts[stage])) for name in self._trained(stage, number)]
-        ends = dict(zip(names, accumulate(self._named[name].numel() for name in names), strict=True))
-        return [
-            Tie(slice(ends[name] - self._named[name].numel(), ends[name]), stages)
-            for name, stages in self._tied.items()
-            if stage in stages
-        ]
+        *trained, _ = self._tensors_of(stage)
+        starts = starts_of(list(chain(*trained)))
+        tied = [(self._named[name], stages) for name, stages in self._tied.items() if stage in stages]
+        return [Tie(slice(starts[tensor], starts[tensor] + tensor.numel()), stages) for tensor, stages in tied]
 
     def check(self, optimizer: Optimizer, compression: Compression) -> None:
         self._check_options(optimizer, compression)

@@ -29,7 +29,7 @@ from manyhands.learner.parallel.route import Storages
 from manyhands.learner.parallel.stage import LayerCost, Stage
 from manyhands.learner.parallel.traced_plan import Cut, Piece, TracedParallelPlan
 from manyhands.learner.precision import FP32
-from manyhands.learner.state import Constants, ModelState
+from manyhands.learner.state import Constants, ModelState, names_of_tensors, tensors_in_vector
 from manyhands.learner.step import StepOutput, TaskStep
 from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.profile import FEW, Traits
@@ -88,9 +88,6 @@ class TracedStage(Stage):
     def _elsewhere(self) -> set[nn.Parameter]:
         """The parameters of other stages."""
         return {*self._model.parameters()} - {*self.modules.parameters()}
-
-    def _name_of(self, parameter: Tensor) -> str:
-        return next(name for name, candidate in self._model.named_parameters() if candidate is parameter)
 
     def _lends(self, first: set[nn.Parameter]) -> bool:
         return cut_of(self._first).outer
@@ -196,7 +193,7 @@ class PipelineStage(TracedStage):
             )
         for _, parameter in _uses_if_nan(outputs):
             if parameter in self._elsewhere():
-                name = self._name_of(parameter)
+                name = names_of_tensors(self._model)[parameter]
                 raise RunError(
                     f"the model has used '{name}' in another stage than in its first step: use zero with "
                     "--strategy.stage 1"
@@ -273,8 +270,7 @@ def try_pipeline(parallel_plan: TracedParallelPlan, traits: Traits) -> None:
     loss, wanted = _whole_step(
         state, weights, parallel_plan, [cut_of(layer).sections.start for _, layer in order], seed
     )
-    tensors = [*trainable(state.module), *statistics_buffers(state.module)]
-    names = {tensor: name for name, tensor in chain(state.module.named_parameters(), state.module.named_buffers())}
+    tensors, names = tensors_in_vector(state.module), names_of_tensors(state.module)
     tolerance = TOLERANCE if all(one.dtype == torch.float32 for one in trainable(state.module)) else 30 * TOLERANCE
     length = hypot(*(float(piece.nan_to_num().norm()) for (piece,) in windows(wanted[: state.trained])))
     noise = 1e-3 * length  # some gradients are 0 but for rounding
@@ -413,7 +409,7 @@ class ZeroStage(TracedStage):
                 (number for number in self._in_turns if any(own is parameter for own in self._own[number])), None
             )
             if self.gathers and owner not in (None, walk.chunk_of(node)):
-                raise self._out_of_order(f"has used '{self._name_of(parameter)}'")
+                raise self._out_of_order(f"has used '{names_of_tensors(self._model)[parameter]}'")
 
     def forget(self) -> None:
         super().forget()

@@ -10,6 +10,7 @@ from torch.overrides import TorchFunctionMode
 
 from manyhands.learner.fallback import Unsupported
 from manyhands.learner.loss import CrossEntropy
+from manyhands.learner.state import starts_of
 from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.layers.pooling import MaxPool2x2
 from manyhands.tasks.profile import FEW
@@ -95,15 +96,12 @@ class LayerTable(TorchFunctionMode):
         """the result of the last function"""
         self._start = 0
         """where it is among the activations"""
-        self._weights: dict[Tensor, int] = {}
+        self._weights = starts_of(trainable(module))
         """where each trainable parameter starts"""
         self._inside = False
         """whether a layer is computing that has a kernel as a whole"""
-        self.parameters = 0
+        self.parameters = sum(map(Tensor.numel, self._weights))
         """how many numbers all of them have"""
-        for parameter in trainable(module):
-            self._weights[parameter] = self.parameters
-            self.parameters += parameter.numel()
         own = [layer for layer in module.modules() if isinstance(layer, Dropout | MaxPool2x2)]
         self.hooks = [layer.register_forward_pre_hook(self._enter) for layer in own]
         self.hooks += [layer.register_forward_hook(self._leave) for layer in own]

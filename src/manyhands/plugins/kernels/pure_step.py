@@ -8,14 +8,14 @@ from torch import Tensor
 from torch.func import functional_call, grad_and_value
 
 from manyhands.learner.learner import Learner
-from manyhands.learner.state import counts_batches, names_of_tensors
+from manyhands.learner.state import counts_batches, names_of_tensors, tensors_in_vector
 from manyhands.plugins.kernels.gate import Request
 from manyhands.tasks.profile import FEW, Feature
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.sources import Samples
 from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.tensors import cut, statistics_buffers, trainable
+from manyhands.utils.system.tensors import cut
 
 Results = tuple[Tensor, Tensor, Tensor]
 """the gradient, float32 [T], the loss, and the statistics after the step, float32 [P − T]"""
@@ -29,10 +29,8 @@ class PureStep:
 
     def __init__(self, learner: Learner) -> None:
         self._learner, stepping = learner, learner.stepping
-        self._parameters, self._statistics = trainable(stepping), statistics_buffers(stepping)
-        names = names_of_tensors(stepping)
-        changing = [*self._parameters, *self._statistics]
-        self._names = [names.pop(tensor) for tensor in changing] + list(names.values())
+        self._changing, names = tensors_in_vector(stepping), names_of_tensors(stepping)
+        self._names = [names.pop(tensor) for tensor in self._changing] + list(names.values())
         self.constants = [tensor.detach() for tensor in names]
         """the tensors of the model that are not in the vector of weights"""
         buffers = [(layer, *one) for layer in stepping.modules() for one in layer.named_buffers(recurse=False)]
@@ -49,8 +47,8 @@ class PureStep:
 
     def __call__(self, weights: Tensor, constants: Sequence[Tensor], data: Sequence[Tensor]) -> Results:
         """The results for ``weights``, float32 [P], and the tensors of a batch."""
-        parts = [part for _, part in cut(weights, [*self._parameters, *self._statistics])]
-        count = len(self._parameters)
+        parts = [part for _, part in cut(weights, self._changing)]
+        count = len(self._learner.shapes)
         compute = grad_and_value(self._loss, has_aux=True)
         gradients, (loss, statistics) = compute(parts[:count], parts[count:], constants, data)
         flat = [torch.cat([weights[:0], *(one.flatten() for one in tensors)]) for tensors in (gradients, statistics)]

@@ -14,6 +14,7 @@ from torch.overrides import TorchFunctionMode
 
 from manyhands.learner.fallback import Unsupported
 from manyhands.learner.loss import CrossEntropy, OwnLoss
+from manyhands.learner.state import starts_of
 from manyhands.plugins.kernels.addresses import fields
 from manyhands.tasks.next_token import next_character
 from manyhands.tasks.profile import FEW
@@ -123,13 +124,11 @@ class FunctionTrace(TorchFunctionMode):
         super().__init__()
         self.functions: list[Function] = []
         self._tokens, self._context = tokens, tokens.shape[1]
-        parameters = trainable(module)
-        starts = accumulate((one.numel() for one in parameters), initial=0)
-        self._weights: dict[Tensor, int] = dict(zip(parameters, starts, strict=False))
+        self._weights = starts_of(trainable(module))
         """where each trainable parameter starts"""
         self._results: dict[Tensor, int] = {}
         """the number of the function that has computed each"""
-        self._bases: dict[Tensor, Tensor] = {one: one for one in (tokens, *parameters)}
+        self._bases: dict[Tensor, Tensor] = {one: one for one in (tokens, *self._weights)}
         """all known tensors, and the one that each is a view of"""
 
     def __torch_function__(
