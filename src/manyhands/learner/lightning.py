@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
 from manyhands.tasks.wrappers import inner_model
-from manyhands.utils.config.own_code import in_one_line
+from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.tensors import training_mode
 
@@ -41,23 +41,15 @@ def as_lightning(task: Task, model: nn.Module) -> tuple[Task, nn.Module]:
             f"{name} sets automatic_optimization=False, which needs a Trainer: give the task its update as update=, "
             "and its optimizers as optimizer="
         )
-    try:
+    with blaming(f"setup of {name} fails without a Trainer"):
         _set_up(module)
-    except Exception as error:
-        raise UserError(f"setup of {name} fails without a Trainer: {in_one_line(error)}") from error
     changes: dict[str, Any] = {"notes": task.notes}
     if task.step is None and task.loss is None:
         changes["step"] = step
     if task.optimizer is None and _is_own(module, "configure_optimizers"):
-        try:
+        advice = "; give the task optimizer= and scheduler="
+        with blaming(f"configure_optimizers of {name} fails without a Trainer", advice=advice):
             _, scheduler, interval = _configured(module)
-        except UserError:
-            raise
-        except Exception as error:
-            raise UserError(
-                f"configure_optimizers of {name} fails without a Trainer: {in_one_line(error)}; give the task "
-                "optimizer= and scheduler="
-            ) from error
         changes["optimizer"] = configure_optimizers
         if scheduler:
             changes |= {"scheduler": configured_scheduler, "scheduler_interval": interval}

@@ -28,6 +28,7 @@ from manyhands.learner.torch_optimizer import optimizer_for
 from manyhands.tasks.batches import TARGETS, map_tensors, target_key, targets_of, tensors_in
 from manyhands.tasks.profile import Traits
 from manyhands.tasks.sampler import Batch
+from manyhands.tasks.spelling import listed
 from manyhands.tasks.task import Task
 from manyhands.tasks.wrappers import inner_model
 from manyhands.utils import seeds
@@ -393,9 +394,7 @@ def naming_faults(batch: Batch, rank: int) -> Iterator[None]:
     except Exception as error:
         if not is_own_fault(error):
             raise
-        samples = ", ".join(map(str, batch.indices[:8]))
-        if len(batch.indices) > 8:
-            samples += ", …"
+        samples = listed(map(str, batch.indices), 8)
         raise RunError(
             f"worker {rank} fails in its step {batch.number}, with the training samples {samples}: {in_one_line(error)}"
         ) from error

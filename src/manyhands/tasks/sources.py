@@ -26,6 +26,7 @@ from manyhands.tasks.batches import (
     targets_of,
 )
 from manyhands.tasks.profile import EXAMPLES, FEW
+from manyhands.tasks.spelling import listed
 from manyhands.utils import seeds
 from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.errors import UserError
@@ -361,9 +362,7 @@ class Items(Source):
             # A function that pads or pops in place must not change the items of a list for good.
             return self.collate(map_leaves(_copied, items) if isinstance(self.dataset, list) else items)
         except Exception as error:
-            some = ", ".join(map(str, rows[:8]))
-            if len(rows) > 8:
-                some += ", …"
+            some = listed(map(str, rows), 8)
             raise UserError(f"collate fails for the items {some} of {self.name}: {in_one_line(error)}") from error
 
     def example(self, count: int) -> Any:

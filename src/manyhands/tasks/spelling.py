@@ -1,4 +1,4 @@
-"""How the names of columns, classes and categories are compared and shown."""
+"""How the names of columns, classes and categories are compared, and how messages show lists and errors."""
 
 import unicodedata
 from collections.abc import Iterable
@@ -16,3 +16,8 @@ def listed(names: Iterable[str], most: int = 12) -> str:
     if len(names) > most:
         return f"{shown} and {len(names) - most:,} more"
     return shown
+
+
+def shortened(error: Exception) -> str:
+    """The message of another library's error, in one line of at most 200 characters."""
+    return " ".join(str(error).split())[:200]

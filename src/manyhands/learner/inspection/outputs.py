@@ -30,7 +30,7 @@ from manyhands.tasks.profile import Traits
 from manyhands.tasks.sources import Columns, Items, Samples
 from manyhands.tasks.spelling import listed
 from manyhands.tasks.task import Guess, Task
-from manyhands.utils.config.own_code import blaming, in_one_line
+from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import ACCURACY, LOSS, Measure
 from manyhands.utils.system.tensors import evaluation_mode, tensor_of
@@ -377,10 +377,8 @@ def _checked_metric(task: Task, metric: Metric, tested: StepFindings) -> Metric:
             if not tensor_of(metric.of(outputs, outcome.targets)).dim():
                 return replace(metric, whole=True)
         values = _values(task, what, metric.of, outputs, outcome.targets)
-    try:
+    with blaming(f"finish of the metric '{metric.name}' must return a number"):
         value = metric.of_mean(float(values.detach().mean()))
-    except Exception as error:
-        raise UserError(f"finish of the metric '{metric.name}' must return a number: {in_one_line(error)}") from error
     if metric.share and not (isnan(value) or 0 <= value <= 1):
         raise UserError(f"the metric '{metric.name}' is a share, so it must be from 0 to 1, not {value:g}")
     return metric if len(values) == tested.samples else replace(metric, whole=True)  # a number for each token

@@ -30,7 +30,7 @@ from manyhands.tasks.profile import EXAMPLES, FEW, Feature, State, Traits
 from manyhands.tasks.sources import Items, Samples, listed_labels
 from manyhands.tasks.task import Task
 from manyhands.utils import seeds
-from manyhands.utils.config.own_code import in_one_line
+from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.tensors import (
     acts_as,
@@ -132,17 +132,12 @@ class ModelProbe:
         trained = set(map(storage_of, trainable(module)))
         with seeds.seeded(number):
             before = global_generators()
-            try:
+            with blaming(f"step {number + 1} of a trial of {step.task.name} fails"):
                 with self._as_in_a_run(), uncompiled(), watch if closely else nullcontext():
                     loss = step(module, batch, look=False).loss
                 nodes = list(graph_of(loss)) if closely else []
                 if not (self._dry or step.task.update):
                     loss.backward()  # type: ignore[no-untyped-call]
-            except UserError:
-                raise
-            except Exception as error:
-                problem = f"step {number + 1} of a trial of {step.task.name} fails: {in_one_line(error)}"
-                raise UserError(problem) from error
             self._features |= {feature for feature, state in global_generators().items() if state != before[feature]}
         self._features |= watch.features | ({Feature.CHANGES_WEIGHTS} if watch.written & trained else set())
         self._note_graph(step.task, nodes)

@@ -2,24 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from typing import NamedTuple, Protocol
 
 import torch
 from torch import Tensor
-
-from manyhands.utils.config.own_code import in_one_line
-from manyhands.utils.errors import RunError
-
-
-@contextmanager
-def named_errors(name: str) -> Iterator[None]:
-    """Turn any error in the code of an environment into a RunError of one line."""
-    try:
-        yield
-    except Exception as error:
-        raise RunError(f"{name}: {in_one_line(error)}") from error
 
 
 class Transition(NamedTuple):

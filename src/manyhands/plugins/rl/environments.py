@@ -10,9 +10,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands.plugins.rl.copies import Copies, Transition, named_errors
-from manyhands.utils.config.own_code import in_one_line
-from manyhands.utils.errors import UserError
+from manyhands.plugins.rl.copies import Copies, Transition
+from manyhands.utils.config.own_code import blaming
+from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.seeds import stream
 from manyhands.utils.system.device import CPU
 
@@ -77,13 +77,11 @@ class Environment(ABC):
         if not 0 < self.limit <= LONGEST:
             raise UserError(f"{self.name}: limit must be from 1 to {LONGEST:,}, not {self.limit}")
         actions = torch.zeros(2, dtype=torch.int64, device="cpu")
-        try:
+        with blaming(self.name):
             starts = [list(self.start(np.random.default_rng(seed))) for seed in range(2)]
             states = torch.tensor(starts, dtype=torch.float64, device="cpu")
             seen, (after, rewards, over) = self.observe(states), self.step(states, actions)
             again = self.step(states, actions)
-        except Exception as error:
-            raise UserError(f"{self.name}: {in_one_line(error)}") from None
         for what, found, kind, shape in (
             ("what observe returns", seen, torch.float32, (2, *self.shape)),
             ("the next states", after, torch.float64, tuple(states.shape)),
@@ -120,7 +118,7 @@ class TensorCopies:
 
     def step(self, actions: Tensor) -> Transition:
         """Take one action in each copy: int64 [n]."""
-        with named_errors(self._environment.name):
+        with blaming(self._environment.name, RunError):
             states, rewards, over = self._environment.step(self._states, actions.cpu())
             observations = last = self._environment.observe(states)
         self._steps += 1

@@ -14,10 +14,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands.plugins.rl.copies import Copies, Transition, named_errors
+from manyhands.plugins.rl.copies import Copies, Transition
 from manyhands.tasks.images import picture
 from manyhands.utils import seeds
-from manyhands.utils.errors import UserError
+from manyhands.utils.config.own_code import blaming
+from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system.device import CPU
 from manyhands.utils.system.packages import optional
 
@@ -152,7 +153,7 @@ class GymCopies:
     def step(self, actions: Tensor) -> Transition:
         """Take one action in each copy: int64 [n]."""
         self._steps += 1
-        with named_errors(self._environment.name), self._environment.seeded(self._seed, self._steps):
+        with blaming(self._environment.name, RunError), self._environment.seeded(self._seed, self._steps):
             seen, rewards, over, cut, more = self._copies.step(self._environment.gym_actions(actions))
         observations = last = self._environment.observations(seen)
         ended = np.flatnonzero(over | cut)

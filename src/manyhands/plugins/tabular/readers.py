@@ -27,7 +27,7 @@ from manyhands.plugins.tabular.files import split_name
 from manyhands.plugins.tabular.layout import SNIFFED, StatedHeader, header_of
 from manyhands.plugins.tabular.rows import Rows
 from manyhands.plugins.tabular.words import is_number
-from manyhands.tasks.spelling import listed
+from manyhands.tasks.spelling import listed, shortened
 from manyhands.tasks.suffixes import COMPRESSIONS, JSON_LINES, PARQUET, WORKBOOKS
 from manyhands.utils.config.json_files import strict, unique
 from manyhands.utils.config.text_files import as_utf8, check_size, read_bytes
@@ -114,7 +114,7 @@ def _reading(file: Path, kind: str) -> Iterator[None]:
     except (UserError, MemoryError):
         raise
     except Exception as error:  # each library has its own errors
-        raise UserError(f"{file} is damaged or not {kind}: {' '.join(str(error).split()):.200}") from None
+        raise UserError(f"{file} is damaged or not {kind}: {shortened(error)}") from None
 
 
 def _content(file: Path) -> bytes:

@@ -18,7 +18,7 @@ from manyhands.plugins.zoo.datasets.image_table import described_parts
 from manyhands.plugins.zoo.datasets.text_folder import TEXT as TEXT_FILE
 from manyhands.plugins.zoo.datasets.text_folder import text_parts
 from manyhands.tasks.names import HUB, parse_name, whole_option
-from manyhands.tasks.spelling import listed
+from manyhands.tasks.spelling import listed, shortened
 from manyhands.utils.config.values import read
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.packages import optional
@@ -273,10 +273,9 @@ def _load(dataset: str, config: str | None, data_dir: Path | None, part: str | N
     try:
         return datasets.load_dataset(path if is_here else dataset, config, split=part, cache_dir=cache_dir)
     except Exception as error:  # the library raises its own errors, and those of the network and of file formats
-        reason = " ".join(str(error).split())[:200]
         what = f"{part} of {dataset}" if part else dataset
         origin = "" if is_here else " from the Hugging Face hub"
-        raise UserError(f"cannot load {what}{origin}: {reason}") from None
+        raise UserError(f"cannot load {what}{origin}: {shortened(error)}") from None
 
 
 def column_of(name: str, part: Any, role: str, chosen: Mapping[str, str]) -> str:

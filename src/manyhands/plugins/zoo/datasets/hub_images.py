@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from manyhands.tasks.spelling import shortened
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.machine_memory import check_memory
 from manyhands.utils.system.terminal import bar
@@ -76,7 +77,7 @@ def decode(stored: Mapping[str, Any] | None, mode: str | None = None) -> tuple[s
     try:
         return file, Image(mode=mode).decode_example(dict(stored))
     except Exception as error:  # each file format has its own errors
-        raise UserError(f"cannot read {file}: {' '.join(str(error).split())[:200]}") from None
+        raise UserError(f"cannot read {file}: {shortened(error)}") from None
 
 
 def is_deep(image: Any) -> bool:

@@ -9,6 +9,7 @@ from typing import Any
 
 from torch import nn
 
+from manyhands.tasks.spelling import shortened
 from manyhands.tasks.transformers_library import library, name_classes, quietly
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.defaults import replacing_default_gpu
@@ -122,4 +123,4 @@ def _load(kind: str, what: str, source: str, **options: Any) -> Any:
         try:
             return getattr(library(), kind).from_pretrained(source, trust_remote_code=False, **options)
         except Exception as error:  # the library raises its own errors, and those of the network and of file formats
-            raise UserError(f"cannot load {what} of {named}: {' '.join(str(error).split())[:200]}") from None
+            raise UserError(f"cannot load {what} of {named}: {shortened(error)}") from None
