@@ -6,7 +6,7 @@ from pkgutil import resolve_name
 
 import pytest
 
-from manyhands.tasks.registry import KINDS
+from manyhands.tasks.registry import AUGMENT_BUILT_IN, KINDS, LOAD_BUILT_IN, OUTLINE_BUILT_IN
 
 TABLES, ENVIRONMENTS, DATASETS = "manyhands.plugins.tabular", "manyhands.plugins.rl", "manyhands.plugins.zoo.datasets"
 
@@ -29,9 +29,7 @@ print(*sys.modules)
 """
 
 
-@pytest.mark.parametrize(
-    "function", [function for kind in KINDS for function in (kind.load, kind.outline, kind.augment) if function]
-)
+@pytest.mark.parametrize("function", [*KINDS.values(), LOAD_BUILT_IN, OUTLINE_BUILT_IN, AUGMENT_BUILT_IN])
 def test_the_functions_of_each_kind_exist(function: str) -> None:
     assert callable(resolve_name(function))
 

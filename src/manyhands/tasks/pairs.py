@@ -17,10 +17,8 @@ from manyhands.utils import seeds
 class Pairs(NamedTuple):
     """What the lists of pairs among a task's data are. Parts have the names train, validation and test."""
 
-    evident: tuple[str, ...] = ()
-    """the parts whose types or shapes show that they are clients"""
-    inferred: tuple[str, ...] = ()
-    """the parts that are clients too, although each could be stacked as samples"""
+    of_clients: tuple[str, ...]
+    """the parts that are lists of clients"""
     notes: tuple[str, ...] = ()
     """for `Task.notes`, if the other reading is plausible"""
 
@@ -44,7 +42,7 @@ def read_pairs(given: Mapping[str, Any], model: Callable[[], nn.Module], *, coll
     count, length, first = len(rows["train"]), rows["train"][0], given["train"][0]
     alike = tuple(name for name in rows if name not in evident and len(rows[name]) == count)
     if "train" in evident or _rank_of_items(given["test"]) == first[0].ndim - 1:
-        return Pairs(evident, alike)
+        return Pairs(evident + alike)
     has_tests = len(rows.get("test", ())) == count
     are_few = count <= length
     if not (has_tests or are_few):
@@ -56,7 +54,7 @@ def read_pairs(given: Mapping[str, Any], model: Callable[[], nn.Module], *, coll
             f"train= is taken as {count} clients with {length} samples each: "
             "write a dict to confirm this, or stack the pairs if they are samples"
         )
-        return Pairs(evident, alike, (note,))
+        return Pairs(evident + alike, (note,))
     note = f"train= is taken as {count} samples: stack the pairs to confirm this, or write a dict if they are clients"
     return Pairs(evident, notes=(note,) if are_apart or are_few else ())
 

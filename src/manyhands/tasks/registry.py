@@ -22,7 +22,7 @@ imported only when one of its tasks is loaded. Listing and parsing names does no
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING
@@ -37,50 +37,18 @@ if TYPE_CHECKING:
     from manyhands.tasks.task import Task
 
 
-@dataclass(frozen=True, kw_only=True)
-class TaskKind:
-    """One form of a task's name, and the functions that make its tasks. Each is given as ``"module:function"``."""
-
-    matches: Callable[[str], bool]
-    """whether a name has this form"""
-    load: str
-    """``load(name, data_dir)`` returns the task with its data"""
-    outline: str | None = None
-    """``outline(name)`` returns the task with blank samples; default: the task is loaded"""
-    augment: str | None = None
-    """``augment(task)`` returns the task with its usual augmentation; default: `with_usual_augmentation`"""
-
-
+KINDS: dict[Callable[[str], bool], str] = {
+    names.is_fine_tuning: "manyhands.plugins.zoo.datasets.fine_tuning:load_fine_tuning_task",
+    names.is_table: "manyhands.plugins.tabular.task:load_table_task",
+    names.names_data: "manyhands.plugins.zoo.datasets.hub:load_hub_task",  # also a folder of images or texts
+    names.is_own_code: "manyhands.tasks.own_task:load_own_task",
+    names.acts: "manyhands.plugins.rl.task:load_environment_task",
+}
+"""for each form of a name, its function ``load(name, data_dir)``. The first that matches counts"""
+LOAD_BUILT_IN = "manyhands.plugins.zoo.datasets.built_in:load_built_in"
+"""for all other names; it also reports unknown ones"""
+OUTLINE_BUILT_IN = "manyhands.plugins.zoo.datasets.built_in:outline_built_in"
 AUGMENT_BUILT_IN = "manyhands.plugins.zoo.datasets.built_in:augment_built_in"
-KINDS = (
-    TaskKind(  # reviews.csv/hf:distilbert/distilgpt2
-        matches=names.is_fine_tuning,
-        load="manyhands.plugins.zoo.datasets.fine_tuning:load_fine_tuning_task",
-    ),
-    TaskKind(  # patients.csv/mlp
-        matches=names.is_table,
-        load="manyhands.plugins.tabular.task:load_table_task",
-    ),
-    TaskKind(  # hf:ylecun/mnist/lenet5, or a folder of images or texts
-        matches=names.names_data,
-        load="manyhands.plugins.zoo.datasets.hub:load_hub_task",
-    ),
-    TaskKind(  # mine.py:task
-        matches=names.is_own_code,
-        load="manyhands.tasks.own_task:load_own_task",
-    ),
-    TaskKind(  # cartpole/mlp
-        matches=names.acts,
-        load="manyhands.plugins.rl.task:load_environment_task",
-    ),
-    TaskKind(  # mnist/cnn; it also reports unknown names
-        matches=lambda name: True,
-        load="manyhands.plugins.zoo.datasets.built_in:load_built_in",
-        outline="manyhands.plugins.zoo.datasets.built_in:outline_built_in",
-        augment=AUGMENT_BUILT_IN,
-    ),
-)
-"""the first kind that matches a name loads it"""
 
 
 def load_task(name: str, data_dir: Path | str | None = None, augment: bool = False) -> Task:
@@ -89,11 +57,11 @@ def load_task(name: str, data_dir: Path | str | None = None, augment: bool = Fal
     `augment` adds the usual crops and flips of training images, unless the task has its own augmentation. Raises
     UserError if the name, an option of the model or the data are wrong.
     """
-    kind = _kind_of(name)
-    task = _make(kind.load, name, None if data_dir is None else Path(data_dir))
+    load = _loader_of(name)
+    task = _make(load, name, None if data_dir is None else Path(data_dir))
     if not augment or task.augmentation is not None:
         return task
-    return _make(kind.augment, task) if kind.augment else with_usual_augmentation(task)
+    return _make(AUGMENT_BUILT_IN, task) if load == LOAD_BUILT_IN else with_usual_augmentation(task)
 
 
 def with_usual_augmentation(task: Task) -> Task:
@@ -146,15 +114,15 @@ def outline_task(name: str) -> Task:
     This is enough to predict how long training takes. Your own tasks are returned as they are. Raises UserError if
     the name or an option of the model is wrong.
     """
-    kind = _kind_of(name)
-    return _make(kind.outline, name) if kind.outline else _make(kind.load, name, None)
+    load = _loader_of(name)
+    return _make(OUTLINE_BUILT_IN, name) if load == LOAD_BUILT_IN else _make(load, name, None)
 
 
-def _kind_of(name: str) -> TaskKind:
-    """Find the kind of a task; raises UserError if its name has a path that does not exist."""
+def _loader_of(name: str) -> str:
+    """Find the function that loads a task; raises UserError if its name has a path that does not exist."""
     if names.names_data(name):
         names.check_data_path(name)
-    return next(kind for kind in KINDS if kind.matches(name))
+    return next((load for matches, load in KINDS.items() if matches(name)), LOAD_BUILT_IN)
 
 
 def _make(function: str, *arguments: object) -> Task:

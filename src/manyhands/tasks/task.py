@@ -184,10 +184,9 @@ class Task:
         self._take_code()
         self._take_values()
         classes = () if isinstance(self.classes, Guess) else self.classes
-        given = {name: data for name in ("train", "validation", "test") if (data := getattr(self, name)) is not None}
         tables = Tables.of(self.schema, self.encoding, None if self.step else self.model)
         classes = classes or tables.classes
-        given = {"train": None, "test": None} | given
+        given = {"train": None, "test": None} | self.parts
         conversion = Conversion(
             self.collate, self.step is not None, tables=tables, takes_inputs=partial(takes_inputs, self.model)
         )
@@ -203,7 +202,7 @@ class Task:
             self._set(has_built_in_data=False)
         if data["train"].tables.columns or has_frame(given["test"]):
             frames = tabular().frame_converter(data["train"].tables)
-            self._set(notes=frames.with_leakage(self.notes, self._parts))
+            self._set(notes=frames.with_leakage(self.notes, self.parts))
             if data["train"].tables.columns:
                 saved = frames.without_rare_words(self.train)
                 self._set(schema=saved.schema, encoding=saved.encoding)
@@ -294,11 +293,11 @@ class Task:
         is_usual = self.loss in (None, F.cross_entropy) or isinstance(self.loss, nn.CrossEntropyLoss)
         pairs = read_pairs(given, self.model, collates=bool(self.collate), classifies=is_usual and not self.step)
         self._set(notes=(*self.notes, *pairs.notes))
-        return pairs.evident + pairs.inferred
+        return pairs.of_clients
 
     def _align_classes(self, chosen: Sequence[str], trained: tuple[str, ...] = ()) -> tuple[str, ...]:
         """Give each class one number in all data, and return their names. ``trained``: those of the training data."""
-        classes, changed, notes = align(self._parts, chosen)
+        classes, changed, notes = align(self.parts, chosen)
         self._set(**changed, notes=tuple(dict.fromkeys((*self.notes, *notes))))
         if changed:
             self._set(corrected=(*self.corrected, "classes"))
@@ -337,7 +336,7 @@ class Task:
     def _guess(self, chosen: tuple[str, ...], listed: tuple[str, ...]) -> None:
         """Fill in the classes and metrics, as far as the data show them."""
         classes = chosen or Guess(listed or (() if isinstance(self.train, Samples) else self.classes))
-        tensors = {name: part for name, part in self._parts.items() if isinstance(part, Samples)}
+        tensors = {name: part for name, part in self.parts.items() if isinstance(part, Samples)}
         if "train" in tensors and self.loss is None and self.step is None:
             classes = self._classes_in({"train": tensors["train"]} if self.test_step else tensors, classes)
         metrics = () if isinstance(self.metrics, Guess) else as_measures(self.metrics)
@@ -379,7 +378,8 @@ class Task:
         return Guess()
 
     @property
-    def _parts(self) -> dict[str, Source]:
+    def parts(self) -> dict[str, Source]:
+        """The data that the task has, by the names train, validation and test."""
         parts = {"train": self.train, "validation": self.validation, "test": self.test}
         return {name: part for name, part in parts.items() if part is not None}
 
@@ -400,7 +400,7 @@ class Task:
             raise UserError("a task needs both train= and test=")
         if not self.has_data:
             return
-        for name, part in self._parts.items():
+        for name, part in self.parts.items():
             if isinstance(part, Samples) and isinstance(self.train, Samples) and not (self.acting or self.test_step):
                 _check_alike(self.train, part, name)
         if (self.mean is None) != (self.std is None):
@@ -479,8 +479,7 @@ class Task:
         """A copy of the task with ``count`` test samples that stand for all, the same in every run."""
         if (places := self._drawn(self.test, self.test_groups, count)) is None:
             return self.first_tests(count)
-        groups = None if self.test_groups is None else self.test_groups[places]
-        return replace(self, test=self.test.select(places), test_groups=groups)
+        return self._with_test(self.test.select(places), places)
 
     def _drawn(self, samples: Source, groups: Indices | None, count: int) -> Indices | None:
         """The positions of a subset of some samples; None if it is their first ones."""
@@ -498,6 +497,10 @@ class Task:
             encoding = replace(encoding, people=self._people[places])
         return replace(self, train=train, groups=groups, loader=self.loader_of(places), encoding=encoding, **changes)
 
+    def _with_test(self, test: Source, places: Indices | slice) -> "Task":
+        """A copy of the task with some of its test samples, which were at these positions."""
+        return replace(self, test=test, test_groups=None if self.test_groups is None else self.test_groups[places])
+
     @property
     def _people(self) -> Indices | None:
         """The person of each training sample, if the samples are still those of a table that names people."""
@@ -512,14 +515,13 @@ class Task:
         """A copy of the task with the first ``count`` test samples, or all if there are fewer."""
         if self.clients and self.test_groups is not None:
             places = first_of_each(self.test_groups, count)
-            return replace(self, test=self.test.select(places), test_groups=self.test_groups[places])
-        groups = None if self.test_groups is None else self.test_groups[:count]
-        return replace(self, test=self.test.first(count), test_groups=groups)
+            return self._with_test(self.test.select(places), places)
+        return self._with_test(self.test.first(count), slice(count))
 
     def without_streams(self, samples: int | None, test_samples: int | None) -> "Task":
         """A copy of the task whose IterableDatasets have been read: to their end, or enough for these subsets."""
         limits = {"train": samples, "validation": test_samples, "test": test_samples}
-        streams = {name: part for name, part in self._parts.items() if isinstance(part, ItemStream)}
+        streams = {name: part for name, part in self.parts.items() if isinstance(part, ItemStream)}
         read: dict[str, Any] = {
             name: read_for_subset(stream, limit, name) if (limit := limits[name]) else stream.first(len(stream))
             for name, stream in streams.items()
@@ -532,7 +534,7 @@ class Task:
 
     def without_open_files(self, holds: Callable[[Source], bool]) -> "Task":
         """A copy of the task in which the Datasets that other processes cannot get have been read into memory."""
-        stuck = {name: part for name, part in self._parts.items() if isinstance(part, Items) and holds(part)}
+        stuck = {name: part for name, part in self.parts.items() if isinstance(part, Items) and holds(part)}
         read: dict[str, Any] = {name: part.listed() for name, part in stuck.items()}
         notes = [
             f"the Dataset of {name}= cannot be sent to other processes, so it was read once, with any random "
@@ -578,7 +580,7 @@ class Task:
         The task is returned unchanged if you have given it ``classes``, or if its Datasets name no classes. The same
         holds if they name a class that is not among these.
         """
-        own = align(self._parts, ()).classes
+        own = align(self.parts, ()).classes
         if not (isinstance(self.classes, Guess) and own and set(own) <= set(classes)):
             return self
         task = replace(self, classes=tuple(classes))
@@ -587,13 +589,17 @@ class Task:
 
     def with_model(self, change: Callable[[nn.Module], nn.Module]) -> "Task":
         """A copy of the task that passes each new model through ``change``, and uses what that returns."""
-        model = partial(_changed, self.model, change)
+        return self.made_by(partial(_changed, self.model, change))
+
+    def made_by(self, make: Callable[[], nn.Module]) -> "Task":
+        """A copy of the task whose models come from ``make``, which builds on its own function."""
+        model = partial(make)
         model.__wrapped__ = self.model  # type: ignore[attr-defined]  # this is the code that counts for a run
         return replace(self, model=model)
 
     def to(self, device: torch.device) -> "Task":
         """A copy of the task with its loss, and the samples that it has in memory, on ``device``."""
-        moved: dict[str, Any] = {name: part.to(device) for name, part in self._parts.items()}
+        moved: dict[str, Any] = {name: part.to(device) for name, part in self.parts.items()}
         if isinstance(self.loss, nn.Module) and device.type != "cpu":  # it may have class weights
             moved["loss"] = copy_of(self.loss).to(device)
         if isinstance(self.augmentation, OwnAugmentation):
@@ -751,8 +757,7 @@ def _check_can_be_copied(optimizers: Sequence[torch.optim.Optimizer], model: obj
     if any(isinstance(value, torch.optim.Optimizer) for value in attributes):
         raise UserError("an optimizer that wraps another cannot be copied: write optimizer=lambda model: …")
     parameters = set(model.parameters()) if isinstance(model, nn.Module) else set()
-    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
-    if not all(parameter in parameters for group in groups for parameter in group["params"]):
+    if not all(parameters.issuperset(group["params"]) for optimizer in optimizers for group in optimizer.param_groups):
         raise UserError("the optimizer has parameters of another model: write optimizer=lambda model: …")
 
 

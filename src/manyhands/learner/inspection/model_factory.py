@@ -107,9 +107,7 @@ def _of_wrapped_model(task: Task, module: nn.Module, has_own_strategy: bool) -> 
 
 def made_once(task: Task, seed: int) -> Task:
     """The task with copies of the model with which a run of this seed starts, so that it is loaded only once."""
-    model = partial(_Prototype(task.model, seed))
-    model.__wrapped__ = task.model  # type: ignore[attr-defined]  # this is the code that counts for a run
-    return replace(task, model=model)
+    return task.made_by(_Prototype(task.model, seed))
 
 
 def is_made_once(task: Task) -> bool:

@@ -1,8 +1,6 @@
 """The models with which a run is prepared. To build one can take long, so small ones from profiling are kept."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from torch import nn
@@ -36,9 +34,7 @@ class _Keeping:
 
 def keeping(task: Task, used: Sequence[nn.Module]) -> Task:
     """The task with some of its models, for the functions below."""
-    model = partial(_Keeping(task.model, used))
-    model.__wrapped__ = task.model  # type: ignore[attr-defined]  # this is the code that counts for a run
-    return replace(task, model=model)
+    return task.made_by(_Keeping(task.model, used))
 
 
 def _used(task: Task) -> list[nn.Module]:

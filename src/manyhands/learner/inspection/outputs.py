@@ -26,6 +26,7 @@ from manyhands.tasks.batches import are_classes, is_flat, on_device, targets_of,
 from manyhands.tasks.classes import is_composed
 from manyhands.tasks.labels import LabelCoding, label_metrics
 from manyhands.tasks.metrics import Metric
+from manyhands.tasks.own_parts import sources_of
 from manyhands.tasks.profile import Traits
 from manyhands.tasks.sources import Columns, Items, Samples
 from manyhands.tasks.spelling import listed
@@ -144,7 +145,7 @@ def check_outputs(task: Task, module: nn.Module, samples: int) -> Task:
 
 def _with_flat_targets(task: Task) -> Task | None:
     """Return the task without the column around its class numbers, which fast paths need; None for a Dataset."""
-    parts = {name: part for name in ("train", "validation", "test") if (part := getattr(task, name)) is not None}
+    parts: dict[str, Any] = task.parts
     if task.test_step or not all(isinstance(part, Samples) for part in parts.values()):
         return None
     flat: dict[str, Any] = {name: replace(part, targets=part.targets.flatten()) for name, part in parts.items()}
@@ -428,7 +429,7 @@ def _mixes_samples(of: Callable[[Any, Any], Tensor], outputs: Any, targets: Any,
 
 def check_numbers(task: Task, module: nn.Module) -> None:
     """Raise UserError if a loss is no number because the data have none there: training would seem to diverge."""
-    for where, samples in {"training": task.train, "validation": task.validation, "test": task.test}.items():
+    for where, samples in sources_of(task).items():
         if not isinstance(samples, Samples) or (place := _not_finite(samples)) is None:
             continue
         with torch.no_grad(), evaluation_mode(module):

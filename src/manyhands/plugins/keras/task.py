@@ -2,7 +2,6 @@
 
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any
 
 import keras
@@ -61,9 +60,7 @@ def adapt(task: Task, model: Any) -> tuple[Task, KerasModule]:
         raise UserError(
             "only an optimizer of Keras applies the model's constraints: give one to compile, not to the task"
         )
-    make = partial(factory)
-    make.__wrapped__ = task.model  # type: ignore[attr-defined]  # this is the code that counts for a run
-    return replace(task, model=make), module
+    return task.made_by(factory), module
 
 
 def _with_images_of_keras(task: Task) -> Task:
@@ -150,8 +147,7 @@ def _with_compiled_step(task: Task, model: Any, factory: _ModuleFactory, outputs
     classes = () if isinstance(task.classes, Guess) and all(map(str.isdigit, task.classes)) else task.classes
     if not isinstance(task.metrics, Guess) or task.test_step or outputs is None:
         return replace(task, classes=classes, step=CompiledStep(None, has_compiled_metrics=False))
-    names = ("train", "validation", "test")
-    data = {name: part for name in names if (part := getattr(task, name))}
+    data = {name: part for name, part in task.parts.items() if part}
     targets = targets if task.has_data else outputs  # the server of sites needs only the names of the metrics
     coding = ClassCoding.of(outputs, targets, list(data.values()))
     measures: tuple[Measure, ...] = task.metrics
