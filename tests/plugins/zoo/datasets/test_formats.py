@@ -1,9 +1,6 @@
 import contextlib
 import gzip
-from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
-from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -11,17 +8,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import array_shapes, arrays
 
-from manyhands.plugins.zoo.datasets.catalogue import CARDS, File
 from manyhands.plugins.zoo.datasets.formats import (
-    READERS,
-    Bytes,
     join_records,
     read_idx,
     read_records,
-    reader,
     write_idx,
 )
-from manyhands.tasks.registry import load_task
 from manyhands.utils.errors import UserError
 
 ARRAYS = arrays(np.uint8, array_shapes(min_dims=1, max_dims=4, min_side=0, max_side=6))
@@ -125,33 +117,3 @@ def test_part_of_a_record(tmp_path: Path, size: int) -> None:
 def test_no_cifar_file(tmp_path: Path) -> None:
     with pytest.raises(UserError, match=r"cannot read .*: No such file"):
         read_records(tmp_path / "none.bin", 1)
-
-
-@patch.dict(READERS)
-@patch.dict(CARDS)
-def test_a_new_format_needs_a_reader_and_a_card(tmp_path: Path) -> None:
-    @reader("toy")
-    def read_toy(paths: Sequence[Path]) -> tuple[Bytes, Bytes]:
-        """A label, then four pixels."""
-        samples = np.concatenate([np.fromfile(path, np.uint8) for path in paths]).reshape(-1, 5)
-        return samples[:, 1:].reshape(-1, 1, 2, 2), samples[:, 0]
-
-    CARDS["toy"] = replace(
-        CARDS["mnist"],
-        name="toy",
-        classes=("dark", "light"),
-        input_shape=(1, 2, 2),
-        train_size=3,
-        test_size=1,
-        format="toy",
-        train_files=(File("toy/one", 5, None), File("toy/two", 10, None)),
-        test_files=(File("toy/test", 5, None),),
-    )
-
-    (tmp_path / "toy").mkdir()
-    for name, content in {"one": "01234", "two": "1567809999", "test": "17777"}.items():
-        (tmp_path / "toy" / name).write_bytes(bytes(map(int, content)))
-    task = load_task("toy/logistic", tmp_path)
-    assert task.train.inputs.flatten(1).tolist() == [[1, 2, 3, 4], [5, 6, 7, 8], [9, 9, 9, 9]]
-    assert task.train.targets.tolist() == [0, 1, 0]
-    assert task.test.targets.tolist() == [1]

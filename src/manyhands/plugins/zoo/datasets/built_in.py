@@ -5,7 +5,6 @@ The core looks up their names here, also for ``--help``. So torch is imported on
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -22,7 +21,7 @@ from manyhands.utils.errors import UserError
 if TYPE_CHECKING:
     from torch import nn
 
-    from manyhands.tasks.task import Task
+    from manyhands.tasks.task import Samples, Task
 
 
 class BuiltInZoo(Zoo):
@@ -74,7 +73,10 @@ def outline_built_in(name: str) -> Task:
     dataset, model, options = parse_name(name)
     normalise = read("normalise", bool, options.pop("normalise", "true"))
 
+    from manyhands.plugins.zoo.models.text import METRICS
+    from manyhands.tasks.next_token import next_character
     from manyhands.tasks.shapes import without_weights
+    from manyhands.tasks.task import Task
 
     card = card_of(name)
     if card.format == "text":
@@ -84,9 +86,12 @@ def outline_built_in(name: str) -> Task:
         without_weights(make_model)  # checks the options
     except (RuntimeError, OverflowError, TypeError):  # a layer with more numbers than 64 bits can count
         raise UserError(f"task '{name}' has too many parameters: use smaller options") from None
+    train, test = _blank(card, card.train_size), _blank(card, card.test_size)
     if dataset in TEXTS:
-        return _outline_of_texts(name, make_model, card)
-    return _outline_of_images(name, make_model, card, normalise=normalise)
+        metrics = METRICS[card.format]
+        return Task(name=name, model=make_model, train=train, test=test, loss=next_character, metrics=metrics)
+    mean, std = (card.mean, card.std) if normalise else (None, None)
+    return Task(name=name, model=make_model, train=train, test=test, classes=card.classes, mean=mean, std=std)
 
 
 def card_of(name: str) -> Card:
@@ -100,42 +105,13 @@ def card_of(name: str) -> Card:
     return in_pieces(card, text_option("context", options["context"]))
 
 
-def _outline_of_texts(name: str, make_model: Callable[[], nn.Module], card: Card) -> Task:
+def _blank(card: Card, size: int) -> Samples:
+    """So many samples without content, which are all views of one number."""
     import torch
 
-    from manyhands.plugins.zoo.models.text import METRICS
-    from manyhands.tasks.next_token import next_character
-    from manyhands.tasks.task import Samples, Task
+    from manyhands.tasks.task import Samples
 
-    def blank(size: int) -> Samples:  # views of one character
-        inputs = torch.zeros((), dtype=torch.int64, device="cpu").expand(size, *card.input_shape)
-        return Samples(inputs, inputs)
-
-    return Task(
-        name=name,
-        model=make_model,
-        train=blank(card.train_size),
-        test=blank(card.test_size),
-        loss=next_character,
-        metrics=METRICS[card.format],
-    )
-
-
-def _outline_of_images(name: str, make_model: Callable[[], nn.Module], card: Card, *, normalise: bool) -> Task:
-    import torch
-
-    from manyhands.tasks.task import Samples, Task
-
-    def blank(size: int) -> Samples:  # views of one pixel and one label
-        inputs = torch.zeros((), dtype=torch.uint8, device="cpu").expand(size, *card.input_shape)
-        return Samples(inputs, torch.zeros((), dtype=torch.int64, device="cpu").expand(size))
-
-    return Task(
-        name=name,
-        model=make_model,
-        train=blank(card.train_size),
-        test=blank(card.test_size),
-        classes=card.classes,
-        mean=card.mean if normalise else None,
-        std=card.std if normalise else None,
-    )
+    zero, shape = torch.zeros((), dtype=torch.int64, device="cpu"), (size, *card.input_shape)
+    if card.name in TEXTS:
+        return Samples(zero.expand(shape), zero.expand(shape))
+    return Samples(zero.byte().expand(shape), zero.expand(size))

@@ -58,7 +58,7 @@ class Card:
     licence: str
     citation: str
     format: str
-    """name of the reader in ``formats.py`` that reads the files"""
+    """of the files: idx, cifar10, cifar100 or text; or sums, which have none"""
     train_files: tuple[File, ...] = ()
     """in the order in which the reader takes them"""
     test_files: tuple[File, ...] = ()

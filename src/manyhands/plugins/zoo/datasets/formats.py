@@ -1,10 +1,10 @@
-"""The file formats of datasets: one reader each, registered by the name that a dataset's card gives as its format."""
+"""The file formats of the datasets of images: IDX, and the binary version of CIFAR."""
 
 import gzip
 import math
 import struct
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -13,43 +13,13 @@ from numpy.typing import NDArray
 from manyhands.utils.errors import UserError
 
 Bytes = NDArray[np.uint8]
-Reader = Callable[[Sequence[Path]], tuple[Bytes, Bytes]]
-"""Reads the files of the training set or the test set, in the order of the card.
-
-Returns images [n, C, H, W] and their labels [n]. Raises UserError if a file is damaged.
-"""
-
-READERS: dict[str, Reader] = {}
 CIFAR_PIXELS = 3 * 32 * 32
 
 
-def reader(name: str) -> Callable[[Reader], Reader]:
-    """Register a function as the reader of the format with this name."""
-
-    def register(read: Reader) -> Reader:
-        READERS[name] = read
-        return read
-
-    return register
-
-
-@reader("idx")
 def read_idx_pair(paths: Sequence[Path]) -> tuple[Bytes, Bytes]:
-    """MNIST and its descendants: an IDX file of grey images, then one of labels."""
+    """Images [n, 1, H, W] and labels [n] of MNIST or a descendant, from a file of each."""
     images, labels = paths
     return read_idx(images, 3)[:, None], read_idx(labels, 1)
-
-
-@reader("cifar10")
-def read_cifar10(paths: Sequence[Path]) -> tuple[Bytes, Bytes]:
-    """The binary version of CIFAR-10 (https://www.cs.toronto.edu/~kriz/cifar.html)."""
-    return join_records([read_records(path, label_bytes=1) for path in paths])
-
-
-@reader("cifar100")
-def read_cifar100(paths: Sequence[Path]) -> tuple[Bytes, Bytes]:
-    """The binary version of CIFAR-100: the label is the fine one, which follows the coarse one."""
-    return join_records([read_records(path, label_bytes=2) for path in paths])
 
 
 _UNSIGNED_BYTE = 0x0800

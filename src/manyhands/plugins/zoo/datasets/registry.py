@@ -16,7 +16,7 @@ from manyhands.plugins.zoo.datasets.catalogue import CARDS, TEXTS, Card, File
 from manyhands.plugins.zoo.datasets.checksums import fault, fault_in, fingerprint
 from manyhands.plugins.zoo.datasets.copies import FoundCopies, search, usual_places
 from manyhands.plugins.zoo.datasets.fetch import faulty_files, fetch_command, fetch_files
-from manyhands.plugins.zoo.datasets.formats import READERS, join_records
+from manyhands.plugins.zoo.datasets.formats import join_records, read_idx_pair, read_records
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal
 
@@ -146,7 +146,11 @@ def _from_copies(nearby: FoundCopies, files: Sequence[File]) -> Split:
 def _read(card: Card, folder: Path, files: Sequence[File], size: int) -> Split:
     paths = [folder / file.path for file in files]
     _check_files(paths, files)
-    images, labels = READERS[card.format](paths)
+    if card.format == "idx":
+        images, labels = read_idx_pair(paths)
+    else:  # CIFAR-100 has a coarse label before the fine one
+        label_bytes = 2 if card.format == "cifar100" else 1
+        images, labels = join_records([read_records(path, label_bytes) for path in paths])
     if images.shape != (size, *card.input_shape):
         raise UserError(
             f"{paths[0]} has {len(images):,} images of shape {images.shape[1:]}, "

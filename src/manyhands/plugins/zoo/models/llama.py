@@ -8,7 +8,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from manyhands.plugins.zoo.models.text import Dense, Residual
+from manyhands.plugins.zoo.models.text import Dense, Residual, initialised
 from manyhands.tasks.layers.shares import columns, rows
 from manyhands.tasks.layers.vocabulary import Head, TokenEmbedding
 from manyhands.tasks.shapes import without_weights
@@ -165,8 +165,4 @@ def llama(
         )
         for _ in range(layers)
     ]
-    model = nn.Sequential(embedding, *body, head)
-    for parameter in model.parameters():
-        if parameter.dim() > 1:
-            nn.init.normal_(parameter, std=0.02)
-    return model
+    return initialised(nn.Sequential(embedding, *body, head))

@@ -12,6 +12,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from manyhands.plugins.zoo.models.simple import image_shape
+from manyhands.tasks.names import whole_option
 from manyhands.utils.config.values import read
 from manyhands.utils.errors import UserError
 
@@ -81,7 +82,7 @@ def resnet(
     """
     make = BLOCKS[read("block", Literal["basic", "bottleneck"], block)]
     norm = read("norm", Literal["batch", "group"], norm)
-    width = _positive("width", width)
+    width = whole_option("width", width)
     inputs, _, _ = image_shape(input_shape)
     first = convolution(inputs, width, 3)
     blocks: list[nn.Module] = []
@@ -130,15 +131,8 @@ def projection(inputs: int, outputs: int, stride: int, norm: str) -> nn.Module:
     return nn.Sequential(convolution(inputs, outputs, 1, stride), normalisation(norm, outputs))
 
 
-def _positive(option: str, value: object) -> int:
-    text = str(value)
-    if not text.isdecimal() or int(text) < 1:
-        raise UserError(f"{option} must be a whole number of at least 1, not '{value}'")
-    return int(text)
-
-
 def _depths(value: object) -> tuple[int, ...]:
     parts = value.split("-") if isinstance(value, str) else value
     if not isinstance(parts, list | tuple) or not parts:
         raise UserError(f"depths must be blocks per stage such as 2-2-2-2, not '{value}'")
-    return tuple(_positive("each of depths", part) for part in parts)
+    return tuple(whole_option("each of depths", part) for part in parts)

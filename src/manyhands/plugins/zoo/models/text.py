@@ -118,7 +118,13 @@ def gpt(context: int, characters: int, *, layers: int = 4, heads: int = 4, width
     for _ in range(layers):
         for inner in (Attention(width, heads), Dense(width)):
             blocks.append(Residual(nn.LayerNorm(width, bias=False), inner))
-    model = nn.Sequential(*blocks, nn.LayerNorm(width, bias=False), nn.Linear(width, characters, bias=False))
+    return initialised(
+        nn.Sequential(*blocks, nn.LayerNorm(width, bias=False), nn.Linear(width, characters, bias=False))
+    )
+
+
+def initialised(model: nn.Sequential) -> nn.Sequential:
+    """Give the matrices of a transformer the small random values of GPT-2, and return it."""
     for parameter in model.parameters():
         if parameter.dim() > 1:
             nn.init.normal_(parameter, std=0.02)
