@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.optim.optimizers import Optimizer
+from manyhands.tasks.sampler import Batch
 from manyhands.tasks.sources import Samples
 
 COPIES = 8
@@ -68,15 +69,6 @@ class RolloutAlgorithm(Protocol):
         """The loss of each sample, [b]."""
 
 
-class Drawn(Protocol):
-    """A batch, as far as an actor looks at it."""
-
-    @property
-    def number(self) -> int: ...
-
-    def __len__(self) -> int: ...
-
-
 @dataclass(frozen=True, kw_only=True)
 class Acting(ABC):
     """How the workers of a task make their own data."""
@@ -108,10 +100,10 @@ class Acting(ABC):
         """Training samples without content, as many as the algorithm makes of this number of steps."""
 
     @abstractmethod
-    def play(self, module: nn.Module, episodes: Tensor, explore: bool = False) -> Tensor:
+    def play(self, module: nn.Module, episodes: Tensor) -> Tensor:
         """The return and the length of an episode for each seed, float32 [n, 2].
 
-        Takes the best action each time; with ``explore``, it explores as during the training.
+        Takes the best action each time.
         """
 
     @abstractmethod
@@ -152,7 +144,7 @@ class Actor(ABC):
         """
 
     @abstractmethod
-    def data(self, module: nn.Module, batch: Drawn) -> tuple[Tensor, Tensor]:
+    def data(self, module: nn.Module, batch: Batch) -> tuple[Tensor, Tensor]:
         """The data of a batch: the inputs [b, …] and the targets [b, …]. Acts with the module if a turn begins."""
 
     @abstractmethod

@@ -163,7 +163,7 @@ def _as_floats(vector: Tensor) -> Tensor:
 class _Chunk(ctypes.Structure):
     """``Chunk`` in `quantisation.cpp`."""
 
-    _fields_: ClassVar = [(name, ctypes.c_int64) for name in ("format", "bucket", "size", "first", "count")]
+    _fields_: ClassVar = fields(ctypes.c_int64, "format bucket size first count")
 
 
 class _Encoding(ctypes.Structure):

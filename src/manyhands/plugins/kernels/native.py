@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from manyhands.learner.fallback import Unsupported
 from manyhands.learner.loss import PLAIN, Objective
 from manyhands.optim.optimizers import SGD, Optimizer
-from manyhands.plugins.kernels.addresses import TensorForm, address, has_form, optional_address
+from manyhands.plugins.kernels.addresses import TensorForm, address, fields, has_form, optional_address
 from manyhands.plugins.kernels.layer_table import describe, describe_layers
 from manyhands.tasks.profile import FEW
 from manyhands.tasks.task import Task
@@ -218,8 +218,8 @@ class Descent(ctypes.Structure):
     """``Descent`` in `descent.h`."""
 
     _fields_: ClassVar = [
-        *((name, ctypes.c_void_p) for name in ("offset", "anchor", "velocity")),
-        *((name, ctypes.c_float) for name in ("pull", "lr", "momentum", "decay", "shrink", "push")),
+        *fields(ctypes.c_void_p, "offset anchor velocity"),
+        *fields(ctypes.c_float, "pull lr momentum decay shrink push"),
     ]
 
     @staticmethod

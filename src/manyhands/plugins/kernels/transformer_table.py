@@ -46,7 +46,7 @@ class Operation(ctypes.Structure):
 
     _fields_: ClassVar = [
         ("kind", ctypes.c_int64),
-        *((name, Operand) for name in ("x", "second", "third", "y")),
+        *fields(Operand, "x second third y"),
         *fields(ctypes.c_int64, "inputs outputs heads weight bias kept is_tied"),
         ("number", ctypes.c_double),
     ]

@@ -9,12 +9,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands.learner.state import device_of
 from manyhands.plugins.rl.algorithms import ALGORITHMS, PPO, Algorithm, Rollout
 from manyhands.plugins.rl.copies import Copies
 from manyhands.plugins.rl.environments import Environment
 from manyhands.plugins.rl.gym import GymEnvironment
 from manyhands.plugins.rl.policy import Policy
 from manyhands.tasks import rollouts
+from manyhands.tasks.sampler import Batch
 from manyhands.tasks.sources import Samples
 from manyhands.utils import seeds
 from manyhands.utils.config.own_code import in_one_line
@@ -59,16 +61,12 @@ class EnvironmentActing(rollouts.Acting):
         return Samples(inputs.expand(count, *inputs.shape[1:]), targets.expand(count, *targets.shape[1:]))
 
     @torch.no_grad()
-    def play(self, module: nn.Module, episodes: Tensor, explore: bool = False) -> Tensor:
-        worlds = self.environment.copies(episodes.tolist(), next(module.parameters()).device)
-        generator = torch.Generator().manual_seed(0)
+    def play(self, module: nn.Module, episodes: Tensor) -> Tensor:
+        worlds = self.environment.copies(episodes.tolist(), device_of(module))
         found = torch.zeros(len(episodes), 2, dtype=torch.float32, device=worlds.observations.device)
         going = torch.ones_like(found[:, 0], dtype=torch.bool)
         while going.any():
-            rated = module(worlds.observations)[:, :-1]
-            if explore:
-                rated += self.algorithm.noise((1, *rated.shape), generator)[0].to(rated.device)
-            after = worlds.step(rated.argmax(1))
+            after = worlds.step(module(worlds.observations)[:, :-1].argmax(1))
             found += torch.stack([after.rewards, torch.ones_like(after.rewards)], dim=1) * going[:, None]
             going &= ~(after.over | after.cut)
         self.check(found)
@@ -81,7 +79,7 @@ class EnvironmentActing(rollouts.Acting):
 
     @torch.no_grad()
     def film(self, module: nn.Module) -> dict[str, Any] | None:
-        device = next(module.parameters()).device
+        device = device_of(module)
         ((total, steps),) = self.play(module, torch.zeros(1, dtype=torch.int64, device="cpu")).tolist()
 
         def choose(seen: Tensor) -> Tensor:
@@ -127,7 +125,7 @@ class EnvironmentActor(rollouts.Actor):
         self.turn = turn
         return len(rollout.actions) // self.algorithm.length
 
-    def data(self, module: nn.Module, batch: rollouts.Drawn) -> tuple[Tensor, Tensor]:
+    def data(self, module: nn.Module, batch: Batch) -> tuple[Tensor, Tensor]:
         self.act(module, batch.number, range(self.pieces))
         assert self._experience
         inputs, targets = self._experience
@@ -142,7 +140,7 @@ class EnvironmentActor(rollouts.Actor):
 
     @torch.no_grad()
     def _rollout(self, module: nn.Module, turn: int, pieces: Iterable[int]) -> Rollout:
-        device = next(module.parameters()).device
+        device = device_of(module)
         worlds = self._worlds or self._begin(turn, device)
         generator = torch.Generator().manual_seed(seeds.entropy(self.seed, self.rank, "actions", turn) % 2**63)
         count = self.acting.environment.actions
