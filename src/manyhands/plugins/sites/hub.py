@@ -148,6 +148,10 @@ class Member:
     def has_joined(self) -> bool:
         return self.record["samples"] is not None
 
+    def enter(self, state: SiteState, why: str) -> None:
+        """Record that the site is in this state from now on."""
+        self.record.update({"state": state, "why": why, "since": timestamp()})
+
 
 def new_record(rank: int, name: str) -> SiteRecord:
     """The record of a site that has not joined. Without a name, it stands for an open place."""
@@ -212,7 +216,7 @@ class Hub:
                 for closing in [link.close("the server has stopped") for link in list(self._links)]:
                     closing.join()
                 for member in self.connected:
-                    member.record.update({"state": "away", "why": "the server has stopped", "since": timestamp()})
+                    member.enter("away", "the server has stopped")
                 self.changed()
 
     @property
@@ -239,7 +243,7 @@ class Hub:
         with suppress(LostError, RefusedError):  # not through its thread, which the end could overtake
             messages.send(link.connection, Packet(Declined, {"why": why}))
         link.close(why, refused=True)
-        member.record.update({"state": "refused", "why": why, "since": timestamp()})
+        member.enter("refused", why)
         if not quietly:
             self.note(member.name, f"{member.name} was refused: {why}", always=True)
 
@@ -394,7 +398,7 @@ class Hub:
             self.await_all()
         member.link, member.start, member.due = link, ready["start"], None
         member.record["connections"] += 1
-        member.record.update({"state": "connected", "why": "", "since": timestamp()})
+        member.enter("connected", "")
         self.note(member.name, f"{member.name} {verb}")
         self._send(member)
 
@@ -429,7 +433,7 @@ class Hub:
             self._part(member, state, why, f"{name} {verb}: {why}")
         elif not link.has_ended and state == "refused":  # it has not come as far as joining
             if not member.link and member.record["state"] != "finished":
-                member.record.update({"state": state, "why": why, "since": timestamp()})
+                member.enter(state, why)
             self.note(name, f"{name} {verb}: {why}", always=True)
         link.has_ended = True
 
@@ -439,7 +443,7 @@ class Hub:
             member.link.close(why, refused)
         member.link, member.due = None, None
         member.awaited_until = time.monotonic() + self._options.grace if state == "away" else -inf
-        member.record.update({"state": state, "why": why, "since": timestamp()})
+        member.enter(state, why)
         if line:
             self.note(member.name, line, always=state == "refused")
 

@@ -120,13 +120,14 @@ class SiteWorker:
             return {"order": order, "saved": False, "numbers": None, "file": 0}
         if tensors := node.saved_tensors():
             self._folder.save(order, tensors)
-        assert node.batch_source.sampler
+        sampler = node.batch_source.sampler
+        assert sampler
         numbers = Numbers(
             completed=node.completed,
             progress=node.progress,
-            passes=node.batch_source.sampler.passes,
-            offset=node.batch_source.sampler.offset,
-            drawn=node.batch_source.sampler.drawn,
+            passes=sampler.passes,
+            offset=sampler.offset,
+            drawn=sampler.drawn,
         )
         return {"order": order, "saved": True, "numbers": numbers, "file": order if tensors else 0}
 
