@@ -15,7 +15,7 @@ from torch.utils.data import ConcatDataset, Subset
 
 from manyhands.tasks.batches import target_key, targets_of
 from manyhands.tasks.data import ClientDatasets, ItemStream, class_names
-from manyhands.tasks.sources import PROBED, Indices, Items, NoData, Source, listed_labels
+from manyhands.tasks.sources import PROBED, Indices, Items, NoData, Source, evenly_spread, listed_labels
 from manyhands.tasks.spelling import listed
 from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
@@ -258,7 +258,7 @@ def _has_own_numbers(
         return False
     probed = rows[firsts[np.isin(numbers, list(change))]]
     if not len(probed):
-        probed = rows[np.linspace(0, len(rows) - 1, min(PROBED, len(rows))).astype(np.int64)]
+        probed = rows[evenly_spread(len(rows), PROBED)]
     for row in probed[:PROBED].tolist():
         with seeds.seeded(0):
             number = _class_of(source.item(row))

@@ -177,7 +177,7 @@ class Samples(Source):
 
     def first(self, count: int) -> "Samples":
         """The first ``count`` samples, or all if there are fewer, as views."""
-        return self.each(lambda tensor: tensor[:count])
+        return self.between(0, count)
 
     def select(self, places: Indices) -> "Samples":
         index = torch.from_numpy(places).to(self.targets.device)
@@ -444,7 +444,7 @@ class Items(Source):
     @property
     def probed(self) -> list[int]:
         """The positions of a few items, spread evenly."""
-        return list(np.linspace(0, len(self) - 1, min(PROBED, len(self))).astype(np.int64).tolist())
+        return list(evenly_spread(len(self), PROBED).tolist())
 
     @cached_property
     def repeats(self) -> bool:
@@ -496,6 +496,11 @@ class Items(Source):
 def is_read_lazily(source: Source) -> bool:
     """Whether reading a batch runs code of a Dataset or a ``collate``, instead of only indexing tensors."""
     return isinstance(source, Items) and bool(source.collate or not isinstance(source.dataset, Columns))
+
+
+def evenly_spread(size: int, most: int) -> Indices:
+    """Return up to ``most`` positions from all over a sequence of this size, with its first and its last."""
+    return np.linspace(0, size - 1, min(most, size)).astype(np.int64)
 
 
 def _has_rows(batch: Any, count: int) -> bool:

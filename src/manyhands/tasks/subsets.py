@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from manyhands.tasks.batches import tensors_in
-from manyhands.tasks.sources import Indices, Source
+from manyhands.tasks.sources import Indices, Source, evenly_spread
 from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
 
@@ -27,7 +27,7 @@ _DEVIATIONS = 4.5
 def first_of_each(groups: Indices, count: int) -> Indices:
     """Return the positions of ``count`` samples: the first ones of each group, and the same share of each."""
     sizes, order = np.bincount(groups), np.argsort(groups, kind="stable")
-    progress = (np.arange(len(groups)) - (sizes.cumsum() - sizes)[groups[order]]) / sizes[groups[order]]
+    progress = _ranks_in(groups[order]) / sizes[groups[order]]
     return np.sort(order[np.argsort(progress, kind="stable")[:count]])
 
 
@@ -84,11 +84,16 @@ def fixed_draw(count: int, clients: Indices, kinds: Sequence[Indices]) -> Indice
     order = shuffled[np.argsort(strata[shuffled], kind="stable")]
     own = strata[order]
     # Without a random start, each of many small strata would get a sample before any large one got its second.
-    progress = (np.arange(len(order)) - (sizes.cumsum() - sizes)[own] + generator.random(len(sizes))[own]) / sizes[own]
+    progress = (_ranks_in(own) + generator.random(len(sizes))[own]) / sizes[own]
     for kind in (*kinds[:1], clients):  # no client and no class is left without a sample
         by_progress = np.argsort(progress, kind="stable")
         progress[by_progress[np.unique(kind[order][by_progress], return_index=True)[1]]] -= 1
     return np.sort(order[np.argsort(progress, kind="stable")[:count]])
+
+
+def _ranks_in(groups: Indices) -> Indices:
+    """Return the position of each sample within its group. The groups must be in ascending order."""
+    return np.arange(len(groups)) - groups.searchsorted(groups)
 
 
 def _is_class_by_class(labels: Indices) -> bool:
@@ -113,7 +118,7 @@ def _come_early_or_late(kind: Indices, clients: Indices) -> bool:
     """Whether the samples of any kind are nearer to one end of their clients' data than chance explains."""
     sizes, order = np.bincount(clients), np.argsort(clients, kind="stable")
     own = clients[order]
-    from_middle = (np.arange(len(order)) - (sizes.cumsum() - sizes)[own] + 0.5) / sizes[own] - 0.5
+    from_middle = (_ranks_in(own) + 0.5) / sizes[own] - 0.5
     _, kinds, counts = np.unique(kind[order], return_inverse=True, return_counts=True)
     return bool((abs(np.bincount(kinds, from_middle)) > _DEVIATIONS * np.sqrt(counts / 12)).any())
 
@@ -128,7 +133,7 @@ def _numbers_of(samples: Source, place: int) -> NDArray[np.float64]:
     numbers = [np.empty(0)]
     for tensor in tensors_in(samples.read(np.array([place]), 0)):
         values = tensor.detach().to_dense().flatten().cpu().real.double().nan_to_num().numpy()
-        chosen = values[np.linspace(0, len(values) - 1, min(_NUMBERS, len(values))).astype(np.int64)]
+        chosen = values[evenly_spread(len(values), _NUMBERS)]
         numbers.append(np.r_[len(values), values.sum() / max(1, len(values)), np.resize(chosen, _NUMBERS)])
     return np.concatenate(numbers)
 

@@ -24,7 +24,7 @@ from manyhands.learner.torch_losses import CLASS, Values
 from manyhands.tasks.batches import are_classes, on_device, targets_of, tensors_in
 from manyhands.tasks.labels import LOGIT, PROBABILITY, LabelCoding, ScoredCall
 from manyhands.tasks.profile import EXAMPLES
-from manyhands.tasks.sources import Source
+from manyhands.tasks.sources import Source, evenly_spread
 from manyhands.tasks.task import Guess, Task
 from manyhands.utils import seeds
 from manyhands.utils.measures import ACCURACY
@@ -172,9 +172,7 @@ class _Search:
         scoring = self._of_loss(width)
         if scoring is None and self._is_asked:
             scoring = self._as_stated(width)
-        if scoring is None or self._chosen not in (0, scoring.coding.classes):
-            return None
-        return scoring
+        return scoring if scoring and self._chosen in (0, scoring.coding.classes) else None
 
     def _of_loss(self, width: int) -> Scoring | None:
         """Return the scoring of what torch's loss gets, if that are hard labels or the user has asked for it."""
@@ -288,14 +286,11 @@ class _Search:
 def _varied_places(samples: Source) -> np.ndarray:
     """Return the positions of samples with different targets, or of some items from all over a Dataset."""
     if (targets := samples.all_targets()) is None:
-        return _spread(np.arange(len(samples)), ITEMS)
+        return evenly_spread(len(samples), ITEMS)
     rows = targets.float().reshape(len(targets), -1).cpu().numpy()
     keys = rows @ np.arange(1, rows.shape[1] + 1)
-    return _spread(np.unique(keys, return_index=True)[1], DISTINCT_TARGETS)
-
-
-def _spread(places: np.ndarray, most: int) -> np.ndarray:
-    return places[np.linspace(0, len(places) - 1, min(most, len(places))).astype(np.int64)]
+    places = np.unique(keys, return_index=True)[1]
+    return places[evenly_spread(len(places), DISTINCT_TARGETS)]
 
 
 def _are_same(one: Tensor, other: Tensor) -> bool:
