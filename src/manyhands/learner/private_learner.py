@@ -8,7 +8,7 @@ import secrets
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -26,25 +26,14 @@ AT_ONCE = 2**24
 """the most numbers in the gradients of the records that are computed together"""
 
 
-class Chance(Protocol):
-    """The random numbers of one step."""
-
-    @property
-    def number(self) -> int:
-        """The number of the step's batch, from which dropout and augmentation follow."""
-
-    def uniform(self, size: int) -> np.ndarray: ...
-
-    def with_noise(self, vector: Tensor, deviation: float) -> Tensor: ...
-
-
 @dataclass(frozen=True)
 class SeededChance:
-    """For experiments, which must be repeatable."""
+    """The random numbers of one step in an experiment, which must be repeatable."""
 
     seed: int
     rank: int
     number: int
+    """of the step's batch, from which dropout and augmentation follow"""
 
     def uniform(self, size: int) -> np.ndarray:
         return seeds.stream(self.seed, self.rank, "records", self.number).random(size)
@@ -91,7 +80,7 @@ class PrivateLearner(Learner):
     def backward(self, batch: Batch, rank: int) -> Tensor:
         """The loss has no noise. It is the sum over the records that were drawn, divided by their expected number."""
         records, rate, clip, noise, secret, stated = self.mechanism_of(rank)
-        chance: Chance = SecretChance() if secret else SeededChance(self.seed, rank, batch.number)
+        chance: SecretChance | SeededChance = SecretChance() if secret else SeededChance(self.seed, rank, batch.number)
         drawn = records[chance.uniform(len(records)) < rate]
         gradient, loss = self.state.gradient, torch.zeros((), dtype=torch.float32, device=self.device)
         total = torch.zeros_like(gradient)

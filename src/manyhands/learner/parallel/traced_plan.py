@@ -187,7 +187,7 @@ class TracedParallelPlan(ParallelPlan):
         self.tracer = tracer
         self.pauses = shared_by > 1 and mesh.holders == 1
         """whether all chunks are at each worker, so that one forward pass goes through them"""
-        self._named = tensors_by_name(tracer.model)
+        self._named, self._statistics = tensors_by_name(tracer.model), set(statistics_buffers(tracer.model))
         super().__init__(
             tracer.model, tracer.forward, mesh, chunks=chunks, shared_by=shared_by, one_at_a_time=one_at_a_time
         )
@@ -195,7 +195,7 @@ class TracedParallelPlan(ParallelPlan):
     @cached_property
     def _sharded(self) -> set[str]:
         """With ZeRO: the tensors of which each worker owns a share."""
-        constant = set(self._named.values()) - set(statistics_buffers(self.skeleton))
+        constant = set(self._named.values()) - self._statistics
         frozen = set(filter(is_frozen_matrix, constant)) if self.one_at_a_time else set()
         return {name for name, tensor in self._named.items() if tensor.requires_grad or tensor in frozen}
 
@@ -231,11 +231,10 @@ class TracedParallelPlan(ParallelPlan):
     @cached_property
     def _names(self) -> list[list[list[str]]]:
         """The names of the weights of each stage, for each of its chunks. A stage has each only once."""
-        statistics = set(statistics_buffers(self.skeleton))
         found: list[list[list[str]]] = [[[] for _ in cuts] for cuts in self._cuts]
         for name in _in_order(self.skeleton):
             needed = {self._home(name)} if self.pauses else self._needed(name)
-            if self._named[name] in statistics:  # if several stages need one, it is constant: see `check`
+            if self._named[name] in self._statistics:  # if several stages need one, it is constant: see `check`
                 needed = {min(needed)}
             for cuts, own in zip(self._cuts, found, strict=True):
                 number = next((number for number, cut in enumerate(cuts) if not needed.isdisjoint(cut)), None)
@@ -286,10 +285,10 @@ class TracedParallelPlan(ParallelPlan):
 
     def check(self, optimizer: Optimizer, compression: Compression) -> None:
         self._check_options(optimizer, compression)
-        statistics, cuts = set(statistics_buffers(self.skeleton)), list(chain(*self._cuts))
+        cuts = list(chain(*self._cuts))
         for name, tensor in self._named.items():
             if (
-                tensor in statistics
+                tensor in self._statistics
                 and not self.pauses
                 and sum(not self._needed(name).isdisjoint(cut) for cut in cuts) > 1
             ):
