@@ -4,9 +4,10 @@ import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
+from torch.utils.data import Dataset
 
 from manyhands import Processes, RunView, StartingPoint, Task, lab
-from manyhands.utils.errors import UserError
+from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.system.tensors import training_mode
 from own_loop import DATA, assert_same, sgd, specify, trained
 
@@ -61,6 +62,22 @@ def test_sync_batch_norm_is_batch_norm_on_the_total_batch(options, tmp_path):
     row, predicted = RunView.read(tmp_path).history[-1], lab.dry_run(specify("all-reduce"), task=SYNCED)
     assert row["bytes"] == predicted.rows[-1].bytes_sent
     assert options or row["seconds"] == predicted.seconds
+
+
+class WithGap(Dataset):
+    """Has NaN in a sample that profiling does not read."""
+
+    def __len__(self):
+        return 32
+
+    def __getitem__(self, place):
+        return torch.full((6,), torch.nan if place == 21 else place / 32), place % 3
+
+
+def test_nan_in_a_dataset_ends_a_run_with_sync_batch_norm(tmp_path):
+    task = Task(model=SYNCED.model, train=WithGap(), test=DATA["test"])
+    with pytest.raises(RunError, match="diverged"):
+        trained(specify("all-reduce"), task, tmp_path)
 
 
 @pytest.mark.parametrize("way", ["fedavg", "zero"])

@@ -13,6 +13,7 @@ from manyhands.learner.learner import Learner
 from manyhands.learner.parallel.pausing import Pausing
 from manyhands.learner.synced_norm import SyncBatchNorm
 from manyhands.tasks.sampler import Batch
+from manyhands.tasks.sources import Samples
 
 AddUp = Callable[[Tensor], Awaitable[Tensor]]
 
@@ -21,7 +22,8 @@ class PausingLearner(Learner):
     """Belongs to one worker. Its thread may not read samples or seed generators, because its caller holds the lock."""
 
     def _prepare(self) -> None:
-        self._checks_samples, self._always_backward = False, True
+        self._always_backward = True
+        self._explains_nan &= isinstance(self.task.train, Samples)  # it would read a Dataset again
         self._loaded: list[Any] = []
 
     def _data(self, part: Batch, rank: int) -> Any:
