@@ -179,7 +179,7 @@ def test_a_wrong_request_is_answered_in_one_line(
 
 @pytest.mark.slow
 def test_names_and_settings_come_without_torch() -> None:
-    modules = ["tasks.models", "training.loss", "training.optimizer", "training.schedule", "training.precision"]
+    modules = ["plugins.zoo.models", "learner.loss", "optim.optimizers", "optim.schedule", "learner.precision"]
     lines = [f"import manyhands.{module}" for module in modules]
     lines += ["import sys", "sys.exit('torch' in sys.modules)"]
     assert subprocess.run([sys.executable, "-c", "\n".join(lines)], check=False).returncode == 0
