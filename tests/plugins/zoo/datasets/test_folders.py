@@ -323,7 +323,7 @@ def test_hospitals_are_groups_that_change_nothing_else(tmp_path, form, capsys):
     for samples, groups in ((task.train, task.groups), (task.test, task.test_groups)):
         assert groups.tolist() == (samples.inputs[:, 0, 0, 0] // 8).tolist()
     plain = replace(task, groups=None, test_groups=None, offers_groups=False)
-    assert data_digest(task.with_validation(0.5), "", "") == data_digest(plain.with_validation(0.5), "", "")
+    assert data_digest(task.with_validation(0.5)) == data_digest(plain.with_validation(0.5))
 
 
 @pytest.mark.parametrize(
