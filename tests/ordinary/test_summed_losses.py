@@ -8,6 +8,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
+from earlier import as_of_release
 from manyhands import Specification, Task, lab
 from manyhands.runs.folder import RunFolder
 from manyhands.utils.errors import UserError
@@ -105,6 +106,16 @@ def test_a_mean_or_a_sum_may_be_divided(step, options, tmp_path):
 def test_a_sum_with_another_term_is_not_divided(step, options, reduction):
     with pytest.raises(UserError, match=r"adds a sum over the samples to a term .* reduction='mean'"):
         lab.prepare(Specification(**options), task_of(step, reduction=reduction))
+
+
+def test_an_earlier_run_with_such_a_loss_goes_on_with_the_remedy(tmp_path):
+    def train(epochs, folder):
+        options = Specification(lr=0.01, optimizer="sgd", epochs=epochs, **ALL_REDUCE)
+        return lab.train(options, task=task_of(sum_and_weak_penalty, reduction="mean"), out=tmp_path / folder)
+
+    as_of_release(train(1, "earlier"), "0.6.0", lambda record: record["source"]["files"].pop("reduction"))
+    grown, fresh = (dict(RunFolder(train(2, folder)).read_model()) for folder in ("earlier", "fresh"))
+    torch.testing.assert_close(grown, fresh, rtol=0, atol=0)
 
 
 def test_such_a_loss_trains_whole_batches(tmp_path):

@@ -181,13 +181,23 @@ class Averaging(torch.optim.SGD):
             state.setdefault("mean", parameter.clone()).lerp_(parameter, 1 / state["steps"])
 
 
+class Remembering(torch.optim.SGD):
+    """Keeps the weights after each step, which never return into the model."""
+
+    def step(self):
+        super().step()
+        for parameter in self.param_groups[0]["params"]:
+            self.state[parameter]["previous"] = parameter.detach().clone()
+
+
 def train_with_a_copy(strategy, given="Lookahead"):
     """Return the last weights, and the last strategy. ``given``: the optimizer that the run gets."""
     patch.object(choosing, "measure_link", lambda *_: WorkersLink(10, 0, 100)).start()
     torch.manual_seed(0)
     model = nn.Linear(8, 8)  # so small that eden sends it exactly
     inner = torch.optim.SGD(model.parameters(), 0.1)
-    optimizer = Averaging(model.parameters()) if given == "Averaging" else Lookahead(inner)
+    harmless = {"Averaging": Averaging, "Remembering": Remembering}.get(given)
+    optimizer = harmless(model.parameters()) if harmless else Lookahead(inner)
     run = strategy and manyhands.distribute(model, inner if given == "inner" else optimizer, strategy)
     net = run.model if run else nn.parallel.DistributedDataParallel(model)
     torch.manual_seed(own_rank())
@@ -214,8 +224,9 @@ def test_lookahead_stops_a_strategy_whose_exchanges_it_undoes(tmp_path):
     assert "error: Lookahead keeps a second copy of the weights" in first.printed
 
 
-def test_copies_that_never_return_into_the_model_stop_nothing(hosts, tmp_path):
-    (first, _), (second, _) = hosts.call(tmp_path, train_with_a_copy, "local-sgd:period=4", "Averaging")
+@pytest.mark.parametrize("given", ["Averaging", "Remembering"])
+def test_copies_that_never_return_into_the_model_stop_nothing(given, hosts, tmp_path):
+    (first, _), (second, _) = hosts.call(tmp_path, train_with_a_copy, "local-sgd:period=4", given)
     assert_close(first, second, rtol=0, atol=0)
 
 

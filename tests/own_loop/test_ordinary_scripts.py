@@ -167,6 +167,7 @@ HABITS = {
     "averages": in_averaged,
     "saves with the run": saves_and_loads,
     "saves in one file": lambda run, model: (write(model.state_dict()), write(run.state_dict()), write(model)),
+    "writes beside run.save": lambda run, model: (write(model.state_dict()), run.save("beside")),
     "writes in the block": writes_in_averaged,
     "evaluates a copy": lambda run, model: evaluate(copy.deepcopy(model)),
     "loads": loads_and_evaluates,

@@ -250,6 +250,10 @@ def each_host_has_its_own_paths_data_and_outputs(_):
     Path("written.yaml").write_text(f"rank: {own_rank()}")
     Path("written.yaml").read_text()
     own = dict.fromkeys([".env", "data/train.json", "data/train.txt", "logs/hparams.yaml"], "01")
+    own |= {"confocal/labels.json": "01"}
+    Path("part").write_text(f"{own_rank()}")
+    Path("part").replace("args.json")  # of an earlier start
+    Path("args.json").write_text(Path("args.json").read_text())
     return read_settings(own | {"paths.yaml": ["data: /mnt/ssd/cifar/\r\n", "data: ~/cifar/"]})
 
 

@@ -142,10 +142,12 @@ class LoadLog:
     def _note_settings(self, file: str, *, is_read: bool) -> None:
         """A file is the host's own if the rank has written it, or if it is hidden, output, or outside the project."""
         is_argument = file.endswith(".json") and any(word.endswith(file) for word in sys.argv)
-        if not (file.endswith(SETTINGS) or SETTINGS_IN_JSON.search(file) or is_argument):
+        if not (file.endswith(SETTINGS) or SETTINGS_IN_JSON.search(os.path.basename(file)) or is_argument):
             return
         with suppress(OSError, ValueError):  # the script gets its own error
             name = os.path.relpath(file, self._place.start_folder)
+            if not is_read:
+                self._settings.pop(name, None)
             if name in self._opened:
                 return
             self._opened.add(name)

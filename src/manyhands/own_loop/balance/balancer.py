@@ -372,7 +372,8 @@ class Balancer(LoaderCallbacks):
         elif not objection and is_summed([report.output_gradients for report in reports]):
             objection = "its loss grows with the size of the batch, like a sum and unlike a mean"
             if not self._workers[0].job.skips_checks:  # equal batches could not take back the wrong steps
-                raise UserError(f"--balance would change the result, because {objection}: {BY_HAND}. {OVERRULE}")
+                option = "--shares" if self._is_stated else "--balance"
+                raise UserError(f"{option} would change the result, because {objection}: make it a mean. {OVERRULE}")
         if can_change and len({report.order for report in reports}) > 1:
             self.give_up("the loaders of its ranks have different seeds, lengths or batch sizes")
         elif not is_consistent:

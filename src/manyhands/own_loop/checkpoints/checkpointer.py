@@ -61,6 +61,7 @@ class Checkpointer:
     @contextmanager
     def snapshot(self, objects: Mapping[str, Any]) -> Iterator[RankSnapshot]:
         """Pause the training. The snapshot has the very tensors that it trains with, so save it within this block."""
+        self._worker.own_weights_watcher.note_checkpoint()
         with self._worker.pausing_for_checkpoint(SAVE):
             state = {"run": self._labelled([self._own_state()]), "objects": checkpoint.states_of(objects)}
             grid = self._node.grid

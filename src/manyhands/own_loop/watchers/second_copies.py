@@ -67,6 +67,8 @@ class OptimizerCopyWatcher(StepWatcher):
         """that have ended in this process with weights of this worker's own"""
         self._equal_copies: set[object] = set()
         """their checksums. A first one may only be the start of an average"""
+        self._has_differed = False
+        """whether the copy has ever had other values. One that merely follows the weights cannot undo anything"""
 
     def follow_strategy(self) -> None:
         are_equal = len(self._node.workers) == 1 or self._node.capabilities.keeps_replicas_equal
@@ -78,11 +80,13 @@ class OptimizerCopyWatcher(StepWatcher):
         weights, distance = _nearest_copy(self._optimizer)
         if distance == 0:
             self._equal_copies.add(checksum(weights))
+        else:
+            self._has_differed = True
         text = (
             f"{type(self._optimizer).__name__} keeps a second copy of the weights, which {self._node.strategy.name} "
             f"does not exchange, so it may undo the exchanges: {self._node.hints.choose_optimizer}, or use all-reduce"
         )
-        if len(self._equal_copies) > 1:
+        if len(self._equal_copies) > 1 and self._has_differed:
             self._warn.stop(text)
         elif distance < NEAR * _spread(weights):
             self._warn.for_all(text)

@@ -42,6 +42,9 @@ def check_same_run(stored: StoredRun, today: Fingerprint, *, unchanged: bool) ->
 def _verdict_on_earlier_run(stored: StoredRun, today: Fingerprint) -> RunVerdict:
     """An earlier release may have found other classes in the same samples, or have described these in another way."""
     record, task = stored.record, today.task
+    if task.reduction == "mean":  # it averaged the parts of any loss, which today needs this option
+        files = {"reduction": today.source["files"]["reduction"]} | record["source"]["files"]
+        stored = StoredRun(stored.folder, record | {"source": record["source"] | {"files": files}})
     counts = {0, 2, record.get("understood", {}).get("classes") or 0}
     with_other_classes = [data_digest(replace(task, classes=Guess(map(str, range(count))))) for count in counts]
     verdict = verdict_on(stored, today, with_other_classes)
