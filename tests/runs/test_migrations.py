@@ -43,8 +43,12 @@ def test_the_accelerators_of_a_script():
 
 @pytest.mark.parametrize(("text", "meant"), [("eden", "eden:2"), ("eden:4", "eden:4")])
 def test_the_bits_of_eden(text, meant):
-    run = today("run", {"specification": {"strategy": {"compression": text}}})
-    assert run["specification"]["strategy"]["compression"] == meant
+    def compression(status, revisions):
+        run = {"specification": {"strategy": {"compression": text}}, "source": {"revisions": revisions}}
+        return today("run", run | {"status": status})["specification"]["strategy"]["compression"]
+
+    assert compression("finished", []) == compression("stopped", [43]) == meant
+    assert compression("stopped", []) == f"{meant},reduce=gather"
     state = today("script state", {"settings": {"strategy": f"all-reduce:compression={text},collective=ring"}})
     assert state["settings"]["strategy"] == f"all-reduce:compression={meant},collective=ring"
 

@@ -254,11 +254,15 @@ def _complete_run(run: Json) -> Json:
     return run if "script" in run else {"metrics": [ACCURACY.to_json()], "evaluations": {"dense": True}} | run
 
 
-def _name_eden_bits(run: Json) -> Json:
+def _complete_eden(run: Json) -> Json:
+    """Name its bits. Before revision 43, it gathered; an unfinished run keeps that, as slices would add noise."""
     specification = run["specification"]
-    if specification["strategy"]["compression"] != "eden":
+    if not re.fullmatch(r"eden(:\d)?", text := specification["strategy"]["compression"]):
         return run
-    return run | {"specification": specification | {"strategy": specification["strategy"] | {"compression": "eden:2"}}}
+    text = "eden:2" if text == "eden" else text
+    if "script" not in run and run["status"] != "finished" and 43 not in run.get("source", {}).get("revisions", ()):
+        text += ",reduce=gather"
+    return run | {"specification": specification | {"strategy": specification["strategy"] | {"compression": text}}}
 
 
 def _list_accelerators(run: Json) -> Json:
@@ -318,9 +322,9 @@ STEPS: dict[int, dict[Kind, Sequence[Step]]] = {
             _count_corrections,
             _note_earlier_rules,
             _forget_ignored_augment,
+            _complete_eden,
             _complete_source,
             _complete_run,
-            _name_eden_bits,
             _forget_only_fragment,
             _list_accelerators,
         ],

@@ -22,6 +22,7 @@ from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.overrides import ResumeOverrides
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.traits import traits_of
+from manyhands.updates.eden import Eden
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.measures import LOSS, primary_metric_of
 
@@ -33,7 +34,12 @@ WITH_STORED_TABLE = "manyhands.plugins.tabular.stored:with_stored_table"
 
 
 def with_stored_defaults(specification: Specification, record: Json) -> Specification:
-    """Return the specification with the defaults that a table at sites had. Elsewhere, its task shows them."""
+    """Return the specification with earlier defaults: those of eden, and of a table whose task has no data."""
+    strategy = specification.strategy
+    if "earlier_rules" in record and isinstance(strategy.compression, Eden):
+        gathering = replace(strategy.compression, reduce="gather")
+        if record["specification"]["strategy"].get("compression") == str(gathering):
+            specification = replace(specification, strategy=replace(strategy, compression=gathering))
     if not (isinstance(specification.cluster, Sites) and is_table(specification.task)):
         return specification
     schema = stored_schema(record)
