@@ -64,14 +64,14 @@ DEVICE = replace(
 
 
 class Billion(nn.Module):
-    """A model with 24 · 6,454 · 6,455 parameters."""
+    """A model with 24 · 6,454 · 6,455 parameters. In float32, because our workers overlap no other type."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.layers = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS))).bfloat16()
+        self.layers = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS)))
 
     def forward(self, inputs: Tensor) -> Tensor:
-        outputs: Tensor = self.layers(inputs.bfloat16())
+        outputs: Tensor = self.layers(inputs)
         return outputs
 
 
