@@ -7,6 +7,7 @@ interrupts; some tests send interrupts, so this is undone here.
 
 import gc
 import io
+import math
 import os
 import shutil
 import signal
@@ -63,6 +64,7 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(20_000)  # not 700: the import of a library would cause several full collections
         gc.enable()
 
 
@@ -135,7 +137,7 @@ def power_stays_on() -> Iterator[None]:
         yield
 
 
-# All tests patch with the same functions. A new lambda would keep each of them from sharing examinations.
+# All tests patch with the same objects. A new lambda, or even a new float, would keep them from sharing examinations.
 def _write_nothing(*_: object) -> None:
     pass
 
@@ -158,7 +160,7 @@ def operations_are_not_recorded(request: pytest.FixtureRequest, monkeypatch: pyt
 def shared_cores_are_not_reported(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Tests run beside each other, which must not change what a report says, unless they have ``shared_cores``."""
     if "shared_cores" not in request.fixturenames:
-        monkeypatch.setattr("manyhands.report.findings.shared_cores.LEAST_SECONDS", float("inf"))
+        monkeypatch.setattr("manyhands.report.findings.shared_cores.LEAST_SECONDS", math.inf)
 
 
 @pytest.fixture

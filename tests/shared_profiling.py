@@ -12,7 +12,7 @@ import os
 import pickle
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from types import BuiltinFunctionType, FunctionType, ModuleType
@@ -23,7 +23,8 @@ import torch
 
 from manyhands.learner.inspection.model_factory import ModelFactory
 from manyhands.learner.inspection.profiling import profile_task
-from manyhands.tasks.sources import Samples
+from manyhands.tasks.sources import Indices, Samples, Source
+from manyhands.tasks.subsets import look_shuffled
 from manyhands.tasks.task import Task
 from manyhands.utils.system.paging import is_paging
 
@@ -76,9 +77,13 @@ def fingerprint(task: Task, factory: ModelFactory) -> bytes | None:
     is_in_memory = all(isinstance(part, Samples | None) for part in (task.train, task.validation, task.test))
     if not is_in_memory or _acts_elsewhere(task) or factory.loads or is_paging():
         return None
+    return _written(task, factory.task)
+
+
+def _written(*parts: object) -> bytes | None:
     written = io.BytesIO()
     try:
-        Fingerprinter(written).dump((task, factory.task))
+        Fingerprinter(written).dump(parts)
     except (NotShared, pickle.PicklingError, TypeError):
         return None
     return written.getvalue()
@@ -169,10 +174,23 @@ class SharedProfiling:
         return self._definitions
 
 
+_shuffled: dict[bytes, bool] = {}
+
+
+def look_shuffled_once(samples: Source, count: int, clients: Indices, kinds: Sequence[Indices]) -> bool:
+    """Stands in for `look_shuffled`, which most tests ask about the same embedded digits."""
+    if type(samples) is not Samples or (content := _written(samples, count, clients, kinds)) is None:
+        return look_shuffled(samples, count, clients, kinds)
+    if (key := hashlib.sha1(content).digest()) not in _shuffled:
+        _shuffled[key] = look_shuffled(samples, count, clients, kinds)
+    return _shuffled[key]
+
+
 @pytest.fixture(scope="session", autouse=True)
 def profiling_is_shared() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("manyhands.trainer.preparation.profile_task", SharedProfiling())
+        patch.setattr("manyhands.tasks.task.look_shuffled", look_shuffled_once)
         yield
 
 
