@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import Dataset, IterableDataset
+from torch.utils.data import Dataset, IterableDataset, default_collate
 
 from earlier import as_of_release
 from manyhands import Specification, Task, lab, load_task
@@ -91,6 +91,19 @@ def subset_of_stream(stream, count, **options):
 
 def test_a_sorted_stream_is_read_to_its_end():
     assert subset_of_stream(Stream(lambda: SORTED), 40).targets.bincount().tolist() == [10] * 4
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"collate": lambda items: default_collate(items)},
+        {"step": lambda model, batch: nn.functional.cross_entropy(model(batch[0]), batch[1])},
+    ],
+    ids=["collate", "step"],
+)
+def test_so_is_one_whose_labels_only_its_batches_show(options):
+    subset = subset_of_stream(Stream(lambda: SORTED), 8, **options)
+    assert subset.labels(read=True).tolist() == [0, 0, 1, 1, 2, 2, 3, 3]
 
 
 def test_a_stream_that_drifts_is_read_further():

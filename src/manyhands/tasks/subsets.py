@@ -57,8 +57,11 @@ def read_for_subset(stream: Source, count: int, name: str) -> Source:
     Raises UserError if it is sorted by class, and has not ended by then.
     """
     wanted = count
-    while len(read := stream.first(wanted)) == wanted:
-        labels = read.labels()
+    while True:
+        read = stream.first(wanted)
+        labels = read.labels(read=True)  # the items are in memory, and the draw gives each class its share
+        if len(read) < wanted:
+            break
         if labels is not None and _is_class_by_class(labels):
             if wanted >= _FURTHEST:
                 if labels[0] == labels[-1]:
