@@ -7,6 +7,8 @@ from pypdf import PdfReader
 
 from documents import ranking
 from manyhands import Study
+from manyhands.report.builders.comparison import comparison
+from manyhands.report.contents import Contents
 from manyhands.report.document import Command, Document, Priority, RowMarks, Section, Sentence, Table
 from manyhands.report.renderers.live import render_live
 from manyhands.report.renderers.notebook import render_notebook
@@ -108,3 +110,16 @@ def test_a_paper_has_methods_as_rows_and_partitions_as_columns(federated):
     assert r"\$x\_1\$" in federated.table(**options).to_latex()
     with pytest.raises(UserError, match=r"differ in .*partition"):
         federated.table(by="skew")
+
+
+@pytest.mark.slow
+def test_each_table_and_figure_has_a_name_of_its_own(fake, tmp_path):
+    for task in ("mnist/mlp", "cifar10/lenet5"):
+        for strategy in ("gossip", "fedavg"):
+            fake.write_run(tmp_path / task.replace("/", "-") / strategy, strategy, task=task)
+    document = comparison(Contents.read([tmp_path]))
+    tables, figures = [table.key for table in document.find(Table)], [figure.key for figure in document.figures]
+    assert {"ranking", "ranking_2"} <= set(tables)
+    for names in (tables, figures):
+        assert all(names)
+        assert len(set(names)) == len(names)

@@ -5,6 +5,7 @@ terminal shows only the blocks that have the priority ``SCREEN`` themselves.
 """
 
 import json
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -59,12 +60,26 @@ def comparison(
     """
     builder = _ComparisonBuilder(contents, lowest, figures, shell.join(command))
     has_several_parts = len(contents.answers) + len(contents.sheets) > 1
-    return Document(
+    document = Document(
         title=contents.title,
         author=contents.author,
         shows_title=bool(contents.own_title or contents.author or has_several_parts),
         blocks=builder.build(builder.parts()),
-    ).down_to(lowest)
+    )
+    return _with_unique_keys(document).down_to(lowest)
+
+
+def _with_unique_keys(document: Document) -> Document:
+    """Number the tables that have the key of an earlier one, such as the rankings of several tasks."""
+    seen = Counter[str]()
+
+    def numbered(block: Block) -> Block:
+        if not isinstance(block, Table):
+            return block
+        seen[block.key] += 1
+        return replace(block, key=f"{block.key}_{seen[block.key]}") if seen[block.key] > 1 else block
+
+    return document.changed(numbered)
 
 
 @dataclass
@@ -320,9 +335,10 @@ class _ComparisonBuilder:
             yield _folded(f"solution-{number}", title, list(checks_and_code(solution)))
 
     def _times(self) -> Iterator[Block]:
-        times = [table.as_table("") for table in self.contents.times if table.crossed]
+        times = [table.as_table("time_to_accuracy") for table in self.contents.times if table.crossed]
         yield _folded("times", "Time to accuracy under each condition", [*times, Figures(self.contents.times_figures)])
-        yield _folded("rounds", "Rounds to accuracy", [table.as_table() for table in self.contents.rounds])
+        rounds = [table.as_table("rounds_to_accuracy") for table in self.contents.rounds]
+        yield _folded("rounds", "Rounds to accuracy", rounds)
 
     def _settings(self) -> Iterator[Block]:
         tables = [
