@@ -17,7 +17,6 @@ import manyhands
 from hosts import own_rank
 from manyhands.own_loop.link_follower import LinkFollower
 
-IMPORTED = ("manyhands.own_loop.drop_in.start",)
 STREAMING = "streaming-sgd"
 
 

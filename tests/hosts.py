@@ -29,7 +29,6 @@ ENVIRONMENT = {
     "GLOO_SOCKET_IFNAME": loopback_interface(),
     "MASTER_ADDR": "127.0.0.1",
 }
-OWN_LOOP = ("manyhands.own_loop.run",)
 LIBRARIES = tuple(f"manyhands.integrations.{name}" for name in ("transformers", "accelerate", "lightning"))
 LIBRARIES += ("peft", "transformers.models.llama.modeling_llama")  # each rank would take seconds to import them
 
@@ -43,8 +42,7 @@ class Rank:
     @property
     def status(self):
         """Waits for the end. A signal gives its negative number."""
-        status = self.process.wait()
-        return status - 256 if status > 192 else status
+        return self.process.wait()
 
     @property
     def printed(self):
@@ -57,7 +55,7 @@ class Rank:
 
 
 @contextmanager
-def running_on_hosts(folder, function, *arguments, disks="ab", per_host=1, imported=OWN_LOOP):
+def running_on_hosts(folder, function, *arguments, disks="ab", per_host=1, imported=()):
     """Yields the ranks. ``disks``: the name of each host's folder; equal names give a shared disk."""
     files, world = _write_call(folder, function, arguments), len(disks) * per_host
     with ExitStack() as ending:
@@ -97,7 +95,7 @@ class LivingHosts(ExitStack):
     A call may leave patches from ``unittest.mock`` behind, but no other change of the process.
     """
 
-    def __init__(self, folder, imported):
+    def __init__(self, folder, imported=()):
         super().__init__()
         self._folder, self._imported, self._ranks = folder, imported, []
 

@@ -1,6 +1,7 @@
 """The helpers that save time in other tests hide no difference."""
 
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -14,6 +15,7 @@ from manyhands.learner.inspection import probe
 from manyhands.learner.inspection.model_factory import model_factory_of
 from manyhands.tasks.registry import load_task
 from shared_profiling import SharedProfiling
+from waiting import until
 
 PROGRAM = """
 import os, sys
@@ -59,7 +61,7 @@ def test_a_forked_program_ends_as_in_a_new_interpreter(program: list[str], tmp_p
     (tmp_path / "mine.py").write_text(PROGRAM)
     given = {"cwd": tmp_path, "env": os.environ | {"WORD": "set"}, "input": b"typed\n", "capture_output": True}
     new = subprocess.run([sys.executable, *program, "--flag"], **given)
-    copy = subprocess.run([*forked.python(), *program, "--flag"], **given)
+    copy = subprocess.run([*forked.python_without_manyhands(), *program, "--flag"], **given)
     assert (copy.returncode, copy.stdout, copy.stderr) == (3, new.stdout, new.stderr)
 
 
@@ -70,3 +72,23 @@ def test_a_forked_program_ends_when_it_is_killed() -> None:
         process.stdout.readline()
         process.kill()
         assert process.stdout.read() == b""
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+def test_a_forked_program_gets_signals_and_ends_by_them() -> None:
+    code = "import signal; signal.signal(signal.SIGUSR1, lambda *_: print('got it'))\nwhile not print(): signal.pause()"
+    with subprocess.Popen([*forked.python(), "-u", "-c", code], stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        assert until(lambda: forked.program_of(process).status() == "sleeping")
+        process.send_signal(signal.SIGUSR1)
+        assert process.stdout.readline() == b"got it\n"
+        process.terminate()
+        assert process.wait() == -signal.SIGTERM
+
+
+@pytest.mark.slow
+def test_forked_programs_draw_different_numbers() -> None:
+    code = "import random, numpy, torch; print(random.random(), numpy.random.rand(), torch.rand(1, dtype=float).item())"
+    first, second = (subprocess.check_output([*forked.python(), "-c", code]).split() for _ in range(2))
+    assert len({*first, *second}) == 6

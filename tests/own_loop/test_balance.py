@@ -12,7 +12,6 @@ from torch.nn.modules._functions import SyncBatchNorm
 from torch.testing import assert_close
 from torch.utils.data import DataLoader, DistributedSampler
 
-from ddp_scripts import IMPORTED
 from hosts import on_hosts, own_rank
 from manyhands.clusters.launch.place import SKIPS_CHECKS
 from manyhands.own_loop import choosing
@@ -120,14 +119,14 @@ def check(ranks, sizes, weights):
 @slow
 @pytest.mark.parametrize("habit", ["workers", "other modes"])
 def test_measured_shares_give_the_weights_of_one_host(habit, tmp_path):
-    ranks = on_hosts(tmp_path, script, habit, imported=IMPORTED)
+    ranks = on_hosts(tmp_path, script, habit)
     check(ranks, (24, 8), alone())
     assert "--shares 24,8" in ranks[0].printed
 
 
 @slow
 def test_a_script_that_reads_ahead_is_divided_after_it_has_taken_a_short_batch(tmp_path):
-    for rank, size in zip(on_hosts(tmp_path, script, "reads ahead", imported=IMPORTED), (24, 8), strict=True):
+    for rank, size in zip(on_hosts(tmp_path, script, "reads ahead"), (24, 8), strict=True):
         weights, (first, second) = rank.result
         assert_close(weights, alone(), atol=1e-6, rtol=0)
         assert (len(first[-2]), len(second[-2])) == (16, size)
@@ -156,7 +155,7 @@ def with_auto():
 
 @slow
 def test_auto_compresses_as_early_as_usual_and_chooses_again_for_the_shares(tmp_path):
-    for rank in on_hosts(tmp_path, with_auto, imported=IMPORTED):
+    for rank in on_hosts(tmp_path, with_auto):
         assert rank.result == [(4, "eden:4"), (10, "eden:2")]
         assert rank.printed.count("auto chose") == 1
 
@@ -164,14 +163,14 @@ def test_auto_compresses_as_early_as_usual_and_chooses_again_for_the_shares(tmp_
 @slow
 def test_four_hosts_divide_their_batches_with_slices(tmp_path):
     strategy = "all-reduce:compression=eden:4,reduce=slices"
-    ranks = on_hosts(tmp_path, script, "plain", (), strategy, disks="abcd", imported=IMPORTED)
+    ranks = on_hosts(tmp_path, script, "plain", (), strategy, disks="abcd")
     check(ranks, (12, 12, 4, 4), weights := ranks[0].result[0])
     assert weights.dist(alone()) < 0.05 * flat(new_model()).dist(alone())
 
 
 @slow
 def test_stated_shares_hold_from_the_first_batch_for_all_ranks_of_a_host(tmp_path):
-    ranks = on_hosts(tmp_path, script, "new loaders", (3, 5), imported=IMPORTED, per_host=2)
+    ranks = on_hosts(tmp_path, script, "new loaders", (3, 5), per_host=2)
     check(ranks, (6, 6, 10, 10), alone())
     assert max(len(batch) for epoch in ranks[0].result[1] for batch in epoch) == 6
 
@@ -179,7 +178,7 @@ def test_stated_shares_hold_from_the_first_batch_for_all_ranks_of_a_host(tmp_pat
 @slow
 @pytest.mark.parametrize("strategy", ["streaming-sgd", "all-reduce:compression=eden:2"])
 def test_other_strategies_end_near_one_host(strategy, tmp_path):
-    ranks = on_hosts(tmp_path, script, "plain", (), strategy, imported=IMPORTED)
+    ranks = on_hosts(tmp_path, script, "plain", (), strategy)
     check(ranks, (24, 8), weights := ranks[0].result[0])
     assert weights.dist(alone()) < 0.3 * flat(new_model()).dist(alone())
 
@@ -189,7 +188,7 @@ def test_other_strategies_end_near_one_host(strategy, tmp_path):
     ("habit", "reason"), [("gathers", "all_gather at test_balance.py:"), ("own seed", "different seeds")]
 )
 def test_where_it_cannot_apply_the_batches_stay(habit, reason, tmp_path):
-    for rank in on_hosts(tmp_path, script, habit, imported=IMPORTED):
+    for rank in on_hosts(tmp_path, script, habit):
         assert {len(batch) for epoch in rank.result[1] for batch in epoch[:-1]} == {16}
         assert reason in rank.printed
         assert "weight=" in rank.printed
@@ -201,7 +200,7 @@ def test_where_it_cannot_apply_the_batches_stay(habit, reason, tmp_path):
     [("gathers", (3, 1)), ("gathers late", ()), ("cuts", (3, 1)), ("counts samples", ()), ("collects samples", ())],
 )
 def test_where_that_shows_too_late_the_script_stops_with_one_line(habit, shares, tmp_path):
-    for rank in on_hosts(tmp_path, script, habit, shares, imported=IMPORTED):
+    for rank in on_hosts(tmp_path, script, habit, shares):
         assert rank.status == 1
         assert "weight=" in rank.printed
         assert "Traceback" not in rank.printed
@@ -210,7 +209,7 @@ def test_where_that_shows_too_late_the_script_stops_with_one_line(habit, shares,
 @slow
 @pytest.mark.parametrize("shares", [(), (3, 1)])
 def test_a_summed_loss_stops_the_script(shares, tmp_path):
-    for rank in on_hosts(tmp_path, script, "sums", shares, imported=IMPORTED):
+    for rank in on_hosts(tmp_path, script, "sums", shares):
         assert rank.status == 1
         assert "like a sum" in rank.printed
         assert "--skip-checks" in rank.printed
@@ -220,14 +219,14 @@ def test_a_summed_loss_stops_the_script(shares, tmp_path):
 @pytest.mark.parametrize("shares", [(), (3, 1)])
 def test_without_checks_a_summed_loss_loses_only_measured_shares(shares, tmp_path, monkeypatch):
     monkeypatch.setenv(SKIPS_CHECKS, "1")
-    for rank, stated in zip(on_hosts(tmp_path, script, "sums", shares, imported=IMPORTED), (24, 8), strict=True):
+    for rank, stated in zip(on_hosts(tmp_path, script, "sums", shares), (24, 8), strict=True):
         assert len(rank.result[1][-1][-2]) == (stated if shares else 16)
         assert rank.printed.count("like a sum") == 1
 
 
 @slow
 def test_stated_shares_end_with_the_first_step_that_breaks_a_rule(tmp_path):
-    for rank, stated in zip(on_hosts(tmp_path, script, "talks", (3, 1), imported=IMPORTED), (24, 8), strict=True):
+    for rank, stated in zip(on_hosts(tmp_path, script, "talks", (3, 1)), (24, 8), strict=True):
         first, second = ([len(batch) for batch in epoch[:-1]] for epoch in rank.result[1])
         assert first + second == [stated] + 33 * [16]
         assert rank.printed.count("It gets equal batches") == 1
@@ -255,12 +254,12 @@ def with_images_in_a_tuple():
 
 @slow
 def test_a_model_that_takes_a_tuple_of_samples_is_balanced(tmp_path):
-    check(on_hosts(tmp_path, with_images_in_a_tuple, imported=IMPORTED), (24, 8), alone())
+    check(on_hosts(tmp_path, with_images_in_a_tuple), (24, 8), alone())
 
 
 @slow
 def test_a_script_that_skips_small_batches_loses_one_although_its_workers_have_more(tmp_path):
-    for number, rank in enumerate(on_hosts(tmp_path, script, "skips smaller, with workers", imported=IMPORTED)):
+    for number, rank in enumerate(on_hosts(tmp_path, script, "skips smaller, with workers")):
         sampler = DistributedSampler(SAMPLES, 2, number)
         usual = [indices.tolist() for indices in DataLoader(SAMPLES, 16, sampler=sampler, drop_last=True)]
         assert rank.result[1][0] == usual[:10] + usual[11:]
@@ -269,7 +268,7 @@ def test_a_script_that_skips_small_batches_loses_one_although_its_workers_have_m
 
 @slow
 def test_a_script_that_would_lose_its_training_stops(tmp_path):
-    slower = on_hosts(tmp_path, script, "skips", (3, 1), imported=IMPORTED)[1]
+    slower = on_hosts(tmp_path, script, "skips", (3, 1))[1]
     assert slower.status == 1
     assert "drop_last=True" in slower.printed
     assert "Traceback" not in slower.printed
@@ -314,7 +313,7 @@ def with_synced_norm():
 @slow
 def test_sync_batch_norm_gives_the_weights_of_one_host(tmp_path, monkeypatch):
     monkeypatch.setenv(SKIPS_CHECKS, "1")  # its stand-in counts as a batch norm that gets too few samples
-    ranks = on_hosts(tmp_path, with_synced_norm, imported=IMPORTED)
+    ranks = on_hosts(tmp_path, with_synced_norm)
     check(ranks, (24, 8), alone(normed_model))
     assert "all_reduce" not in ranks[0].printed
 
@@ -325,7 +324,7 @@ def with_batch_norm():
 
 @slow
 def test_batch_norm_keeps_16_samples(tmp_path):
-    assert [len(rank.result[1][-1][0]) for rank in on_hosts(tmp_path, with_batch_norm, imported=IMPORTED)] == [24, 16]
+    assert [len(rank.result[1][-1][0]) for rank in on_hosts(tmp_path, with_batch_norm)] == [24, 16]
 
 
 def with_lightning():
@@ -361,7 +360,7 @@ def with_lightning():
 @slow
 @pytest.mark.needs("lightning")
 def test_lightning_gives_the_weights_of_one_host(tmp_path):
-    check(on_hosts(tmp_path, with_lightning, imported=IMPORTED), (24, 8), alone())
+    check(on_hosts(tmp_path, with_lightning), (24, 8), alone())
 
 
 def test_every_rank_has_a_part_of_a_short_batch():

@@ -24,7 +24,6 @@ from torch.distributed import _functional_collectives as functional
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, DistributedSampler, RandomSampler
 
-from ddp_scripts import IMPORTED
 from hosts import on_hosts, own_rank
 from manyhands.own_loop.balance.collectives import Collectives
 from manyhands.own_loop.drop_in.replacement import balance_batches
@@ -384,7 +383,7 @@ def fault_of(script, plain, balanced):
 @pytest.mark.parametrize(("disks", "seed", "number"), [("ab", 0, 60), ("abc", 1, 0)], ids=["two hosts", "three hosts"])
 def test_each_script_has_the_weights_of_ddp_or_has_been_told(disks, seed, number, tmp_path):
     scripts = generated_scripts(seed, number)
-    ranks = on_hosts(tmp_path, run_scripts, [tuple(script) for script in scripts], disks=disks, imported=IMPORTED)
+    ranks = on_hosts(tmp_path, run_scripts, [tuple(script) for script in scripts], disks=disks)
     faults = [
         f"{script} at rank {number}: {fault}"
         for number, rank in enumerate(ranks)

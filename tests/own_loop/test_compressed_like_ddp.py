@@ -10,7 +10,7 @@ from torch.testing import assert_close
 
 import manyhands
 from ddp_scripts import listening
-from hosts import OWN_LOOP, LivingHosts, on_hosts, own_rank
+from hosts import LivingHosts, on_hosts, own_rank
 from manyhands.own_loop import choosing
 from manyhands.own_loop.drop_in.training import DropInTraining
 from manyhands.own_loop.link import WorkersLink
@@ -22,7 +22,7 @@ COMPRESSIONS = ["powersgd:2", "int8", "top-k:0.05", "sign", "bf16", "eden:2"]
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
-    with LivingHosts(tmp_path_factory.mktemp("hosts"), OWN_LOOP) as living:
+    with LivingHosts(tmp_path_factory.mktemp("hosts")) as living:
         yield living
 
 

@@ -21,7 +21,6 @@ from torch.utils.checkpoint import checkpoint
 
 import manyhands
 from ddp_scripts import (
-    IMPORTED,
     STREAMING,
     adam,
     assert_same_bits,
@@ -529,7 +528,7 @@ def everything():
 @pytest.fixture(scope="module")
 def at_ranks(tmp_path_factory):
     """Gives what a function has returned at each of two hosts."""
-    results = [rank.result for rank in on_hosts(tmp_path_factory.mktemp("hosts"), everything, imported=IMPORTED)]
+    results = [rank.result for rank in on_hosts(tmp_path_factory.mktemp("hosts"), everything)]
     return lambda function: [result[function.__name__] for result in results]
 
 
@@ -654,7 +653,7 @@ def on_larger_hosts():
 
 
 def test_hosts_of_two_ranks_keep_the_contract_and_all_reduce_has_the_bits_of_ddp(tmp_path):
-    results = [rank.result for rank in on_hosts(tmp_path, on_larger_hosts, per_host=2, imported=IMPORTED)]
+    results = [rank.result for rank in on_hosts(tmp_path, on_larger_hosts, per_host=2)]
     first = results[0]
     for streamed, (with_all_reduce, with_ddp) in results:
         assert_same_bits(with_ddp, with_all_reduce)
@@ -688,7 +687,7 @@ def launched(strategy, script):
 
 @pytest.mark.parametrize(("strategy", "script"), [(STREAMING, "tidy"), ("auto", "abrupt")])
 def test_a_launched_script_ends_with_a_line_and_a_run_folder(strategy, script, tmp_path):
-    first, second = on_hosts(tmp_path, launched, strategy, script, imported=IMPORTED)
+    first, second = on_hosts(tmp_path, launched, strategy, script)
     assert_same_bits(first.result, second.result)
     for rank in (first, second):
         assert "instead of PyTorch's" in rank.printed.splitlines()[0]
@@ -707,20 +706,20 @@ def test_a_launched_script_ends_with_a_line_and_a_run_folder(strategy, script, t
 
 
 def test_a_script_can_end_while_its_last_message_is_held_back(tmp_path):
-    for rank in on_hosts(tmp_path, launched, STREAMING, "gathers", imported=IMPORTED):
+    for rank in on_hosts(tmp_path, launched, STREAMING, "gathers"):
         assert rank.status == 0, rank.printed
         assert f"in {STEPS} steps, this host has sent" in rank.printed.splitlines()[-1]
 
 
 def test_a_script_with_a_strategy_of_its_own_runs_as_it_is(tmp_path):
-    for rank in on_hosts(tmp_path, launched, STREAMING, "distribute", imported=IMPORTED):
+    for rank in on_hosts(tmp_path, launched, STREAMING, "distribute"):
         assert rank.status == 0, rank.printed
         (line,) = (line for line in rank.printed.splitlines() if "did nothing" in line)
         assert "strategy of its own" in line
 
 
 def test_a_rank_that_takes_more_steps_gets_an_error_and_does_not_hang(tmp_path):
-    first, second = on_hosts(tmp_path, launched, STREAMING, "uneven", imported=IMPORTED)
+    first, second = on_hosts(tmp_path, launched, STREAMING, "uneven")
     assert (first.status, second.status) == (0, 1)
     assert "resume from the same snapshot" in second.printed
     assert "Traceback" not in second.printed

@@ -11,7 +11,6 @@ import torch
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
 from ddp_scripts import (
-    IMPORTED,
     adam,
     assert_same_bits,
     bits,
@@ -101,7 +100,7 @@ def everything(all_links, habits):
 
 @pytest.fixture(scope="module")
 def ranks(tmp_path_factory):
-    hosts = on_hosts(tmp_path_factory.mktemp("hosts"), everything, list(LINKS), list(HABITS), imported=IMPORTED)
+    hosts = on_hosts(tmp_path_factory.mktemp("hosts"), everything, list(LINKS), list(HABITS))
     return [host.result for host in hosts]
 
 
@@ -134,7 +133,7 @@ def test_a_very_slow_link_gets_one_bit_and_streaming_is_at_most_recommended(habi
 
 def test_hosts_of_two_ranks_follow_the_link(tmp_path):
     cases = [(FAST, SLOW), (SLOW, VERY_SLOW), (VERY_SLOW, FAST)]
-    ranks = [rank.result for rank in on_hosts(tmp_path, everything, cases, [], per_host=2, imported=IMPORTED)]
+    ranks = [rank.result for rank in on_hosts(tmp_path, everything, cases, [], per_host=2)]
     for links in cases:
         assert choices_in(links, ranks) == LINKS[links]
 
@@ -150,7 +149,7 @@ def conditions_with_a_slow_optimizer(seconds):
 
 
 def test_one_host_would_run_the_optimizer_only_once(tmp_path):
-    conditions = on_hosts(tmp_path, conditions_with_a_slow_optimizer, 0.05, imported=IMPORTED)[0].result
+    conditions = on_hosts(tmp_path, conditions_with_a_slow_optimizer, 0.05)[0].result
     assert 0.05 <= conditions.update_seconds < conditions.alone_seconds <= 2 * conditions.step_seconds - 0.05
 
 
@@ -171,7 +170,7 @@ def modules_in_a_late_step():
 
 
 def test_after_the_choice_of_ddp_a_step_passes_only_the_watcher_for_the_status_line(tmp_path):
-    modules = on_hosts(tmp_path, modules_in_a_late_step, imported=IMPORTED)[0].result
+    modules = on_hosts(tmp_path, modules_in_a_late_step)[0].result
     watchers = {name.rpartition(".")[2] for name in modules if ".watchers." in name}
     assert watchers <= {"step_times", "slowed_passes", "watcher"}
     assert not [name for name in modules if name.endswith(("overflows", "turns")) or ".strategies." in name]

@@ -11,7 +11,7 @@ from torch.testing import assert_close
 
 import emulated_gpu
 import manyhands
-from ddp_scripts import IMPORTED, assert_same_bits, wrap
+from ddp_scripts import assert_same_bits, wrap
 from emulated_nccl import own_gpus
 from hosts import on_hosts, own_rank
 from manyhands.clusters.processes.worker_process import ProcessRank
@@ -86,7 +86,7 @@ def train(folder, workers, cluster="simulated"):
     [("abcde", 1, "gloo", False), ("abc", 2, "gloo", False), ("abc", 1, "nccl", True), ("abc", 1, "gloo", True)],
 )
 def test_scripts_have_the_weights_of_the_simulation_whatever_their_buckets(disks, per_host, backend, has_gpu, tmp_path):
-    ranks = on_hosts(tmp_path, weights_of_scripts, backend, has_gpu, disks=disks, per_host=per_host, imported=IMPORTED)
+    ranks = on_hosts(tmp_path, weights_of_scripts, backend, has_gpu, disks=disks, per_host=per_host)
     assert_same_bits(*(weights for rank in ranks for weights in rank.result))
     simulated = load_file(train(tmp_path, len(disks)) / "model.safetensors")
     assert_close(ranks[0].result[0], simulated, atol=1e-6, rtol=1e-6, check_stride=False)
@@ -134,6 +134,6 @@ def loses_a_host():
 
 
 def test_posted_receives_hold_up_no_failure(tmp_path):
-    for rank in on_hosts(tmp_path, loses_a_host, disks="abc", imported=IMPORTED):
+    for rank in on_hosts(tmp_path, loses_a_host, disks="abc"):
         assert rank.status == 1
         assert "the disk is full" in rank.printed

@@ -12,7 +12,7 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
-from ddp_scripts import IMPORTED, adam, assert_same_bits, bits, listening, loss_of, needs_torch, network, step, wrap
+from ddp_scripts import adam, assert_same_bits, bits, listening, loss_of, needs_torch, network, step, wrap
 from hosts import on_hosts, own_rank
 from manyhands import RunView
 from manyhands.own_loop.drop_in.training import DropInTraining
@@ -212,7 +212,7 @@ def everything(combinations, features):
 @pytest.fixture(scope="module")
 def ranks(tmp_path_factory):
     folder = tmp_path_factory.mktemp("hosts")
-    return [rank.result for rank in on_hosts(folder, everything, COMBINATIONS, FEATURES, imported=IMPORTED)]
+    return [rank.result for rank in on_hosts(folder, everything, COMBINATIONS, FEATURES)]
 
 
 def assert_one_model_that_learns_as_with_ddp(habits, ranks):
@@ -292,7 +292,7 @@ def test_the_last_line_and_the_folder_have_the_bytes_and_steps(ranks):
 
 
 def test_hosts_of_two_ranks_compress_only_their_mean(tmp_path):
-    hosts = on_hosts(tmp_path, everything, COMBINATIONS[:2], ["join()"], per_host=2, imported=IMPORTED)
+    hosts = on_hosts(tmp_path, everything, COMBINATIONS[:2], ["join()"], per_host=2)
     ranks = [rank.result for rank in hosts]
     assert_the_error_of_two_bits(ranks)
     assert_same_bits(*(rank["join()"][0][0] for rank in ranks))

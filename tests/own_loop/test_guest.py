@@ -103,7 +103,8 @@ def test_a_wait_that_cannot_be_interrupted_ends_the_process(tmp_path):
 def test_an_import_registers_no_fork_handler():
     code = "import os, manyhands; os.register_at_fork = lambda **named: print(*(f.__module__ for f in named.values()))"
     done = subprocess.run(
-        [*forked.python(), "-c", f"{code}; manyhands.distribute, manyhands.train"], capture_output=True
+        [*forked.python_without_manyhands(), "-c", f"{code}; manyhands.distribute, manyhands.train"],
+        capture_output=True,
     )
     assert (done.returncode, b"manyhands" in done.stdout) == (0, False)
 

@@ -18,7 +18,7 @@ from torch.distributed.nn.functional import all_reduce
 from torch.testing import assert_close
 
 import manyhands
-from ddp_scripts import IMPORTED, assert_same_bits, listening, wrap
+from ddp_scripts import assert_same_bits, listening, wrap
 from hosts import on_hosts, own_rank
 from manyhands.clusters.processes import coded_mean
 from manyhands.nodes.compressor import CODED_STEPS
@@ -112,7 +112,7 @@ def drawn_passes(seeds):
 
 @pytest.fixture(scope="module")
 def ranks(tmp_path_factory):
-    return [rank.result for rank in on_hosts(tmp_path_factory.mktemp("hosts"), drawn_passes, SEEDS, imported=IMPORTED)]
+    return [rank.result for rank in on_hosts(tmp_path_factory.mktemp("hosts"), drawn_passes, SEEDS)]
 
 
 def assert_rounded_once(seed, ranks):
@@ -139,7 +139,7 @@ def test_no_sync_is_named_once_for_each_run(ranks):
 
 
 def test_hosts_of_two_ranks_round_once_too(tmp_path):
-    ranks = [rank.result for rank in on_hosts(tmp_path, drawn_passes, [0, 1], per_host=2, imported=IMPORTED)]
+    ranks = [rank.result for rank in on_hosts(tmp_path, drawn_passes, [0, 1], per_host=2)]
     for seed in (0, 1):
         assert_rounded_once(seed, ranks)
 
@@ -210,7 +210,7 @@ def masked_task():
 
 
 def test_the_simulation_processes_and_both_scripts_take_the_same_step(tmp_path):
-    first, *others = on_hosts(tmp_path, one_step_of_scripts, imported=IMPORTED)[0].result
+    first, *others = on_hosts(tmp_path, one_step_of_scripts)[0].result
     sent = []
     for cluster in ("simulated", "processes"):
         run = manyhands.Specification(
@@ -255,7 +255,7 @@ def buffers_with_both_classes():
 
 
 def test_with_exact_gradients_the_buffers_have_the_bits_of_pytorchs_class(tmp_path):
-    for rank in on_hosts(tmp_path, buffers_with_both_classes, imported=IMPORTED):
+    for rank in on_hosts(tmp_path, buffers_with_both_classes):
         for ours, theirs in rank.result:
             assert_same_bits(ours, theirs)
 
@@ -301,7 +301,7 @@ def joins_with_both_classes():
 
 
 def test_a_rank_that_has_joined_adds_zeros_to_accumulated_gradients(tmp_path):
-    _, last = on_hosts(tmp_path, joins_with_both_classes, imported=IMPORTED)
+    _, last = on_hosts(tmp_path, joins_with_both_classes)
     for ours, theirs in zip(*last.result, strict=True):
         assert ours.dist(theirs) <= 0.7 * theirs.norm()
 
@@ -322,7 +322,7 @@ def drops_with_both_classes():
 
 
 def test_a_cleared_gradient_leaves_no_trace_at_a_rank_that_then_skips_its_parameter(tmp_path):
-    for ours, theirs in zip(*on_hosts(tmp_path, drops_with_both_classes, imported=IMPORTED)[0].result, strict=True):
+    for ours, theirs in zip(*on_hosts(tmp_path, drops_with_both_classes)[0].result, strict=True):
         assert ours.dist(theirs) <= 0.7 * theirs.norm()
 
 
@@ -456,5 +456,5 @@ def warnings_of_evaluations():
 
 
 def test_an_evaluation_that_sends_buffers_names_the_module_once(tmp_path):
-    ranks = on_hosts(tmp_path, warnings_of_evaluations, imported=IMPORTED)
+    ranks = on_hosts(tmp_path, warnings_of_evaluations)
     assert [rank.result for rank in ranks] == [[0, 0, 1], [0, 0, 0]]

@@ -18,7 +18,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.testing import assert_close
 
 import manyhands
-from ddp_scripts import IMPORTED, assert_same_bits, bits, wrap
+from ddp_scripts import assert_same_bits, bits, wrap
 from hosts import on_hosts, own_rank, running_on_hosts
 from manyhands.clusters.processes.shared.group import SharedGroup
 from manyhands.utils.errors import UserError
@@ -41,7 +41,7 @@ ARGUMENTS = {
 
 
 def on_one_machine(folder, function, *arguments, ranks=2):
-    return on_hosts(folder, function, *arguments, disks="a", per_host=ranks, imported=IMPORTED)
+    return on_hosts(folder, function, *arguments, disks="a", per_host=ranks)
 
 
 class Net(nn.Module):
@@ -156,7 +156,7 @@ def test_a_dead_rank_is_named_alike_with_both_transports(tmp_path, entrance, tra
 
 
 def test_the_timeout_of_a_scripts_process_group_still_ends_its_wait(tmp_path):
-    options = {"disks": "a", "per_host": 2, "imported": IMPORTED}
+    options = {"disks": "a", "per_host": 2}
     with running_on_hosts(tmp_path, lose_a_rank, "wrapper", "auto", "sleeps", **options) as (survivor, _):
         assert survivor.status == 1
         assert "Timed out after waiting 3 s for rank 1" in survivor.printed

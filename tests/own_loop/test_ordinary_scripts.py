@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.testing import assert_close
 
-from hosts import OWN_LOOP, LivingHosts, on_hosts, own_rank
+from hosts import LivingHosts, on_hosts, own_rank
 from manyhands import Strategy, distribute
 from manyhands.own_loop import choosing
 from manyhands.own_loop.link import WorkersLink
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
-    with LivingHosts(tmp_path_factory.mktemp("hosts"), OWN_LOOP) as hosts:
+    with LivingHosts(tmp_path_factory.mktemp("hosts")) as hosts:
         yield hosts
 
 

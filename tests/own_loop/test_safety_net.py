@@ -17,7 +17,6 @@ from torch.testing import assert_close
 import ddp_scripts
 import emulated_gpu
 import manyhands
-from ddp_scripts import IMPORTED
 from emulated_nccl import own_gpus
 from hosts import LivingHosts, on_hosts, own_rank
 from manyhands.clusters.launch.place import SKIPS_CHECKS
@@ -34,7 +33,7 @@ EDEN, STEPS = "all-reduce:compression=eden:2", 14
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
-    with LivingHosts(tmp_path_factory.mktemp("hosts"), IMPORTED) as living:
+    with LivingHosts(tmp_path_factory.mktemp("hosts")) as living:
         yield living
 
 
@@ -228,7 +227,7 @@ def train_until_stopped(way, strategy, mistake, skips_checks=False):
     ],
 )
 def test_different_weights_with_a_cause_stop_the_run(way, strategy, mistake, step, words, tmp_path):
-    for rank in on_hosts(tmp_path, train_until_stopped, way, strategy, mistake, imported=IMPORTED):
+    for rank in on_hosts(tmp_path, train_until_stopped, way, strategy, mistake):
         assert rank.result[0] == step
         assert words in rank.result[1]
         assert "--skip-checks" in rank.result[1]

@@ -13,7 +13,7 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 
 from emulated_gpu import CAN_REGISTER, emulated_gpu
-from hosts import OWN_LOOP, LivingHosts, on_hosts, own_rank
+from hosts import LivingHosts, on_hosts, own_rank
 from manyhands import distribute
 from manyhands.clusters.processes import background_swap
 from manyhands.clusters.processes.wire import Wire
@@ -27,7 +27,7 @@ def launched(test):
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
-    with LivingHosts(tmp_path_factory.mktemp("hosts"), OWN_LOOP) as living:
+    with LivingHosts(tmp_path_factory.mktemp("hosts")) as living:
         yield living
 
 

@@ -22,11 +22,8 @@ from programs import Program, programs
 from safetensors.torch import load_file, save
 from terminals import ROOT, Terminals
 
-import forked
 import manyhands
 
-IMPORTED = ("manyhands.lab", "manyhands.cli.train", "manyhands.cli.compare", "manyhands.cli.report")
-"""once, for all commands"""
 PATIENCE = 600
 """seconds after which a program counts as hanging"""
 WARNING = re.compile(r"(?:manyhands: warning|(?:User|Runtime|Future)Warning): .*|DeprecationWarning: .*manyhands.*")
@@ -126,7 +123,6 @@ def main(folder: Path, names: list[str]) -> None:
     known = programs()
     if unknown := set(names) - known.keys():
         sys.exit(f"the release has no page or example {', '.join(sorted(unknown))}")
-    forked.python = partial(forked.python, *IMPORTED)
     signal.signal(signal.SIGALRM, _give_up)
     folder.mkdir(exist_ok=True)
     for name in names or known:

@@ -8,7 +8,6 @@ from torch import nn
 from torch.testing import assert_close
 from torch.utils.data import DataLoader, DistributedSampler
 
-from ddp_scripts import IMPORTED
 from hosts import on_hosts
 from manyhands.own_loop.balance.reduction import WATCHED_PASSES, OutputGradients, is_summed
 from manyhands.own_loop.drop_in.replacement import balance_batches, replace_ddp
@@ -89,7 +88,7 @@ def train_with_shares():
 @pytest.mark.slow
 def test_two_models_with_such_losses_get_the_weights_of_one_host(tmp_path):
     expected = train(lambda model: model, SAMPLES.split(32))
-    for rank in on_hosts(tmp_path, train_with_shares, imported=IMPORTED):
+    for rank in on_hosts(tmp_path, train_with_shares):
         assert_close(rank.result, expected, rtol=0, atol=1e-5)
         assert "--shares 24,8" in rank.printed
         assert "warning" not in rank.printed

@@ -13,7 +13,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.testing import assert_close
 
 import manyhands
-from ddp_scripts import IMPORTED, listening
+from ddp_scripts import listening
 from hosts import LivingHosts, own_rank
 from manyhands.own_loop import choosing
 from manyhands.own_loop.drop_in import choosing as drop_in_choosing
@@ -34,7 +34,7 @@ def habit(function):
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
-    with LivingHosts(tmp_path_factory.mktemp("hosts"), IMPORTED) as living:
+    with LivingHosts(tmp_path_factory.mktemp("hosts")) as living:
         yield living
 
 

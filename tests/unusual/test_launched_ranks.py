@@ -27,7 +27,7 @@ STEPS, ARGUMENTS = 12, "the script's arguments differ"
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
-    with LivingHosts(tmp_path_factory.mktemp("hosts"), ()) as living:
+    with LivingHosts(tmp_path_factory.mktemp("hosts")) as living:
         yield living
 
 

@@ -14,7 +14,7 @@ from torch.testing import assert_close
 
 import manyhands
 from ddp_scripts import listening
-from hosts import OWN_LOOP, LivingHosts, on_hosts, own_rank
+from hosts import LivingHosts, on_hosts, own_rank
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
 EDEN, STEPS = "all-reduce:compression=eden:4", 13
@@ -30,7 +30,7 @@ def loop(function):
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
-    with LivingHosts(tmp_path_factory.mktemp("hosts"), OWN_LOOP) as living:
+    with LivingHosts(tmp_path_factory.mktemp("hosts")) as living:
         yield living
 
 

@@ -12,7 +12,7 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.testing import assert_close
 
 import manyhands
-from ddp_scripts import IMPORTED, listening
+from ddp_scripts import listening
 from hosts import LivingHosts, on_hosts, own_rank
 from manyhands.own_loop import choosing
 from manyhands.own_loop.drop_in.training import DropInTraining
@@ -32,7 +32,7 @@ def script(function):
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
-    with LivingHosts(tmp_path_factory.mktemp("hosts"), IMPORTED) as living:
+    with LivingHosts(tmp_path_factory.mktemp("hosts")) as living:
         yield living
 
 
@@ -396,6 +396,6 @@ def test_so_it_does_on_more_ranks(disks, per_host, tmp_path):
         "scaler_that_overflows_at_one_rank",
         "all_resume_and_add_noise",
     )
-    ranks = on_hosts(tmp_path, train_in_all_ways, *names, disks=disks, per_host=per_host, imported=IMPORTED)
+    ranks = on_hosts(tmp_path, train_in_all_ways, *names, disks=disks, per_host=per_host)
     for results in zip(*(rank.result for rank in ranks), strict=True):
         check(results)
