@@ -20,7 +20,13 @@ from typing import Any
 from manyhands.cli.main import COMMANDS, main
 
 FILE = Path(__file__).with_suffix(".txt")
-PACKAGES = ("manyhands", "manyhands.strategies", "manyhands.tasks.partition", "manyhands.plugins.rl")
+PACKAGES = (
+    "manyhands",
+    "manyhands.exercises",
+    "manyhands.strategies",
+    "manyhands.tasks.partition",
+    "manyhands.plugins.rl",
+)
 INTEGRATIONS = tuple(f"manyhands.integrations.{library}" for library in ("accelerate", "lightning", "transformers"))
 INNER_PATHS = {
     "lab": "dry_run",

@@ -11,6 +11,9 @@ import pytest
 from manyhands import check_strategy
 from manyhands.cli.main import main
 from manyhands.report.findings.exercises import QUESTIONS
+from manyhands.studies.conformance.basics import guarded
+from manyhands.studies.conformance.equivalence import equals
+from manyhands.studies.conformance.trials import VariantRuns, as_strategy, tiny_run
 from own_methods import exercises
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("early")]
@@ -19,13 +22,31 @@ SAME_AS = {"Ring": "all-reduce", "Central": "all-reduce", "Decentral": "all-redu
 NAMES = ["Ring", "Central", "Decentral", "Averaging"]
 
 
+@pytest.fixture
+def compared(shared, tmp_path_factory):
+    """Makes the one check of `check_strategy` that ``same_as`` asks for."""
+
+    def compared(strategy, same_as):
+        other = as_strategy(same_as)
+        run = tiny_run(strategy, other, "mnist-mini/mlp", {})
+        trials = VariantRuns(run, None, tmp_path_factory.mktemp("runs"), shared=shared)
+        return guarded(lambda: equals(trials, other))
+
+    return compared
+
+
 @pytest.mark.parametrize("name", NAMES)
-def test_a_solution_passes(name, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    checked = check_strategy(getattr(exercises, name), same_as=SAME_AS[name], processes=False)
+def test_a_solution_passes(name, compared):
+    verdict = compared(getattr(exercises, name)(), SAME_AS[name])
     # A model has 199,210 numbers. A step or round sends 6, 8, 12 or 8 of them, and there are 12 steps or 3 rounds.
     megabytes = {"Ring": "57.4", "Central": "76.5", "Decentral": "115", "Averaging": "19.1"}[name]
-    assert f"{name.lower()} sends {megabytes}\u00a0MB" in checked.verdicts[f"same as {SAME_AS[name]}"].detail
+    assert verdict.status == "passed"
+    assert f"{name.lower()} sends {megabytes}\u00a0MB" in verdict.detail
+
+
+def test_a_check_leaves_no_files(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    check_strategy(exercises.Averaging, same_as="fedavg", task="mnist-mini/logistic", workers=2, processes=False)
     assert not list(tmp_path.iterdir())
 
 
@@ -46,9 +67,10 @@ def test_a_solution_passes(name, tmp_path, monkeypatch):
         ("Averaging", "one batch", "train on .* samples, and those of fedavg on 576"),
     ],
 )
-def test_a_mistake_is_named(name, mistake, said):
-    with pytest.raises(AssertionError, match=said):
-        check_strategy(getattr(exercises, name)(mistake=mistake), same_as=SAME_AS[name], processes=False)
+def test_a_mistake_is_named(name, mistake, said, compared):
+    verdict = compared(getattr(exercises, name)(mistake=mistake), SAME_AS[name])
+    assert verdict.status == "failed"
+    assert re.search(said, verdict.detail)
 
 
 # The model has 7,850 numbers of 4 bytes.
@@ -73,7 +95,14 @@ def test_the_pdf_has_the_answer_the_checks_and_the_code(name, tmp_path, monkeypa
     shutil.copy(exercises.__file__, f"{exercise}.py")
     (command,) = re.findall(rf"^manyhands (compare .*:{name} .*)", PAGE, re.MULTILINE)
     command = command.replace("--target 0.8", "--target 0.7")
-    assert main(shlex.split(f"{command} --task mnist-mini/logistic --samples 512 --seed 0 --jobs 1")) == 0
+    assert (
+        main(
+            shlex.split(
+                f"{command} --task mnist-mini/logistic --samples 512 --test-samples 200 --no-evaluate-early --seed 0 --jobs 1"
+            )
+        )
+        == 0
+    )
     text = text_of(f"runs/{exercise}/report.pdf")
     for words in [*ANSWERS[name], f"{exercise} passes all", "real processes passed", f"class {name}(Exercise):"]:
         assert words in text
@@ -91,7 +120,7 @@ def test_a_report_keeps_a_failure_only_with_its_code(tmp_path, monkeypatch):
     del sys.modules["lazy"]  # as for a teacher who has only received the folder
     assert main(["report", "runs/compare"]) == 0
     text = page.read_text(encoding="utf-8")
-    assert "lazy FAILS the check “collectives”" in text
+    assert "lazy FAILS the check “own code”" in text
     assert "pass  # &lt;b&gt;" in text
     assert "Read lazy.py first" in text
     assert not re.search(r"--from \S+ --trust", text)

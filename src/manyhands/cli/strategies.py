@@ -8,7 +8,6 @@ from typing import Any
 
 from manyhands.cli.flags import POSITIONAL, AsJson, parse
 from manyhands.cli.reader import explanation
-from manyhands.runs.format import ExerciseName
 from manyhands.strategies import STRATEGIES, Strategy
 from manyhands.strategies.formula import SYMBOLS
 from manyhands.trainer.traits import traits_of
@@ -37,8 +36,8 @@ class Strategies:
     """strategies to describe in detail"""
     check: str | None = None
     """check this strategy, such as FILE.py:NAME"""
-    exercise: ExerciseName | None = None
-    """with --check: demand the weights, peers and bytes of this exercise"""
+    exercise: str | None = None
+    """with --check: give points by the criteria of this exercise, such as ring or FILE.py"""
     json: AsJson = False
     quiet: bool = False
     """print only the names, or the last line of a check"""
@@ -71,7 +70,8 @@ def _check(name: str, options: Strategies) -> int:
     checked = check_named(name, options.exercise)
     passed = not checked.having("failed")
     if options.json:
-        print(json.dumps({"strategy": name, "exercise": options.exercise, "passed": passed, "checks": checked.records}))
+        result = {"passed": passed, "points": checked.points, "most": checked.most, "checks": checked.records}
+        print(json.dumps({"strategy": name, "exercise": options.exercise, **result}))
     else:
         print(repr(checked) if options.quiet else checked)
     return 0 if passed else 1

@@ -1,117 +1,81 @@
-"""The exercises of the manual, and who must send how much to whom in each."""
+"""What an exercise consists of, and how its file is found."""
 
-from collections.abc import Callable
-from dataclasses import dataclass
-from math import isclose
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from importlib import import_module
+from pathlib import Path
+from typing import Any
 
 from manyhands.report import numbers
-from manyhands.runs.format import ExerciseName
-from manyhands.runs.reading import RunView
-from manyhands.studies.conformance.results import Verdict
-from manyhands.studies.conformance.runs import TrainedRun
+from manyhands.strategies.base import Strategy
+from manyhands.studies.conformance.criteria import Criterion
+from manyhands.studies.conformance.watching import CALLS
+from manyhands.utils.config.own_files import run_file
+from manyhands.utils.errors import UserError
 
-Links = dict[tuple[int, int], float]
-"""what is sent in a step or round, as a multiple of the model's size, by the ranks of the sender and the receiver"""
-SLACK = 0.01
-"""the share by which the bytes may differ: chunks are unequal or padded, and a message may carry a few numbers more"""
+BUILT_IN = Path(__file__).parents[2] / "exercises"
+TRAINS, OWN_CODE = "trains", "own code"
+_OTHER_CHECKS = {"loads", TRAINS, OWN_CODE, "state on self", "finishes"}
+_FIXED = {"strategy", "device", "kernels", "evaluate_every", "until", "patience"}
+"""the options that the check chooses, so that the points are the same on every machine"""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Exercise:
-    """A built-in strategy that students write again from single messages."""
+    """A task for students: the runs in which their strategy is tried, and what earns points there.
 
-    same_as: str
-    servers: int
-    patterns: Callable[[int], list[Links]]
-    """the right ways to send, for a number of workers"""
-    peers: str
-    """who sends to whom, in words"""
-    messages: str
-    """what they send, in words"""
-    optimizer: str = "adamw:epsilon=0.01"
-    """an optimizer that a solution must use if the run has it. A large epsilon keeps rounding errors small"""
+    Write ``exercise = Exercise(...)`` in a file, and give its name to ``--exercise``. Raises UserError if a part is
+    wrong.
+    """
 
-    def has_right_peers(self, run: TrainedRun) -> Verdict:
-        view = RunView.read(run.folder)
-        sent, wanted = self._links(view)
-        if extra := sent.keys() - wanted.keys():
-            sender, receiver = _names(min(extra), view)
-            return Verdict("failed", f"{sender} sends to {receiver}. In this exercise, {self.peers}")
-        if missing := wanted.keys() - sent.keys():
-            sender, receiver = _names(min(missing), view)
-            return Verdict("failed", f"{sender} sends nothing to {receiver}. In this exercise, {self.peers}")
-        return Verdict("passed", self.peers)
+    solution: str
+    """the name of the class in the starting file. It is graded if a submission has several"""
+    reference: Strategy | type[Strategy] | str
+    """the strategy whose weights are right. "single" has one worker with the batches of all"""
+    criteria: Mapping[str, Criterion]
+    """what earns points, by the names that the feedback shows"""
+    run: Mapping[str, Any] = field(default_factory=dict)
+    """options of a `Specification` for the first run, where they differ from those of `check_strategy`. "task" may
+    also be a `Task`"""
+    variants: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    """further runs as changes of the first, by the names that the feedback shows"""
+    hidden: Sequence[Mapping[str, Any]] = ()
+    """further runs of which the feedback only says how many have failed"""
+    servers: int = 0
+    """the number of servers that a solution must have"""
+    forbidden: Sequence[str] = ()
+    """methods of `Node`. A run that calls one earns nothing, and neither does one that runs a built-in strategy"""
+    builds_on: type[Strategy] | None = None
+    """a built-in strategy from which a solution may inherit all the same"""
 
-    def has_right_bytes(self, run: TrainedRun) -> Verdict:
-        view = RunView.read(run.folder)
-        sent, wanted = self._links(view)
-        unit = "round" if view.specification["rounds"] else "step"
-        count, model_bytes = view.history[-1][unit], run.weights.nbytes
-        for link, models in wanted.items():
-            size, right = sent.get(link, 0) / count, models * model_bytes
-            if not isclose(size, right, rel_tol=SLACK):
-                sender, receiver = _names(link, view)
-                return Verdict(
-                    "failed",
-                    f"{sender} sends {numbers.size(size)} per {unit} to {receiver}, instead of {numbers.size(right)}. "
-                    f"In this exercise, {self.messages}, in float32",
-                )
-        size = sum(size for (sender, _), size in sent.items() if sender < view.workers) / view.workers / count
-        return Verdict("passed", f"each of {view.workers} workers sends {size / model_bytes:.2f} models per {unit}")
-
-    def _links(self, run: RunView) -> tuple[dict[tuple[int, int], int], Links]:
-        """Return the bytes that a run has sent on each link, and the right pattern that is most like them."""
-        assert run.ledger
-        sent = {(node["rank"], int(to)): size for node in run.ledger["nodes"] for to, size in node["to"].items()}
-        return sent, min(self.patterns(run.workers), key=lambda links: len(links.keys() ^ sent.keys()))
+    def __post_init__(self) -> None:
+        is_mapping = isinstance(self.criteria, Mapping) and self.criteria
+        if not (is_mapping and all(isinstance(criterion, Criterion) for criterion in self.criteria.values())):
+            raise UserError('criteria must be a dict such as {"weights": SameWeights(points=5)}')
+        if taken := self.criteria.keys() & _OTHER_CHECKS:
+            raise UserError(f"every exercise has a check called '{min(taken)}': rename the criterion")
+        if not isinstance(self.variants, Mapping):
+            raise UserError('variants must be a dict such as {"3 workers": {"workers": 3}}')
+        for options in (self.run, *self.variants.values(), *self.hidden):
+            if not isinstance(options, Mapping):
+                raise UserError(f'a run or variant must be a dict such as {{"workers": 3}}, not {options!r}')
+            if fixed := options.keys() & _FIXED:
+                raise UserError(f"an exercise cannot choose {min(fixed)}: remove it")
+        if isinstance(self.forbidden, str) or not set(self.forbidden) <= set(CALLS):
+            raise UserError(f'forbidden must list methods of Node, such as ["all_reduce"], not {self.forbidden!r}')
 
 
-def _names(link: tuple[int, int], run: RunView) -> list[str]:
-    return [f"worker {rank}" if rank < run.workers else "the server" for rank in link]
-
-
-def _rings(workers: int) -> list[Links]:
-    models = 2 * (workers - 1) / workers
-    return [{(rank, (rank + direction) % workers): models for rank in range(workers)} for direction in (1, -1)]
-
-
-def _star(workers: int) -> list[Links]:
-    server = workers
-    return [{link: 1 for rank in range(workers) for link in ((rank, server), (server, rank))}]
-
-
-def _all_pairs(workers: int) -> list[Links]:
-    return [{(rank, other): 1 for rank in range(workers) for other in range(workers) if other != rank}]
-
-
-EXERCISES: dict[ExerciseName, Exercise] = {
-    "ring": Exercise(
-        same_as="all-reduce",
-        servers=0,
-        patterns=_rings,
-        peers="each worker sends only to the next one in the ring",
-        messages="each of N workers sends 2 (N - 1) chunks, each with 1 / N of the vector",
-    ),
-    "central": Exercise(
-        same_as="all-reduce",
-        servers=1,
-        patterns=_star,
-        peers="the server sends to each worker, and each worker only to the server",
-        messages="a worker gets the weights once, and sends one gradient",
-    ),
-    "decentral": Exercise(
-        same_as="all-reduce",
-        servers=0,
-        patterns=_all_pairs,
-        peers="each worker sends to all others",
-        messages="a worker sends its whole gradient once to each of the others",
-    ),
-    "averaging": Exercise(
-        same_as="fedavg",
-        servers=1,
-        patterns=_star,
-        peers="the server sends to each worker, and each worker only to the server",
-        messages="a worker gets the weights once, and sends its own once",
-        optimizer="",
-    ),
-}
+def load_exercise(exercise: Exercise | str | Path) -> Exercise:
+    """Return a built-in exercise, such as "ring", or the one in a Python file. Raises UserError if there is none."""
+    if isinstance(exercise, Exercise):
+        return exercise
+    names = sorted(file.stem for file in BUILT_IN.glob("[!_]*.py"))
+    if exercise in names:
+        module = import_module(f"manyhands.exercises.{exercise}")
+    elif str(exercise).endswith(".py"):
+        module = run_file(Path(exercise), "an exercise is FILE.py, or the name of a built-in one")
+    else:
+        raise UserError(f"there is no exercise '{exercise}': there are {numbers.listed(names)}, or give FILE.py")
+    if not isinstance(defined := getattr(module, "exercise", None), Exercise):
+        raise UserError(f"{exercise} is no exercise: it needs a line exercise = Exercise(...)")
+    return defined

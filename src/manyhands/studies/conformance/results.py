@@ -14,6 +14,9 @@ class Verdict:
     status: Literal["passed", "failed", "skipped"]
     detail: str = ""
     """what differs and its likely cause, why the check does not apply, or what it has measured"""
+    points: float = 0
+    most: float = 0
+    """the points that a criterion of an exercise can earn"""
 
     @classmethod
     def unless(cls, difference: str, cause: str) -> "Verdict":
@@ -24,7 +27,8 @@ class Verdict:
 
     def line(self, check: str) -> str:
         status = "FAILED" if self.status == "failed" else self.status
-        text = f"{status:8} {check}: {self.detail}".removesuffix(": ")
+        earned = f" ({self.points:g} of {self.most:g})" if self.most else ""
+        text = f"{status:8} {check}{earned}: {self.detail}".removesuffix(": ")
         return textwrap.fill(text, 100, subsequent_indent=" " * 9, break_long_words=False, break_on_hyphens=False)
 
 
@@ -35,6 +39,18 @@ class Checked:
     strategy: str
     verdicts: dict[str, Verdict]
     """by the name of the check"""
+    failed_hidden: tuple[str, ...] = ()
+    """the hidden variants of an exercise in which a check fails. Only the teacher's table shows them"""
+
+    @property
+    def points(self) -> float:
+        """The points that a solution has earned."""
+        return round(sum(verdict.points for verdict in self.verdicts.values()), 2)
+
+    @property
+    def most(self) -> float:
+        """The points of a right solution; 0 without an exercise."""
+        return round(sum(verdict.most for verdict in self.verdicts.values()), 2)
 
     def having(self, status: str) -> dict[str, Verdict]:
         return {check: verdict for check, verdict in self.verdicts.items() if verdict.status == status}
@@ -43,13 +59,20 @@ class Checked:
     def records(self) -> list[CheckRecord]:
         """The verdicts for JSON."""
         return [
-            {"name": check, "status": verdict.status, "detail": verdict.detail.replace("\u00a0", " ")}
+            {
+                "name": check,
+                "status": verdict.status,
+                "detail": verdict.detail.replace("\u00a0", " "),
+                "points": verdict.points,
+                "most": verdict.most,
+            }
             for check, verdict in self.verdicts.items()
         ]
 
     def __repr__(self) -> str:
         counts = [f"{len(self.having(status))} {status}" for status in ("passed", "failed", "skipped")]
-        return f"checks of {self.strategy}: {', '.join(counts)}"
+        earned = f"; {self.points:g} of {self.most:g} points" if self.most else ""
+        return f"checks of {self.strategy}: {', '.join(counts)}{earned}"
 
     def __str__(self) -> str:
         return "\n".join([*(verdict.line(check) for check, verdict in self.verdicts.items()), repr(self)])

@@ -15,12 +15,13 @@ from manyhands.utils.config.json_files import Json
 
 @dataclass(frozen=True)
 class TrainedRun:
-    """A run's folder, read back."""
+    """The results of a finished run. In a run with rounds, a step means a round."""
 
     folder: Path
 
     @property
     def tensors(self) -> dict[str, Tensor]:
+        """The final state dict of the model."""
         return load((self.folder / "model.safetensors").read_bytes())
 
     @property
@@ -36,11 +37,44 @@ class TrainedRun:
 
     @property
     def history(self) -> list[Json]:
+        """The rows of ``history.jsonl``."""
         return RunFolder(self.folder).read_history()
 
     @property
     def ledger(self) -> Json:
+        """The content of ``ledger.json``."""
         return RunFolder(self.folder).read_json("ledger.json")
+
+    @property
+    def steps(self) -> int:
+        """The number of steps."""
+        last = self.history[-1]
+        return int(last["step"] if "step" in last else last["completed"])
+
+    @property
+    def seconds(self) -> float:
+        """The simulated time of a step."""
+        return float(self.history[-1]["seconds"] / self.steps)
+
+    @property
+    def bytes(self) -> float:
+        """The bytes that the busiest node sends in a step."""
+        return float(max(node["bytes_sent"] for node in self.ledger["nodes"]) / self.steps)
+
+    @property
+    def links(self) -> dict[tuple[int, int], float]:
+        """The bytes of a step, by the ranks of the sender and the receiver."""
+        steps, nodes = self.steps, self.ledger["nodes"]
+        return {(node["rank"], int(to)): size / steps for node in nodes for to, size in node["to"].items()}
+
+    @property
+    def memory(self) -> int:
+        """The most bytes that a node holds at once."""
+        return int(max(sum(node.get("memory", {}).values()) for node in self.ledger["nodes"]))
+
+    def memory_of(self, kind: str) -> int:
+        """Return the most bytes that a node holds of a kind, such as "weights", "gradients" or "optimizer"."""
+        return int(max(node.get("memory", {}).get(kind, 0) for node in self.ledger["nodes"]))
 
     @property
     def losses(self) -> dict[str, float]:

@@ -6,10 +6,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stdout
 from dataclasses import replace
 from importlib.util import decode_source
+from pathlib import Path
 
-from manyhands.runs.format import ExerciseName, SolutionRecord
+from manyhands.runs.format import SolutionRecord
 from manyhands.strategies.base import Strategy
-from manyhands.studies.conformance.checks import MOST_SECONDS, check_strategy
+from manyhands.studies.conformance.checks import check_strategy
+from manyhands.studies.conformance.exercises import Exercise, load_exercise
+from manyhands.studies.conformance.judge import LEAST_SECONDS, unjudged
 from manyhands.studies.conformance.results import Checked, CheckError, Verdict
 from manyhands.studies.grid import StudyPlan
 from manyhands.utils.config.loaded_source import loaded_text, own_file
@@ -21,19 +24,25 @@ from manyhands.utils.system import terminal
 from manyhands.utils.system.time_limit import TimeLimitError, limited_to
 
 
-def check_named(name: str, exercise: ExerciseName | None) -> Checked:
+def check_named(name: str, exercise_name: str | None) -> Checked:
     """Check ``FILE.py:NAME`` or a built-in strategy. Raise UserError if there is no such file or built-in strategy."""
     file = file_of(split_name(name)[0])
     with _printing_to_stderr():
+        exercise = load_exercise(exercise_name) if exercise_name else None
         try:
-            with limited_to(MOST_SECONDS if exercise else None):
+            with limited_to(LEAST_SECONDS if exercise else None):
                 strategy = _load(name)
         except (Exception, SystemExit, TimeLimitError) as error:
             if not (file and file.is_file()):
                 raise
-            reason = str(error) if isinstance(error, UserError) else in_one_line(error)
-            return Checked(name, {"loads": Verdict("failed", reason)})
+            return not_loaded(name, exercise, error)
         return _checked(strategy, exercise)
+
+
+def not_loaded(name: str, exercise: Exercise | None, error: BaseException) -> Checked:
+    """Return the verdicts on a file whose strategy cannot be made."""
+    reason = str(error) if isinstance(error, UserError) else in_one_line(error)
+    return Checked(name, {"loads": Verdict("failed", reason), **(unjudged(exercise) if exercise else {})})
 
 
 def _load(text: str) -> Strategy:
@@ -51,8 +60,9 @@ def _load(text: str) -> Strategy:
     return strategy
 
 
-def with_solutions(study: StudyPlan, exercise: ExerciseName) -> StudyPlan:
+def with_solutions(study: StudyPlan, exercise_name: str) -> StudyPlan:
     """Check the strategies of a study that are in your files, and add their code and verdicts for the report."""
+    exercise, name = load_exercise(exercise_name), Path(exercise_name).stem
     solutions: list[SolutionRecord] = []
     for strategy in dict.fromkeys(specification.strategy for specification in study.specifications):
         if not (code := _code_of(strategy)):
@@ -62,13 +72,13 @@ def with_solutions(study: StudyPlan, exercise: ExerciseName) -> StudyPlan:
         terminal.tell(repr(checked))
         failures = checked.having("failed").items()
         terminal.warn([f"{strategy} fails the check '{check}': {verdict.detail}" for check, verdict in failures])
-        solutions.append({"exercise": exercise, "strategy": strategy.name, "checks": checked.records, "code": code})
+        solutions.append({"exercise": name, "strategy": strategy.name, "checks": checked.records, "code": code})
     if not solutions:
-        raise UserError(f"--exercise needs your solution: add --strategy {exercise}.py:{exercise.capitalize()}")
+        raise UserError(f"--exercise needs your solution: add --strategy FILE.py:{exercise.solution}")
     return replace(study, solutions=tuple(solutions))
 
 
-def _checked(strategy: Strategy, exercise: ExerciseName | None) -> Checked:
+def _checked(strategy: Strategy, exercise: Exercise | None) -> Checked:
     try:
         with terminal.bar(f"checking {strategy.name}", None, ""):
             return check_strategy(strategy, exercise=exercise, quiet=True)

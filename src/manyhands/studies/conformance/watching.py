@@ -2,10 +2,11 @@
 
 import hashlib
 import pickle
+import re
 import sys
 from collections.abc import Callable
 from functools import cached_property, partial
-from inspect import getattr_static
+from inspect import getattr_static, getmembers, isfunction
 from math import inf
 from typing import Any
 
@@ -21,18 +22,17 @@ from manyhands.trainer.writer import Run
 from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.errors import RunError
 
-COLLECTIVES = (
-    "all_gather",
-    "all_reduce",
-    "mean",
-    "mean_gradient",
-    "mean_in_chunks",
-    "outer_update",
-    "reduce_scatter",
-    "start_mean",
-)
+CALLS = tuple(name for name, _ in getmembers(Node, isfunction) if not name.startswith("_"))
+COLLECTIVES = tuple(filter(re.compile("all_gather|all_reduce|reduce_scatter|mean|outer_update").search, CALLS))
 """the calls of `Node` in which all workers take part"""
 _BELOW_STRATEGIES = tuple(f"manyhands.{layer}." for layer in ("clusters", "nodes", "learner", "updates"))
+
+
+class TrialBackend(SimulatedBackend):
+    """Simulates runs that get no report."""
+
+    def run(self, runtime: Runtime, run: Run) -> None:
+        _TrialSimulation(runtime, run).run()
 
 
 class WatchingBackend(SimulatedBackend):
@@ -41,23 +41,24 @@ class WatchingBackend(SimulatedBackend):
     A run stops if one of its nodes sends more than ``most_bytes``, because unread messages fill the memory.
     """
 
-    def __init__(self, most_bytes: float = inf) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self._most_bytes = most_bytes
-        self._direct: set[str] = set()
+        self.most_bytes = inf
         self._indirect: set[str] = set()
+        self.calls: set[str] = set()
+        """the methods of the node that the strategy itself has called"""
         self.borrowed: set[str] = set()
-        """the modules of the built-in strategies whose code has sent messages"""
+        """the modules of the built-in strategies whose code has called them"""
         self.changed: set[str] = set()
         """the attributes of the strategy that a run has changed"""
 
     @property
     def collectives(self) -> list[str]:
         """The collective operations that the strategy has called, or else those that its calls have led to."""
-        return sorted(self._direct or self._indirect)
+        return sorted({f"node.{name}" for name in self.calls.intersection(COLLECTIVES)} or self._indirect)
 
     def run(self, runtime: Runtime, run: Run) -> None:
-        simulation = _WatchedSimulation(runtime, run, self._watch)
+        simulation = _TrialSimulation(runtime, run, self._watch)
         before = _attributes(simulation.strategy)
         try:
             simulation.run()
@@ -66,28 +67,30 @@ class WatchingBackend(SimulatedBackend):
 
     def _watch(self, node: Node) -> None:
         kind = type(node)
-        calls = {name: property(partial(self._look_up, kind, name)) for name in (*COLLECTIVES, "send", "broadcast")}
+        calls = {name: property(partial(self._look_up, kind, name)) for name in CALLS}
         node.__class__ = type(kind.__name__, (kind,), {"__module__": __name__, **calls})
 
     def _look_up(self, kind: type[Node], name: str, node: Node) -> Any:
         """Note who asks for a method. It is not wrapped, so that it still sees the strategy as its caller."""
         caller = str(sys._getframe(1).f_globals.get("__name__"))
-        if name in COLLECTIVES:
-            calls = self._indirect if caller.startswith(_BELOW_STRATEGIES) else self._direct
-            calls.add(f"node.{name}")
+        if not caller.startswith(_BELOW_STRATEGIES):
+            self.calls.add(name)
+        elif name in COLLECTIVES:
+            self._indirect.add(f"node.{name}")
         elif caller == collectives.__name__:
             self._indirect.add(caller)
-        elif caller.startswith("manyhands.strategies."):
+        if caller.startswith("manyhands.strategies.") and caller != Strategy.__module__:
             self.borrowed.add(caller)
-        if node.account.ledger.bytes_sent > self._most_bytes:
-            limit = numbers.size(self._most_bytes)
+        if node.account.ledger.bytes_sent > self.most_bytes:
+            limit = numbers.size(self.most_bytes)
             raise RunError(f"{node.role} {node.rank} has sent more than {limit}: does a loop never end?")
         return getattr(kind, name).__get__(node)
 
 
-class _WatchedSimulation(Simulation):
-    def __init__(self, runtime: Runtime, run: Run, watch: Callable[[Node], None]) -> None:
+class _TrialSimulation(Simulation):
+    def __init__(self, runtime: Runtime, run: Run, watch: Callable[[Node], None] = lambda node: None) -> None:
         super().__init__(runtime, run)
+        self.writer.write_own_results = lambda: None  # the operations, which only a report needs
         self._watch = watch
 
     def _form(self, checkpoint: Checkpoint | None) -> None:
