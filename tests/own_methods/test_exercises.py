@@ -95,14 +95,8 @@ def test_the_pdf_has_the_answer_the_checks_and_the_code(name, tmp_path, monkeypa
     shutil.copy(exercises.__file__, f"{exercise}.py")
     (command,) = re.findall(rf"^manyhands (compare .*:{name} .*)", PAGE, re.MULTILINE)
     command = command.replace("--target 0.8", "--target 0.7")
-    assert (
-        main(
-            shlex.split(
-                f"{command} --task mnist-mini/logistic --samples 512 --test-samples 200 --no-evaluate-early --seed 0 --jobs 1"
-            )
-        )
-        == 0
-    )
+    small = "--task mnist-mini/logistic --samples 512 --test-samples 200 --no-evaluate-early --seed 0 --jobs 1"
+    assert main(shlex.split(f"{command} {small}")) == 0
     text = text_of(f"runs/{exercise}/report.pdf")
     for words in [*ANSWERS[name], f"{exercise} passes all", "real processes passed", f"class {name}(Exercise):"]:
         assert words in text
