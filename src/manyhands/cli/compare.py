@@ -26,6 +26,7 @@ from manyhands.learner.lora import Lora
 from manyhands.learner.mesh import Mesh
 from manyhands.nodes.faults import Crash
 from manyhands.plugins.ray.connection import why_no_ray
+from manyhands.runs.format import ExerciseName
 from manyhands.strategies import STRATEGIES, Single
 from manyhands.studies.grid import (
     FIRST,
@@ -169,9 +170,8 @@ class Compare(Training, Compared):
     """share the runs among the machines of a Ray cluster; all of them must see this folder and --out"""
     export: tuple[Format, ...] = ()
     """also write the runs for these tools, or their models as .pth files; see manyhands export"""
-    exercise: str | None = None
-    """check your strategy as the solution of this exercise, such as ring or FILE.py. The report gets the answer, the
-    checks and your code"""
+    exercise: ExerciseName | None = None
+    """check your strategy as the solution of this exercise. The report gets the answer, the checks and your code"""
     hand_in: HandIn = field(default_factory=HandIn, metadata=FLAT)
     output: Output = field(default_factory=Output, metadata=FLAT)
     lists: Lists = field(default_factory=dict, metadata={"lists": LISTED})

@@ -484,14 +484,15 @@ class SeriesRecord(TypedDict):
     metrics: NotRequired[list[MetricRecord]]
 
 
+ExerciseName = Literal["ring", "central", "decentral", "averaging"]
+
+
 class CheckRecord(TypedDict):
     """The result of one check of a strategy."""
 
     name: str
     status: str
     detail: str
-    points: NotRequired[float]
-    most: NotRequired[float]
 
 
 class SolutionRecord(TypedDict):
