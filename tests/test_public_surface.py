@@ -16,7 +16,7 @@ MODULES = sorted({key.partition(":")[0] for key in PINNED if ":" in key})
 UNDOCUMENTED = {
     "manyhands:Node": "account act completed coordinators finish_mean halt mean_in_chunks next_number next_shared_step "
     "optimizer plan prepare_step progress restore role saved_numbers saved_tensors start_mean vector_bytes warn "
-    "weighted zeros corrupt",
+    "zeros corrupt",
     "manyhands:Strategy": "algorithm averages_gradients cohort_size coordinators divides_by_lr "
     "evaluates_while_training family finish joint_steps name paper rebase_state regroup shown supported_faults "
     "symmetric url",
@@ -60,7 +60,7 @@ def test_new_public_names_are_pinned(package: str) -> None:
 
 @pytest.mark.parametrize(
     ("key", "most"),
-    [("manyhands:Node", 90), ("manyhands:Strategy", 37), ("manyhands.strategies:Federated", 72)],
+    [("manyhands:Node", 93), ("manyhands:Strategy", 37), ("manyhands.strategies:Federated", 72)],
 )
 def test_a_new_member_of_the_core_is_on_the_api_page(key: str, most: int) -> None:
     page = (FILE.parent.parent / "docs/reference/api.md").read_text(encoding="utf-8")

@@ -22,10 +22,13 @@ if TYPE_CHECKING:
     from manyhands.lab import train as train
     from manyhands.learner.lora import Lora as Lora
     from manyhands.learner.own_update import LocalRound as LocalRound
+    from manyhands.learner.parallel.splitting import Layer as Layer
     from manyhands.nodes.layout import Layout as Layout
     from manyhands.nodes.message import Message as Message
     from manyhands.nodes.message import Tensors as Tensors
+    from manyhands.nodes.model_part import ModelPart as ModelPart
     from manyhands.nodes.node import Node as Node
+    from manyhands.nodes.pending import PendingCollective as PendingCollective
     from manyhands.own_loop.drop_in.wrapper import DistributedDataParallel as DistributedDataParallel
     from manyhands.own_loop.run import DistributedRun as DistributedRun
     from manyhands.own_loop.run import distribute as distribute
@@ -85,12 +88,15 @@ _HOMES = {
     "DistributedRun": "manyhands.own_loop.run",
     "Environment": "manyhands.plugins.rl.environments",
     "LOSS": "manyhands.utils.measures",
+    "Layer": "manyhands.learner.parallel.splitting",
     "Layout": "manyhands.nodes.layout",
     "LocalRound": "manyhands.learner.own_update",
     "Lora": "manyhands.learner.lora",
     "Message": "manyhands.nodes.message",
     "Metric": "manyhands.tasks.task",
+    "ModelPart": "manyhands.nodes.model_part",
     "Node": "manyhands.nodes.node",
+    "PendingCollective": "manyhands.nodes.pending",
     "Picture": "manyhands.report.renderers.pictures",
     "Predictions": "manyhands.plugins.inference.predictions",
     "Processes": "manyhands.trainer.cluster",

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from manyhands.nodes.message import Message
 from manyhands.nodes.node import Node
+from manyhands.nodes.pending import PendingCollective
 from manyhands.tasks.sampler import Batch
 
 Check = Callable[..., None]
@@ -25,8 +26,12 @@ RANKS = {
 """the calls whose first parameter holds ranks, and the name of that parameter"""
 
 
-class WrongArgument(Exception):
+class WrongCall(Exception):
     """Its text completes a sentence that begins with the name of the call."""
+
+
+class WrongArgument(WrongCall):
+    """The call cannot use one of its arguments."""
 
     def __init__(self, expected: str, got: str) -> None:
         super().__init__(f"takes {expected}, but it got {got}")
@@ -45,6 +50,8 @@ def _describe(value: object) -> str:
         return "None: does a function lack its return?"
     if isinstance(value, Message):
         return "a whole message: unpack it, as in (vector,) = message"
+    if isinstance(value, PendingCollective):
+        return "an operation that is under way: await its wait() for the result"
     if isinstance(value, Tensor):
         return f"a tensor of the shape {list(value.shape)}"
     if isinstance(value, nn.Module):
@@ -52,19 +59,19 @@ def _describe(value: object) -> str:
     return f"the number {value}" if isinstance(value, int | float) else f"a value of the type {type(value).__name__}"
 
 
-def _require(is_right: bool, expected: str, value: object) -> None:
+def require(is_right: bool, expected: str, value: object) -> None:
     if not is_right:
         raise WrongArgument(expected, _describe(value))
 
 
 def _tensor(value: object, expected: str = "a tensor") -> None:
-    _require(isinstance(value, Tensor), expected, value)
+    require(isinstance(value, Tensor), expected, value)
 
 
 def _vector(node: Node, value: Any, length: int, of: str) -> None:
     is_part = bool(node.setup.groups)  # whose length the layout does not know
     is_right = isinstance(value, Tensor) and (is_part or value.shape == (length,))
-    _require(is_right, "a vector" if is_part else f"a vector with one number for each of the {length:,} {of}", value)
+    require(is_right, "a vector" if is_part else f"a vector with one number for each of the {length:,} {of}", value)
 
 
 def _is_number(value: object) -> bool:
@@ -86,7 +93,7 @@ def _rank(node: Node, value: Any) -> None:
 
 def _several(values: Any, expected: str) -> Iterable[Any]:
     """Return the ``values`` that can be checked. A check must not use up a generator."""
-    _require(isinstance(values, Iterable), expected, values)
+    require(isinstance(values, Iterable), expected, values)
     return values if hasattr(values, "__len__") else ()
 
 
@@ -122,11 +129,15 @@ def assigned_weights(node: Node, weights: object) -> None:
 
 @_checks("mean_gradient", "learn", "prepare_step", "load")
 def gradient(node: Node, batch: object, *_: object, **__: object) -> None:
-    _require(isinstance(batch, Batch), "one batch from node.batches() or node.next_batch()", batch)
+    require(isinstance(batch, Batch), "one batch from node.batches() or node.next_batch()", batch)
 
 
 @_checks()
 def step(node: Node, gradient: object, scale: object = 1.0) -> None:
+    if node.setup.groups:
+        length = len(node.parameters)
+        expected = f"a vector with one number for each of the {length:,} parameters that this worker owns"
+        require(isinstance(gradient, Tensor) and gradient.shape == (length,), expected, gradient)
     _vector(node, gradient, len(range(node.layout.parameters)[node.storage.shard]), "parameters")
 
 
@@ -142,9 +153,9 @@ def train(
     **_: object,
 ) -> None:
     expected = "a list of batches, such as node.local_batches(epochs=1)"
-    _require(isinstance(batches, Sized), expected, batches)
+    require(isinstance(batches, Sized), expected, batches)
     for batch in _several(batches, expected):
-        _require(isinstance(batch, Batch), expected, batch)
+        require(isinstance(batch, Batch), expected, batch)
     for vector in (anchor if pull else None, offset):
         if vector is not None and not _is_number(vector):
             _vector(node, vector, node.layout.parameters, "parameters")
@@ -160,14 +171,14 @@ def with_vectors(node: Node, options: dict[str, Any]) -> dict[str, Any]:
 
 @_checks()
 def average(node: Node, tensors: Any, weights: Any = None) -> None:
-    _require(hasattr(tensors, "__getitem__") and not isinstance(tensors, Mapping), "a list of tensors", tensors)
+    require(hasattr(tensors, "__getitem__") and not isinstance(tensors, Mapping), "a list of tensors", tensors)
     if not len(tensors):
         raise WrongArgument("at least one tensor", "none")
     shape = getattr(tensors[0], "shape", ())
     expected = f"tensors of one shape, here {list(shape)}"
     for tensor in tensors:
-        _require(isinstance(tensor, Tensor | Real), "a list of tensors", tensor)
-        _require(_broadcasts(getattr(tensor, "shape", ()), shape), expected, tensor)
+        require(isinstance(tensor, Tensor | Real), "a list of tensors", tensor)
+        require(_broadcasts(getattr(tensor, "shape", ()), shape), expected, tensor)
     if len(tensors) > 1 and isinstance(weights, Sized) and len(weights) != len(tensors):
         raise WrongArgument(f"one weight for each of its {len(tensors)} tensors", str(len(weights)))
     for tensor in tensors:
@@ -188,7 +199,7 @@ def outputs(node: Node, inputs: object, weights: object = None) -> None:
 
 @_checks()
 def weights_of(node: Node, model: object) -> None:
-    _require(isinstance(model, nn.Module), "a module from node.model()", model)
+    require(isinstance(model, nn.Module), "a module from node.model()", model)
 
 
 @_checks()
@@ -204,11 +215,11 @@ def samples_of(node: Node, worker: Any) -> None:
 
 @_checks()
 def choose(node: Node, candidates: Any, size: Any, *_: object, **__: object) -> None:
-    _require(hasattr(candidates, "__getitem__"), "a list of candidates", candidates)
+    require(hasattr(candidates, "__getitem__"), "a list of candidates", candidates)
     if isinstance(size, tuple | list) and len(size) == 1:  # a shape, as NumPy takes it
         (size,) = size
     fits = hasattr(size, "__index__") and 0 <= size <= len(candidates)
-    _require(fits, f"a whole number of at most {len(candidates)} as its size", size)
+    require(fits, f"a whole number of at most {len(candidates)} as its size", size)
 
 
 # ---- Messages
@@ -228,7 +239,7 @@ def broadcast(node: Node, to: object, *tensors: object, tag: object = 0) -> None
 
 
 @_checks("incoming")
-def receive(node: Node, source: object) -> None:
+def receive(node: Node, source: object = None) -> None:
     if source is not None:
         _rank(node, source)
 
@@ -241,11 +252,11 @@ def gather(node: Node, sources: object) -> None:
 
 @_checks()
 def mix(node: Node, mixing: object, *_: object, **__: object) -> None:
-    _require(isinstance(mixing, Mapping), "a dict such as {node.rank: 0.5, partner: 0.5}", mixing)
+    require(isinstance(mixing, Mapping), "a dict such as {node.rank: 0.5, partner: 0.5}", mixing)
     gather(node, mixing)
 
 
-@_checks("all_gather")
+@_checks("all_gather", "start_all_reduce")
 def all_reduce(node: Node, tensor: object, *_: object, **__: object) -> None:
     _tensor(tensor)
 
@@ -256,13 +267,25 @@ def mean(node: Node, vector: object, *_: object, **__: object) -> None:
 
 
 @_checks()
+def start_reduce_scatter(node: Node, vector: object) -> None:
+    require(isinstance(vector, Tensor) and vector.dim() == 1, "a vector", vector)
+
+
+@_checks()
+def start_all_gather(node: Node, vector: Any, sizes: Any = None) -> None:
+    start_reduce_scatter(node, vector)
+    fits = not sizes or (len(sizes) == len(node.workers) and sizes[node.place] == len(vector))
+    require(fits, f"the length of each worker's vector as its sizes, here {len(vector):,} at place {node.place}", sizes)
+
+
+@_checks()
 def compress(node: Node, vector: object, *_: object, **__: object) -> None:
-    _require(_can_be_coded(node, vector), "a tensor", vector)
+    require(_can_be_coded(node, vector), "a tensor", vector)
 
 
 @_checks()
 def decompress(node: Node, payload: object, *_: object, **__: object) -> None:
-    _require(_can_be_coded(node, payload), "a tensor from node.compress", payload)
+    require(_can_be_coded(node, payload), "a tensor from node.compress", payload)
 
 
 def _can_be_coded(node: Node, value: object) -> bool:

@@ -14,27 +14,47 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+import torch
+from torch import Tensor
+
 from manyhands.nodes.arguments import (
     CHECKS,
     RANKS,
     OddArgument,
-    WrongArgument,
+    WrongCall,
     assigned_weights,
     plain_ranks,
     with_vectors,
 )
+from manyhands.nodes.model_part import ModelPart
 from manyhands.nodes.node import Node
+from manyhands.nodes.part_arguments import PART_CHECKS, check_step
 from manyhands.utils.errors import RunError
 
 _WAITS = ("_await_message", "_end_round")
 """where the loops of a node wait. A message that was never sent would be a deadlock there"""
+_STARTS = ("start_all_reduce", "start_reduce_scatter", "start_all_gather")
+_SHARED_RESULTS = ("add_up", "gather_positions")
+"""the calls from which simulated workers get one and the same tensor, which a strategy might then change"""
 
 
 def guard(node: Node) -> None:
     """Let a ``node`` check its strategy's calls from now on."""
     kind: type = type(node)
     node.__class__ = _guarded(kind)
-    vars(node)["_unstarted"] = _Unstarted()
+    vars(node)["_unstarted"] = unstarted = _Unstarted()
+    if node.setup.groups:
+        part_kind: type = type(node.model_part)
+        node.model_part.__class__ = _guarded_part(part_kind)
+        vars(node.model_part)["_unstarted"] = unstarted
+
+
+@cache
+def _guarded_part(kind: Any) -> type[ModelPart]:
+    public = {name: getattr_static(ModelPart, name) for name in vars(ModelPart) if not name.startswith("_")}
+    awaited = {name for name, member in public.items() if iscoroutinefunction(unwrap(member))}
+    members = {name: _checked(kind, name, is_awaited=name in awaited) for name in {*PART_CHECKS, *awaited}}
+    return type(kind.__name__, (kind,), {"__module__": __name__, **members})
 
 
 @cache
@@ -47,7 +67,7 @@ def _guarded(kind: Any) -> type[Node]:
 
     def assign_weights(node: Node, value: Any) -> None:
         if _is_own(caller := sys._getframe(1)):
-            with _naming(node, _place("weights", caller)):
+            with _naming(node, _place("node.weights", caller)):
                 assigned_weights(node, value)
         weights.fset(node, value)
 
@@ -62,30 +82,53 @@ def _guarded(kind: Any) -> type[Node]:
 
 def _checked(kind: type, name: str, *, is_awaited: bool) -> Any:
     """Return the method ``name`` for a subclass of ``kind``. Calls from within this package pass unchecked."""
+    owner, checks = ("model_part", PART_CHECKS) if issubclass(kind, ModelPart) else ("node", CHECKS)
 
     @wraps(getattr(kind, name))
     def call(node: Any, *arguments: Any, **options: Any) -> Any:
         node._unstarted.check()
         if not _is_own(caller := sys._getframe(1)):
             return getattr(kind, name)(node, *arguments, **options)
-        what = _place(name, caller)
-        if name in CHECKS:
+        what = _place(f"{owner}.{name}", caller)
+        if name in checks:
             with _naming(node, what):
-                CHECKS[name](node, *arguments, **options)
+                checks[name](node, *arguments, **options)
+                if name == "step" and node.setup.groups:
+                    check_step(node.model_part)
         if name in RANKS and arguments:
             arguments = plain_ranks(arguments[0]), *arguments[1:]
-        elif name in RANKS:
+        elif RANKS.get(name) in options:
             options[RANKS[name]] = plain_ranks(options[RANKS[name]])
         elif name == "train":
             options = with_vectors(node, options)
         start = partial(getattr(kind, name), node, *arguments, **options)
-        return node._unstarted.add(name, what, start) if is_awaited else start()
+        if name in _STARTS:
+            start = partial(_start_with_copies, start, what)
+        elif name in _SHARED_RESULTS:
+            start = partial(_copy_of_result, start)
+        return node._unstarted.add(f"{owner}.{name}", what, start) if is_awaited else start()
 
     return call
 
 
+async def _start_with_copies(start: "partial[Any]", what: str) -> Any:
+    """Start a collective operation so that the strategy may change its tensor. Clusters read it at different times."""
+
+    def copied(value: Any) -> Any:
+        return value.detach().clone(memory_format=torch.contiguous_format) if isinstance(value, Tensor) else value
+
+    options = {name: copied(value) for name, value in start.keywords.items()}
+    pending = await start.func(*map(copied, start.args), **options)
+    pending.name = what
+    return pending
+
+
+async def _copy_of_result(start: Callable[[], Any]) -> Any:
+    return (await start()).clone()
+
+
 def _place(name: str, caller: FrameType) -> str:
-    return f"node.{name} at {Path(caller.f_code.co_filename).name}:{caller.f_lineno}"
+    return f"{name} at {Path(caller.f_code.co_filename).name}:{caller.f_lineno}"
 
 
 @contextmanager
@@ -94,7 +137,7 @@ def _naming(node: Node, what: str) -> Iterator[None]:
         yield
     except OddArgument as doubt:
         node.warn(f"{what} {doubt}")
-    except WrongArgument as error:
+    except WrongCall as error:
         raise RunError(f"{what} {error}") from None
 
 
@@ -124,7 +167,7 @@ class _Unstarted:
             del self._calls[reference]
             return await start()
 
-        run.__name__, run.__qualname__ = f"node.{name}", f"Node.{name}"  # for our errors, and for Python's warning
+        run.__name__, run.__qualname__ = name, name[0].upper() + name[1:]  # for our errors, and for Python's warning
         coroutine = run()
         reference = weakref.ref(coroutine)
         self._calls[reference] = what

@@ -44,7 +44,9 @@ from manyhands.nodes.message import NOTHING, Message, Tensors
 from manyhands.nodes.meter import WorkMeter
 from manyhands.nodes.model_part import ModelPart
 from manyhands.nodes.node_setup import NodeSetup
+from manyhands.nodes.pending import PendingCollective
 from manyhands.nodes.pending_all_reduce import PendingAllReduce
+from manyhands.nodes.requests import ServedEpochs, requests_of_epoch
 from manyhands.nodes.shortcut import Shortcut, copied_to_parts
 from manyhands.nodes.storage import EVERYTHING, StateRole, Storage
 from manyhands.nodes.timeline import Timeline
@@ -64,6 +66,7 @@ from manyhands.utils.errors import RunError
 from manyhands.utils.system.tensors import without_gradient
 
 Role = Literal["worker", "server"]
+T = TypeVar("T")
 Stateful = TypeVar("Stateful", bound=nn.Module | torch.optim.Optimizer)
 
 
@@ -195,6 +198,7 @@ class Node(ClusterCalls):
         """Yield the number of each remaining epoch. The loop ends early if the run has reached its target."""
         timeline, duties = self.timeline, self.setup.duties
         self.account.ledger.hold("weights", self.storage.model_bytes)
+        self._is_looping = True
         if not timeline.restored:
             await self._end_round()  # evaluates the untrained model
         while not timeline.over and timeline.completed < timeline.plan.total:
@@ -208,13 +212,25 @@ class Node(ClusterCalls):
                 duties.check(self.account)
             timeline.completed += 1
             timeline.advance(0)
-            await self._end_round()
+            if self._served.opened:
+                timeline.over = not await self._served.close(self, self.servers)
+            else:
+                await self._end_round()
 
     rounds = epochs
     """Yield the number of each remaining round. The loop ends early if the run has reached its target."""
 
-    async def incoming(self, source: int) -> AsyncIterator[Message]:
-        """Yield the messages from the coordinator ``source``, such as the server, until that node has finished."""
+    async def incoming(self, source: int | None = None) -> AsyncIterator[Message]:
+        """Yield the messages from the coordinator ``source``, such as the server, until that node has finished.
+
+        A server that only answers requests omits the ``source``. It gets the messages of all workers, which loop over
+        `batches` themselves. When all of them have ended an epoch, the run evaluates and saves the server's weights.
+        """
+        if source is None and self.role == "server" and self.rank in self.coordinators and not self._is_looping:
+            async for _ in self.epochs():
+                async for request in requests_of_epoch(self, set(self.workers)):
+                    yield request
+            return
         while (message := await self._await_message(source)) is not None:
             yield message
             del message  # thousands of clients wait here, and none should keep its last message in memory
@@ -339,7 +355,10 @@ class Node(ClusterCalls):
         return gradient * self.weighting.relative(weight, await self.all_reduce(weight))
 
     def step(self, gradient: Tensor, scale: float = 1.0) -> None:
-        """Take a step of the optimizer with a ``gradient``, float32 [T]. ``scale`` multiplies the learning rate."""
+        """Take a step of the optimizer with a ``gradient``, float32 [T]. ``scale`` multiplies the learning rate.
+
+        If workers divide the model, the step changes only this worker's `parameters`, and keeps state only for them.
+        """
         storage = self.storage
         self.meter.note_use("optimizer")
         if not storage.optimizer_state:
@@ -349,6 +368,8 @@ class Node(ClusterCalls):
         state_bytes = sum(state.nbytes for state in storage.optimizer_state.values())
         self.meter.vector_bytes += 3 * gradient.nbytes + 2 * state_bytes
         self.meter.matrix_flops += self.optimizer.flops(storage.layout.shapes)
+        if self._model_part:
+            self._model_part.after_step()
 
     async def learn(self, batch: Batch, scale: float = 1.0) -> None:
         """Compute the gradient on a ``batch``, and `step` with this ``scale``. A task's ``update`` replaces both."""
@@ -543,6 +564,21 @@ class Node(ClusterCalls):
         """Return each worker's ``tensor``, by rank. If they are vectors of different lengths, give their ``sizes``."""
         return await collectives.all_gather(self, tensor)
 
+    async def start_all_reduce(self, tensor: Tensor) -> PendingCollective[Tensor]:
+        """Start an `all_reduce` of a ``tensor``, and go on computing. ``wait()`` returns the mean, of that shape."""
+        return self._pending("all_reduce", tensor, await self._start_all_reduce(tensor))
+
+    async def start_reduce_scatter(self, vector: Tensor) -> PendingCollective[Tensor]:
+        """Start a `reduce_scatter` of a ``vector`` [m]. ``wait()`` returns this worker's part, [m / n]."""
+        return self._pending("reduce_scatter", vector, await self._start_reduce_scatter(vector))
+
+    async def start_all_gather(
+        self, vector: Tensor, sizes: Sequence[int] | None = None
+    ) -> PendingCollective[list[Tensor]]:
+        """Start an `all_gather` of vectors with equal lengths or these ``sizes``. ``wait()`` returns all, by rank."""
+        sizes = sizes or [len(vector)] * len(self.workers)
+        return self._pending("all_gather", vector, await self._start_all_gather(vector, sizes))
+
     async def mean(
         self,
         vector: Tensor,
@@ -702,12 +738,14 @@ class Node(ClusterCalls):
     _model_part: ModelPart | None = field(default=None, init=False)
     _is_in_local_steps: bool = field(default=False, init=False)
     _last_batch: Batch | None = field(default=None, init=False)
+    _is_looping: bool = field(default=False, init=False)
+    _served: ServedEpochs = field(default_factory=ServedEpochs, init=False)
 
     @property
     def model_part(self) -> ModelPart:
-        """This worker's layers, if several workers divide the model."""
+        """This worker's blocks, in a subclass of `DividedModel` or with ``--mesh``."""
         if self._model_part is None:
-            raise RunError(f"{self.role} {self.rank} has the whole model, but the strategy asks for a part: use --mesh")
+            raise RunError("node.model_part needs a model in blocks: let your strategy subclass DividedModel")
         return self._model_part
 
     @model_part.setter
@@ -861,7 +899,12 @@ class Node(ClusterCalls):
         if (duties := self.setup.duties) and self.rank not in self.coordinators:
             duties.check(self.account)
             duties.begin(self.account)
-        return self._next_message(source)
+        return self._served.next_message(self, source) if self.setup.has_own_code else self._next_message(source)
+
+    def _pending(self, call: str, tensor: Tensor, finish: Started[T]) -> PendingCollective[T]:
+        pending = PendingCollective(f"node.start_{call}", tensor.nbytes, finish, self.storage.started)
+        self.storage.started.append(pending)
+        return pending
 
     # ---- What a cluster may override to be faster, besides `ask` and the collective operations
 
@@ -908,6 +951,9 @@ class Node(ClusterCalls):
     async def _gather_weights(self, share: Tensor, sizes: Sequence[int], room: Callable[[], Tensor]) -> list[Tensor]:
         """`all_gather` for the shares of a chunk. They will be copied into ``room()``, unless they are views of it."""
         return await self.all_gather(share, sizes)
+
+    async def _start_all_reduce(self, tensor: Tensor) -> Started[Tensor]:
+        return partial(done, await self.all_reduce(tensor))
 
     async def _start_all_gather(self, tensor: Tensor, sizes: Sequence[int]) -> Started[list[Tensor]]:
         return partial(done, await self.all_gather(tensor, sizes))

@@ -12,6 +12,7 @@ from torch import Tensor
 from manyhands.nodes.kept_objects import KeptObjects
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.meter import WorkMeter
+from manyhands.nodes.pending import PendingCollective
 from manyhands.nodes.pending_all_reduce import PendingAllReduce
 from manyhands.nodes.pending_swap import PendingSwap
 from manyhands.optim.loss_scaling import LossScaler
@@ -47,6 +48,8 @@ class Storage:
     """the mean that `Node.start_mean` has started, until `Node.finish_mean` takes it"""
     posted: list[PendingSwap] = field(default_factory=list)
     """the messages to all workers that have left, the oldest first, until the strategy removes them"""
+    started: list[PendingCollective[Any]] = field(default_factory=list)
+    """the collective operations that have started and that the strategy has not waited for, the oldest first"""
 
     shard: slice = field(default_factory=lambda: EVERYTHING)
     """the parameters that this node is responsible for: a part if several servers share them, otherwise all"""
@@ -229,6 +232,8 @@ class Storage:
 
     async def await_messages(self) -> None:
         """Wait for a mean that has left, and for all that is `posted`, so that no message is on its way."""
+        if self.started:
+            raise RunError(f"{self.started[0].name} has no wait before the epoch ends: write await pending.wait()")
         if self.pending_mean and self.pending_mean.has_left:
             await self.pending_mean.result()
         for swap in self.posted:

@@ -6,7 +6,7 @@ from manyhands.strategies.all_reduce import AllReduce
 from manyhands.strategies.alone import Alone
 from manyhands.strategies.ape_x import ApeX
 from manyhands.strategies.asynchronous import Asynchronous
-from manyhands.strategies.base import STRATEGIES, Strategy, from_options, parse_strategy
+from manyhands.strategies.base import STRATEGIES, DividedModel, Strategy, from_options, parse_strategy
 from manyhands.strategies.capabilities import Capabilities
 from manyhands.strategies.data_parallel import DataParallel
 from manyhands.strategies.dd_ppo import DDPPO
@@ -68,6 +68,7 @@ __all__ = [
     "DecoupledDiLoCo",
     "DiLoCo",
     "Ditto",
+    "DividedModel",
     "EagerDiLoCo",
     "ElasticAveraging",
     "FedAsync",

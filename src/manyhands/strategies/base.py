@@ -4,7 +4,7 @@ The questions that the trainer, the reports and the advice ask about a strategy 
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar, cast
 
 from manyhands.learner.mesh import Mesh, Ranks
@@ -17,7 +17,7 @@ from manyhands.utils.config.keywords import OrText
 from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.config.refusals import Refusal, check_refusals
 from manyhands.utils.config.values import Component, Family, accept_fields
-from manyhands.utils.errors import UserError
+from manyhands.utils.errors import RunError, UserError
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -251,11 +251,17 @@ parse_strategy = STRATEGIES.find
 
 @dataclass(frozen=True, kw_only=True)
 class DividedModel(Strategy):
-    """Base of the strategies that divide the model, or its weights, among workers.
+    """Base of the strategies that compute the model block by block, with the calls of ``node.model_part``.
 
-    If there are several copies of the model, their gradients are averaged. `Node.gradient` and `Node.mean_gradient`
-    call ``gradient`` here, also for other strategies with `--mesh`.
+    Write `worker` for a whole step. Or write only `gradient`: the inherited `worker` then averages the gradients of all
+    copies of the model, and takes the step.
     """
+
+    shards_weights: ClassVar[bool] = False
+    """whether each of n workers owns only 1 / n of every block, as in ZeRO. ``node.parameters`` then has its shards"""
+    axis: ClassVar[Literal["data", "pipeline", "tensor"]] = "data"
+    """the axis of the mesh that gets all workers if the run has no ``--mesh``. Along ``"pipeline"``, each holds some
+    consecutive layers. Along ``"tensor"``, each holds a share of every layer that can be split"""
 
     needs = frozenset({"forward"})
     divisible = True
@@ -274,12 +280,12 @@ class DividedModel(Strategy):
 
     def usual_mesh(self, workers: int, blocks: int) -> Mesh:
         """The mesh to use without `--mesh`. ``blocks``: the number of the model's blocks that have weights."""
-        return Mesh(data=workers)
+        return replace(Mesh(data=1), **{self.axis: workers})
 
     async def worker(self, node: "Node") -> None:
         async for batch in node.batches():
             node.step(await node.mean_gradient(batch))
 
     async def gradient(self, node: "Node", batch: "Batch") -> "Tensor":
-        """The gradient of a batch for this worker's part of the model, float32 [T]. All holders of a copy call this."""
-        raise NotImplementedError
+        """Compute the gradient of a ``batch`` for this worker's blocks, float32 [ΣC]. `Node.gradient` calls this."""
+        raise RunError(f"{type(self).__name__} has no method gradient: compute the passes with node.model_part")

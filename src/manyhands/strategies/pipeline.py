@@ -33,6 +33,7 @@ class Pipeline(DividedModel):
     micro_batches: Count = 8
     """number of micro-batches in a batch"""
 
+    axis = "pipeline"
     tagline = "Each worker holds some of the layers."
     paper = "Narayanan et al. 2021, Efficient Large-Scale Language Model Training on GPU Clusters Using Megatron-LM"
     url = "https://arxiv.org/abs/2104.04473"
@@ -55,62 +56,38 @@ class Pipeline(DividedModel):
 
     async def gradient(self, node: "Node", batch: "Batch") -> "Tensor":
         model = node.model_part
-        total, parts = model.collect(), model.micro_batches(batch, self.micro_batches * model.accumulated)
-        stages = node.setup.groups["pipeline"]
+        model.flat_gradient()
+        parts, stages = model.micro_batches(batch, self.micro_batches), model.groups["pipeline"]
         stage = stages.index(node.rank)
         before, after = stages[stage - 1], stages[(stage + 1) % len(stages)]
-        last = len(stages) * len(model.chunks) - 1
+        last = len(stages) * len(model.blocks) - 1
         of: Of = "inputs" if self.schedule.splits_backward else "all"
         mail = Mail(node, Counter())
-        mail.coming[before] += len(parts) * (len(model.chunks) - (stage == 0))
-        mail.coming[after] += len(parts) * (len(model.chunks) - (stage == len(stages) - 1))
+        mail.coming[before] += len(parts) * (len(model.blocks) - (stage == 0))
+        mail.coming[after] += len(parts) * (len(model.blocks) - (stage == len(stages) - 1))
         for source in {before, after} - {node.rank}:
             await mail.ask(source)
-        for kind, number, own in self.schedule.moves(stage, len(stages), len(parts)):
-            part, chunk, place = parts[number], model.chunks[own], own * len(stages) + stage
+        for kind, number, block in self.schedule.moves(stage, len(stages), len(parts)):
+            part, place = parts[number], block * len(stages) + stage
             if kind == "F":
                 if place:
                     inputs = await mail.take(before, "F", number, place)
                 else:
-                    inputs, _ = await model.inputs_and_targets(part)
-                outputs = await forward(model, chunk, part, inputs)
+                    inputs, _ = await model.load(part)
+                outputs = await forward(model, block, part, inputs)
                 if place < last:
                     await mail.send(after, outputs, "F", number, place + 1)
                 else:
-                    gradient = model.compare(part, outputs, (await model.inputs_and_targets(part))[1], batch)
-                    mail.keep(gradient, "B", number, place)
+                    _, targets = await model.load(part)
+                    mail.keep(model.loss_gradient(part, outputs, targets), "B", number, place)
             elif kind == "B":
                 gradient = await mail.take(after, "B", number, place)
-                passed = await backward(model, chunk, part, gradient, of)
+                passed = await backward(model, block, part, gradient, of)
                 if passed is not None:
                     await mail.send(before, passed, "B", number, place - 1)
             else:
-                await backward(model, chunk, part, None, "weights")
-        await model.add_up_norms(dict(enumerate(model.by_chunk(total))))
-        await add_tied(node, total)
-        return total.mul_(await correction(node, total)) if model.weighing else total
-
-
-async def add_tied(node: "Node", gradient: "Tensor") -> None:
-    """Add up the gradients of tied weights over the workers that have a copy of them, so the copies stay equal."""
-    stages = node.setup.groups["pipeline"]
-    for place, holders in node.model_part.ties:
-        ranks, own = [stages[holder] for holder in holders], node.compressor.rounded(gradient[place])
-        for rank in ranks:
-            if rank != node.rank:
-                await node.send(rank, own)
-        parts = [own if rank == node.rank else (await node.receive(rank)).tensors[0] for rank in ranks]
-        gradient[place] = sum(parts[1:], parts[0])
-
-
-async def correction(node: "Node", like: "Tensor") -> "Tensor":
-    """`ModelPart.correction` as a tensor [1]. The last worker knows it, and tells the others."""
-    *others, last = node.setup.groups["pipeline"]
-    if node.rank != last:
-        return (await node.receive(last)).tensors[0]
-    factor = like.new_full((1,), node.model_part.correction)
-    await node.broadcast(others, factor)
-    return factor
+                await backward(model, block, part, None, "weights")
+        return await model.take_gradient()
 
 
 class Mail:
@@ -141,7 +118,7 @@ class Mail:
         if to == self.node.rank:
             self.keep(tensor, kind, number, place)
         else:
-            sent = self.node.compressor.rounded(tensor)
+            sent = self.node.model_part.rounded(tensor)
             own_type = () if sent is tensor else (tensor.new_empty(0),)
             await self.node.send(to, sent, *own_type, tag=tag(kind, number, place))
 

@@ -1,14 +1,13 @@
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manyhands.learner.mesh import Mesh
 from manyhands.strategies.base import DividedModel, register
 from manyhands.utils.errors import RunError
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from manyhands.learner.parallel.splitting import Chunk, Layer
+    from manyhands.learner.parallel.splitting import Layer
     from manyhands.learner.parallel.stage import Of
     from manyhands.nodes.model_part import ModelPart
     from manyhands.nodes.node import Node
@@ -25,50 +24,57 @@ class TensorParallel(DividedModel):
     other layers.
     """
 
+    axis = "tensor"
     tagline = "The workers split each layer."
     paper = "Shoeybi et al. 2019, Megatron-LM: Training Multi-Billion Parameter Language Models"
     url = "https://arxiv.org/abs/1909.08053"
     sends = "4 (n − 1)/n · A per step"
 
-    def usual_mesh(self, workers: int, blocks: int) -> Mesh:
-        return Mesh(data=1, tensor=workers)
-
     async def gradient(self, node: "Node", batch: "Batch") -> "Tensor":
         model = node.model_part
-        total = model.collect()
+        model.flat_gradient()
         for part in model.micro_batches(batch):
-            values, targets = await model.inputs_and_targets(part)
-            for chunk in model.chunks:
-                values = await forward(model, chunk, part, values)
-            gradient: Tensor | None = model.compare(part, values, targets, batch)
-            for chunk in reversed(model.chunks):
-                gradient = await backward(model, chunk, part, gradient)
-        await model.add_up_norms(dict(enumerate(model.by_chunk(total))))
-        return total.mul_(model.correction) if model.weighing else total
+            values, targets = await model.load(part)
+            for block in model.blocks:
+                values = await forward(model, block, part, values)
+            gradient: Tensor | None = model.loss_gradient(part, values, targets)
+            for block in reversed(model.blocks):
+                gradient = await backward(model, block, part, gradient)
+        return await model.take_gradient()
 
 
-async def forward(model: "ModelPart", chunk: "Chunk", part: "Batch", inputs: "Tensor") -> "Tensor":
-    """The outputs of a chunk for a micro-batch. All workers that split the chunk call this, and all get the outputs.
+async def forward(model: "ModelPart", block: int, part: "Batch", inputs: "Tensor") -> "Tensor":
+    """The outputs of a block for a micro-batch. All workers that split the block call this, and all get the outputs.
 
     With sequence parallelism, each has only its own positions of the inputs and outputs.
     """
-    for block in model.blocks(chunk):
-        outputs = await _forward(model, block, part, inputs)
-        if block[0].recomputed:
-            model.set_aside(block, part, inputs)
+    for layers in _together(model, block):
+        outputs = await _forward(model, layers, part, inputs)
+        if layers[0].recomputed:
+            model.set_aside(layers, part, inputs)
         inputs = outputs
     return inputs
 
 
-async def _forward(model: "ModelPart", block: "Chunk", part: "Batch", inputs: "Tensor") -> "Tensor":
-    for layer in block:
+def _together(model: "ModelPart", block: int) -> "list[list[Layer]]":
+    """The layers of a block, in the groups that are recomputed together."""
+    groups: list[list[Layer]] = []
+    for layer in model.layers(block):
+        if not layer.follows:
+            groups.append([])
+        groups[-1].append(layer)
+    return groups
+
+
+async def _forward(model: "ModelPart", layers: "list[Layer]", part: "Batch", inputs: "Tensor") -> "Tensor":
+    for layer in layers:
         outputs = await model.forward(layer.whole, part, inputs) if layer.whole else inputs
         if layer.share:
             if layer.kind != "embedding":
                 outputs = await _gather(model, layer, outputs)
             if layer.kind == "head":  # the loss needs a few exact numbers of all positions
-                _, targets = await model.inputs_and_targets(part)
-                outputs = await model.add_up(await model.forward(layer.share, part, outputs, targets), "tensor")
+                _, targets = await model.load(part)
+                outputs = await model.add_up(await model.forward(layer.share, part, outputs, targets))
             else:
                 outputs = await _add_up(model, layer, await model.forward(layer.share, part, outputs))
         inputs = inputs + outputs if layer.adds else outputs
@@ -76,13 +82,13 @@ async def _forward(model: "ModelPart", block: "Chunk", part: "Batch", inputs: "T
 
 
 async def backward(
-    model: "ModelPart", chunk: "Chunk", part: "Batch", gradient: "Tensor | None", of: "Of" = "all"
+    model: "ModelPart", block: int, part: "Batch", gradient: "Tensor | None", of: "Of" = "all"
 ) -> "Tensor | None":
-    """The gradient for the inputs of a chunk, from the gradient for its outputs."""
-    for block in reversed(model.blocks(chunk)):
-        if block[0].recomputed and of != "weights":
-            await _forward(model, block, part, model.take_up(block, part))
-        for layer in reversed(block):
+    """The gradient for the inputs of a block, from the gradient for its outputs."""
+    for layers in reversed(_together(model, block)):
+        if layers[0].recomputed and of != "weights":
+            await _forward(model, layers, part, model.take_up(layers, part))
+        for layer in reversed(layers):
             inner = gradient
             if layer.share:
                 if inner is not None and layer.kind != "head":
@@ -100,13 +106,13 @@ async def _gather(model: "ModelPart", layer: "Layer", values: "Tensor") -> "Tens
     """What goes into a share: all positions."""
     if not layer.by_position:
         return values
-    return (await model.gather_positions(model.compressor.rounded(values))).to(values.dtype)
+    return (await model.gather_positions(model.rounded(values))).to(values.dtype)
 
 
 async def _add_up(model: "ModelPart", layer: "Layer", values: "Tensor") -> "Tensor":
     """The sum of what comes out of all shares."""
-    sent = model.compressor.rounded(values)
+    sent = model.rounded(values)
     if layer.by_position and (length := sent.shape[1]) % len(model.groups["tensor"]):
         raise RunError(f"--sequence-parallel cannot divide a batch of {length} positions equally: pad the texts")
-    total = await (model.add_up_positions(sent) if layer.by_position else model.add_up(sent, "tensor"))
+    total = await (model.add_up_positions(sent) if layer.by_position else model.add_up(sent))
     return total.to(values.dtype)

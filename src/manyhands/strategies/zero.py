@@ -11,8 +11,8 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from manyhands.nodes.node import Node
+    from manyhands.nodes.pending import PendingCollective
     from manyhands.tasks.sampler import Batch
-    from manyhands.updates.exchange import Started
 
 
 @register("zero")
@@ -33,6 +33,7 @@ class Zero(DividedModel):
     overlap: bool = False
     """in stages 2 and 3, send weights and gradients while other blocks compute, as in FSDP"""
 
+    shards_weights = True
     tagline = "Sharded data parallelism, as in FSDP."
     paper = "Rajbhandari et al. 2020, ZeRO: Memory Optimizations Toward Training Trillion Parameter Models"
     url = "https://arxiv.org/abs/1910.02054"
@@ -55,43 +56,36 @@ class Zero(DividedModel):
         return f"{3 if self.stage == 3 else 2} (n − 1)/n · G per step"
 
     async def worker(self, node: "Node") -> None:
-        model = node.model_part
         gradient = self.at_the_end if self.stage == 1 else self.block_by_block
         async for batch in node.batches():
-            node.step(await model.clip(await gradient(node, batch)))
-            for block in range(len(model.chunks)):
-                model.free_weights(block)  # they are out of date
+            node.step(await node.model_part.clip(await gradient(node, batch)))
 
     async def at_the_end(self, node: "Node", batch: "Batch") -> "Tensor":
-        """The mean gradient for this worker's share of the weights, from the whole gradient."""
+        """The mean gradient for this worker's shard of the weights, from the whole gradient."""
         model = node.model_part
-        own = model.no_gradient(len(node.parameters))
-        for block in range(len(model.chunks)):
+        own = model.no_gradient()
+        for block in model.blocks:
             await model.gather_weights(block)
-        for block, gradient in enumerate(model.by_chunk(await node.weighted(await model.gradient(batch), batch))):
-            own[model.share(block)] = await node.reduce_scatter(on_wire(node, gradient))
+        whole = await node.weighted(await model.gradient(batch), batch)
+        for block, gradient in enumerate(whole.split_with_sizes(model.sizes)):
+            own[model.shard(block)] = await node.reduce_scatter(on_wire(node, gradient))
         return own
 
     async def block_by_block(self, node: "Node", batch: "Batch") -> "Tensor":
-        """The mean gradient for this worker's share of the weights, computed and averaged block by block.
+        """The mean gradient for this worker's shard of the weights, computed and averaged block by block.
 
         No worker ever has all gradients or, in stage 3, all weights.
         """
         model = node.model_part
         means, parts = Means(node, self.overlap), model.micro_batches(batch)
-        if model.weighing:  # gradients cannot be weighed after they are averaged
-            for part in parts if node.weighting.global_mean else parts[1:]:
-                await model.weigh(part, partial(self.outputs, node))
-            batch.weight = model.weighing.total if node.weighting.global_mean and node.weighting.is_uneven else None
+        await model.weigh(partial(self.outputs, node))  # gradients cannot be weighed after they are averaged
         factor = await node.weighted(node.parameters.new_ones(1), batch) if node.weighting.global_mean else None
         for part in parts:
-            values, targets = await self.outputs(node, part)
-            gradient: Tensor | None = model.compare(part, values, targets, batch)
-            for block in reversed(range(len(model.chunks))):
+            gradient: Tensor | None = model.loss_gradient(part, *await self.outputs(node, part))
+            for block in reversed(model.blocks):
                 await self.gather(node, block, then=block - 1)
-                whole = model.collect(block, means.travelling)
-                gradient = await backward(model, model.chunks[block], part, gradient)
-                await model.add_up_norms({block: whole})
+                gradient = await backward(model, block, part, gradient)
+                whole = await model.take_gradient(block)
                 await means.add(block, whole if factor is None else whole.mul_(factor))
                 del whole  # the next block needs its memory
                 if self.stage == 3:
@@ -102,46 +96,44 @@ class Zero(DividedModel):
     async def gather(self, node: "Node", block: int, then: int) -> None:
         """Get the weights of a block. With ``overlap``, also start to fetch the next block's weights."""
         await node.model_part.gather_weights(block)
-        if self.overlap and 0 <= then < len(node.model_part.chunks):
+        if self.overlap and then in node.model_part.blocks:
             await node.model_part.prefetch_weights(then)
 
     async def outputs(self, node: "Node", part: "Batch") -> "tuple[Tensor, Tensor]":
         """The forward pass of a micro-batch: the outputs of the model, and the targets."""
         model = node.model_part
-        values, targets = await model.inputs_and_targets(part)
-        for block, chunk in enumerate(model.chunks):
+        values, targets = await model.load(part)
+        for block in model.blocks:
             await self.gather(node, block, then=block + 1)
-            values = await forward(model, chunk, part, values)
+            values = await forward(model, block, part, values)
             if self.stage == 3:
                 model.free_weights(block)
         return values, targets
 
 
 class Means:
-    """Adds up the mean gradients for a worker's shares. With ``overlap``, one can be on its way."""
+    """Adds up the mean gradients for a worker's shards. With ``overlap``, one can be on its way."""
 
     def __init__(self, node: "Node", overlap: bool) -> None:
         self.node, self.overlap = node, overlap
-        self.own = node.model_part.no_gradient(len(node.parameters))
-        self.travelling = 0
-        """bytes of the gradient that is on its way"""
-        self._started: tuple[int, Started[Tensor]] | None = None
+        self.own = node.model_part.no_gradient()
+        self._started: tuple[int, PendingCollective[Tensor]] | None = None
 
     async def add(self, block: int, gradient: "Tensor") -> None:
         """Average the gradient of a whole block over all workers."""
         sent = on_wire(self.node, gradient)
         if self.overlap:
             await self.wait()
-            self._started, self.travelling = (block, await self.node.model_part.start_reduce_scatter(sent)), sent.nbytes
+            self._started = block, await self.node.start_reduce_scatter(sent)
         else:
-            self.own[self.node.model_part.share(block)] += await self.node.reduce_scatter(sent)
+            self.own[self.node.model_part.shard(block)] += await self.node.reduce_scatter(sent)
 
     async def wait(self) -> None:
         if self._started:
-            (block, result), self._started, self.travelling = self._started, None, 0
-            self.own[self.node.model_part.share(block)] += await result()
+            (block, pending), self._started = self._started, None
+            self.own[self.node.model_part.shard(block)] += await pending.wait()
 
 
 def on_wire(node: "Node", gradient: "Tensor") -> "Tensor":
     """A gradient as it travels to the other workers, if there are any."""
-    return node.compressor.rounded(gradient) if len(node.workers) > 1 else gradient
+    return node.model_part.rounded(gradient) if len(node.workers) > 1 else gradient

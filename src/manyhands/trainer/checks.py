@@ -9,6 +9,7 @@ from manyhands.learner.inspection.profiling import try_model
 from manyhands.learner.known_layers import is_known, is_ordinary
 from manyhands.learner.lightning import trainer_of
 from manyhands.learner.loss import CrossEntropy
+from manyhands.learner.parallel.share_trial import try_own_shares
 from manyhands.learner.parallel.traced_plan import TracedParallelPlan
 from manyhands.learner.parallel.traced_stage import try_pipeline
 from manyhands.learner.torch_optimizer import TorchOptimizer
@@ -254,6 +255,8 @@ def check_parallel_plan(experiment: Experiment) -> None:
     if not (parallel_plan := experiment.placement.parallel_plan):
         return
     parallel_plan.check(spec.chosen_optimizer, spec.strategy.compression)
+    if experiment.mesh.tensor > 1 and not experiment.architecture.dry:
+        try_own_shares(experiment.task, parallel_plan.skeleton, experiment.mesh.tensor)
     if divided and divided.micro_batches * experiment.placement.accumulated > spec.accumulate:
         _check_micro_batches(parallel_plan.skeleton)
     traits, traced = experiment.task.traits, isinstance(parallel_plan, TracedParallelPlan)

@@ -18,6 +18,7 @@ from manyhands.learner.precision import FP32, Precision
 from manyhands.learner.step import TaskStep
 from manyhands.strategies.base import DividedModel
 from manyhands.strategies.pipeline import Pipeline
+from manyhands.strategies.subclasses import built_in_base, overrides
 from manyhands.strategies.tensor_parallel import TensorParallel
 from manyhands.strategies.zero import Zero
 from manyhands.tasks.next_token import next_character
@@ -188,7 +189,10 @@ def place_model(specification: Specification, architecture: Architecture) -> Pla
     if mesh.holders == 1 and not isinstance(strategy, DividedModel):
         return whole
     divided: DividedModel
-    if isinstance(strategy, Pipeline):
+    is_own = built_in_base(type(strategy)) is DividedModel
+    if isinstance(strategy, DividedModel) and (
+        is_own or strategy.axis == "pipeline" or overrides(type(strategy), "gradient")
+    ):
         divided = strategy
     elif mesh.pipeline > 1:
         divided = Pipeline(micro_batches=BUSY * mesh.pipeline)
@@ -199,12 +203,16 @@ def place_model(specification: Specification, architecture: Architecture) -> Pla
         accumulated = ceil(specification.samples_per_step * mesh.holders / specification.micro_batch)
         if isinstance(divided, Pipeline):
             divided = replace(divided, micro_batches=1)
+    if is_own:
+        by_block = mesh.pipeline == 1 and divided.axis != "pipeline"
+    else:
+        by_block = isinstance(strategy, Zero) and strategy.stage > 1 and mesh.copies > 1
     return replace(
         whole,
         divided=divided,
         shared_by=mesh.copies if traits_of(strategy).shares_weights else 1,
         accumulated=accumulated,
-        by_block=isinstance(strategy, Zero) and strategy.stage > 1,
+        by_block=by_block,
         one_at_a_time=type(strategy) is Zero and strategy.stage == 3,  # a subclass may gather in another order
         sequence_parallel=specification.sequence_parallel,
     )
@@ -237,7 +245,7 @@ def _mesh(specification: Specification, model: Architecture) -> Mesh:
     strategy, workers = specification.strategy, specification.size
     if specification.mesh or not isinstance(strategy, DividedModel):
         return (specification.mesh or Mesh()).of(workers)
-    if model.no_chain and isinstance(strategy, Pipeline) and workers > 1:
+    if model.no_chain and strategy.axis == "pipeline" and workers > 1:
         model.tracer.check_pipeline()
     blocks = model.tracer.stage_starts if model.no_chain else weighted_blocks(blocks_of(model.meta_module))
     return strategy.usual_mesh(workers, len(blocks))

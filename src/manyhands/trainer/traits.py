@@ -37,15 +37,12 @@ from manyhands.strategies.local_sgd import Periodic
 from manyhands.strategies.moon import Moon
 from manyhands.strategies.noloco import NoLoCo
 from manyhands.strategies.parameter_server import ParameterServer
-from manyhands.strategies.pipeline import Pipeline
 from manyhands.strategies.post_local_sgd import PostLocalSGD
 from manyhands.strategies.scaffold import Scaffold
 from manyhands.strategies.single import Single
 from manyhands.strategies.streaming_diloco import StreamingDiLoCo
 from manyhands.strategies.streaming_sgd import StreamingSGD
 from manyhands.strategies.subclasses import built_in_base, overrides
-from manyhands.strategies.tensor_parallel import TensorParallel
-from manyhands.strategies.zero import Zero
 from manyhands.updates.compression import Uncompressed
 from manyhands.utils.bounds import LARGEST
 from manyhands.utils.config.options import first_line
@@ -81,14 +78,14 @@ class StrategyTraits:
     @property
     def shares_weights(self) -> bool:
         """Whether each worker owns only a shard of the weights."""
-        return isinstance(self.strategy, Zero)
+        return isinstance(self.strategy, DividedModel) and self.strategy.shards_weights
 
     @property
     def divided_axis(self) -> Literal["", "pipeline", "tensor"]:
         """The axis of `--mesh` along which the strategy divides the model."""
-        if isinstance(self.strategy, Pipeline):
-            return "pipeline"
-        return "tensor" if isinstance(self.strategy, TensorParallel) else ""
+        if not isinstance(self.strategy, DividedModel) or self.strategy.axis == "data":
+            return ""
+        return self.strategy.axis
 
     @property
     def rounds_to_wire(self) -> bool:

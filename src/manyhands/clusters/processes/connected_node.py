@@ -239,6 +239,18 @@ class ConnectedNode(Node):
         parts = self._exchange(tensor.flatten(), [tensor.numel()] * len(ranks), ALL_GATHER, ranks)
         return torch.cat([part.view(tensor.shape) for part in parts], dim=1)
 
+    async def _start_all_reduce(self, tensor: Tensor) -> Started[Tensor]:
+        if len(self.workers) == 1:
+            return await super()._start_all_reduce(tensor)
+        vector, shape = tensor.detach().flatten() * self.weighting.factor, tensor.shape  # a copy, to add up in place
+        received = self._in_background(vector, (), NATIVE, "all-reduce")
+
+        async def mean() -> Tensor:
+            (total,) = await received()
+            return total.div_(len(self.workers)).view(shape)
+
+        return mean
+
     async def _start_all_gather(self, tensor: Tensor, sizes: Sequence[int]) -> Started[list[Tensor]]:
         if len(self.workers) == 1:
             return await super()._start_all_gather(tensor, sizes)
@@ -265,17 +277,21 @@ class ConnectedNode(Node):
         self._book_collective()
         return received
 
-    def _start_exchange(self, vector: Tensor, sizes: Sequence[int], collective: HalfRing, ranks: Ranks) -> Exchange:
+    def _start_exchange(
+        self, vector: Tensor, sizes: Sequence[int], collective: Native | HalfRing, ranks: Ranks
+    ) -> Exchange:
         self.timer.arithmetic()
         whole = sum(sizes) if collective == ALL_GATHER else len(vector)
         count_numbers(self, whole, vector.itemsize, ranks, collective)
         place, group = ranks.index(self.rank), self.links.group_for(ranks, vector)
+        if collective == NATIVE:
+            return exchanges.start_sum(vector, group)
         if collective == ALL_GATHER:
             return exchanges.start_all_gather(vector, sizes, place, group, self.reused)
         return exchanges.start_reduce_scatter(vector.tensor_split(len(ranks)), place, group, self.reused)
 
     def _in_background(
-        self, vector: Tensor, sizes: Sequence[int], collective: HalfRing, name: str
+        self, vector: Tensor, sizes: Sequence[int], collective: Native | HalfRing, name: str
     ) -> Started[list[Tensor]]:
         """Start an exchange that runs while this node computes. Its time is hidden until the node waits for it."""
         timer, exchange = self.timer, self._start_exchange(vector, sizes, collective, self.workers)

@@ -100,10 +100,6 @@ class DividedHolding(Holding):
         learner.initial_weights, learner.knows_initial_weights = absent(learner.initial_weights), False
         self.drop_assembled()
 
-    def drop_gradient(self) -> None:
-        super().drop_gradient()
-        self.node.model_part.stage.release()
-
     def assemble(self, *, wanted: bool = True) -> tuple[Tensor, float]:
         return self._mean(self.node.weights, wanted)
 

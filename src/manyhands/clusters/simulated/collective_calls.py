@@ -17,13 +17,14 @@ from manyhands.clusters.simulated.local_steps import Pending
 from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.learner.mesh import Ranks
 from manyhands.nodes.coded_traffic import as_collective
-from manyhands.nodes.collectives import ALL_GATHER, Collective, Native, Share, Slices, sum_of_parts
+from manyhands.nodes.collectives import ALL_GATHER, REDUCE_SCATTER, Collective, Native, Share, Slices, sum_of_parts
 from manyhands.nodes.ledger import Ledger
 from manyhands.nodes.node import Node
 from manyhands.tasks.sampler import Batch
 from manyhands.updates.chunks import chunks, equal_parts
 from manyhands.updates.eden_coder import EdenCoder
 from manyhands.updates.exchange import Update
+from manyhands.utils.errors import RunError
 from manyhands.utils.system.spill import release_pages
 
 T = TypeVar("T")
@@ -249,6 +250,7 @@ class CollectiveCalls:
         brings = arrivals[0].brings
         if isinstance(brings, Vector):
             sizes = [arrival.brought().numel() for arrival in arrivals]
+            _check_alike(arrivals, brings)
             numbers = sum(sizes) * self._alike if brings.collective == ALL_GATHER else sizes[0]
             return brings.collective, brings.tensor.element_size(), _parts(arrivals, numbers, last)
         node = arrivals[0].node
@@ -331,6 +333,24 @@ def coded_buckets(buckets: Sequence[tuple[int, float]], coder: EdenCoder, worker
     collective, payload = as_collective(coder.whole, workers)
     ends = list(accumulate((size for size, _ in buckets), initial=0))
     return collective, [end - start for start, end in pairwise(payload * end // ends[-1] for end in ends)]
+
+
+def _check_alike(arrivals: list[Arrival], first: Vector[Any]) -> None:
+    """Raise RunError unless all workers have come for the same operation. Real processes would hang or fail."""
+    for arrival in arrivals[1:]:
+        if not isinstance(other := arrival.brings, Vector):
+            continue
+        has_same_size = other.collective == ALL_GATHER or other.tensor.numel() == first.tensor.numel()
+        if not (has_same_size and other.collective == first.collective):
+            raise RunError(
+                f"worker {_rank(arrivals[0])} calls {_described(first)}, but worker {_rank(arrival)} calls "
+                f"{_described(other)}: all workers must call the same operations in the same order"
+            )
+
+
+def _described(vector: Vector[Any]) -> str:
+    names: dict[Collective, str] = {ALL_GATHER: "an all-gather", REDUCE_SCATTER: "a reduce-scatter"}
+    return f"{names.get(vector.collective, 'an all-reduce')} of the shape {list(vector.tensor.shape)}"
 
 
 def _parts(arrivals: list[Arrival], numbers: int, last: int) -> list[Parcel]:

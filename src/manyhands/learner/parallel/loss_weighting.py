@@ -22,7 +22,11 @@ class LossWeighting:
     losses: list[Tensor] = field(default_factory=list)
     """each times its share"""
 
+    is_uneven: bool = False
+    """whether some micro-batch does not count by its samples"""
+
     def note(self, part: Batch, outcome: StepOutput) -> None:
+        self.is_uneven |= not outcome.summed and outcome.weight not in (None, len(part))
         if not outcome.summed:
             self.weights.setdefault(part.part, len(part) if outcome.weight is None else outcome.weight)
 
@@ -41,6 +45,12 @@ class LossWeighting:
         return sum(self.weights.values()) if self.weights else None
 
     @property
+    def is_guessing(self) -> bool:
+        """Whether the shares so far are wrong by a `correction` that only later micro-batches will tell."""
+        return self.is_uneven and len(self.weights) < self.parts
+
+    @property
     def correction(self) -> float:
-        """The factor that makes the shares add up to 1."""
-        return self.whole / self.total if self.whole and self.total else 1.0
+        """The factor that makes the shares add up to 1, once all parts are noted."""
+        is_known = len(self.weights) == self.parts
+        return self.whole / self.total if is_known and self.whole and self.total else 1.0

@@ -129,7 +129,7 @@ class ParallelPlan:
 
     Each worker has this number of ``chunks``. Consecutive chunks are at consecutive workers of the pipeline; after the
     last worker comes the first one again. With ZeRO, the weights are ``shared_by`` several workers: each owns a share
-    of every chunk. Then each block is a chunk if the workers go ``by_block``, or if each computes the whole model.
+    of every chunk. Each block is a chunk if the workers go ``by_block``, or with ZeRO if each computes the whole model.
     If they hold ``one_at_a_time``, as in stage 3, they also own only a share of the frozen matrices.
     ``forward``: a pass through the model, by whose operations the stages are balanced.
     """
@@ -147,7 +147,7 @@ class ParallelPlan:
         splitting: Splitting | None = None,
     ) -> None:
         self.mesh, self.chunks, self.shared_by = mesh, chunks, shared_by
-        self.by_block, self.splitting = by_block and shared_by > 1, splitting or Splitting()
+        self.by_block, self.splitting = by_block, splitting or Splitting()
         self.one_at_a_time = one_at_a_time and shared_by > 1
         self.skeleton = model
         """the model, perhaps without its weights"""
@@ -165,7 +165,7 @@ class ParallelPlan:
         calls = deque(forward.calls({names[block] for block in blocks}))
         costs = [calls.popleft().flops if calls and calls[0].name == names[block] else 0 for block in blocks]
         cuts = self._balance(groups, costs)
-        if self.shared_by > 1 and self.mesh.holders == 1:
+        if (self.by_block or self.shared_by > 1) and self.mesh.holders == 1:
             return [[group for cut in own for group in groups if group.start in cut] for own in cuts]
         return cuts
 

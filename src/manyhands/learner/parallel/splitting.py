@@ -10,7 +10,7 @@ Shares do not run the code of the layers that they come from. So a layer with ho
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Literal, NamedTuple, TypeGuard, TypeVar
+from typing import Literal, NamedTuple, TypeGuard, TypeVar, cast
 
 from torch import nn
 
@@ -37,7 +37,7 @@ class Layer(NamedTuple):
     kind: Literal["embedding", "hidden", "head"] = "hidden"
     """the share of an embedding takes tokens; that of a head also takes the targets, and returns parts of the loss"""
     follows: bool = False
-    """whether it is in the same block of the model as the layer before it"""
+    """whether it is in the same module of the model as the layer before it, so that both are recomputed together"""
     by_position: bool = False
     """sequence parallelism: whether a worker has only its own positions of the hidden state outside the share"""
     recomputed: bool = False
@@ -106,6 +106,15 @@ def can_split(block: object) -> bool:
     if _is_residual(block):
         return _has_shares(block.tensor_parallel_branch().inner)
     return _has_shares(block)
+
+
+def modules_with_shares(block: object) -> list[Shareable]:
+    """The modules in a block whose ``share`` the workers call."""
+    if not can_split(block):
+        return []
+    if _is_stack(block):
+        return [module for part in block.tensor_parallel_blocks() for module in modules_with_shares(part)]
+    return [cast(Shareable, block.tensor_parallel_branch().inner if _is_residual(block) else block)]
 
 
 def _has_shares(module: object) -> bool:

@@ -1,6 +1,6 @@
 """Computes one worker's part of a model, layer by layer: forward first, and backward when the gradient arrives."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from itertools import accumulate, chain
@@ -129,6 +129,7 @@ class Stage:
         self._examples: dict[nn.Module, Tensor] = {}
         self._costs: dict[nn.Module, LayerCost] = {}
         self._under_way: dict[tuple[nn.Module, int], tuple[Tensor, GradientEdge | None, int]] = {}
+        self._shapes: dict[tuple[nn.Module, int], torch.Size | None] = {}
         self._checkpoints: dict[tuple[nn.Module, int], Tensor] = {}
         """the inputs of the blocks that `set_aside` has dropped, by their first module and their micro-batch"""
         self._repeated: dict[nn.Module, float] = {}
@@ -279,11 +280,10 @@ class Stage:
             if parameter.dtype == gradient.dtype:
                 parameter.grad = part
 
-    def release(self) -> None:
-        """Stop adding to the vectors of `collect`, so that their memory can be freed."""
-        while self._gradients:
-            for parameter, _ in self._gradients.popitem()[1]:
-                parameter.grad = None
+    def release(self, number: int) -> None:
+        """Stop adding to the vector that `collect` has got for a chunk, so that its memory can be freed."""
+        for parameter, _ in self._gradients.pop(number, ()):
+            parameter.grad = None
 
     def _gather_gradients(self, number: int, *, views: bool = True) -> None:
         """Add the gradients to the chunk's vector that are not in it yet. ``views``: those in float32 are."""
@@ -364,6 +364,7 @@ class Stage:
         """Remember a forward pass until its backward pass, but not the values of its outputs."""
         edge = get_gradient_edge(outputs) if outputs is not None and outputs.requires_grad else None
         self._under_way[layer, part] = inputs, edge, size
+        self._shapes[layer, part] = outputs.shape if outputs is not None and edge else None
         self.held += size
         self.peak = max(self.peak, self.held)
 
@@ -406,6 +407,24 @@ class Stage:
     def cost_of(self, layer: nn.Module, flops: int) -> LayerCost:
         """The cost of a layer that needs this many operations."""
         return LayerCost(flops, weighted(layer) / self._whole)
+
+    def number_of(self, layer: nn.Module) -> int:
+        """The chunk that a layer is in."""
+        return self._numbers[layer]
+
+    @property
+    def awaiting_backward(self) -> Collection[tuple[nn.Module, int]]:
+        """The forward passes whose activations are kept, each as its layer and its micro-batch."""
+        return self._under_way.keys()
+
+    @property
+    def awaiting_weights(self) -> Collection[tuple[nn.Module, int]]:
+        """The backward passes that have left the gradients of the weights for later, in the same form."""
+        return self._later.keys()
+
+    def shape_for_backward(self, layer: nn.Module, part: int) -> torch.Size | None:
+        """The shape of the gradient that the backward pass of a micro-batch takes; None if it needs none."""
+        return self._shapes.get((layer, part))
 
     def name_of(self, kind: str, layer: nn.Module, part: int) -> str:
         """The name of a pass in the trace: F3 for micro-batch 3, or F3.1 in the second of several chunks."""

@@ -17,7 +17,11 @@ class Shareable(Protocol):
     """A module that workers can split."""
 
     def share(self, place: int, ways: int) -> nn.Module:
-        """The part of worker ``place`` of ``ways``. The outputs of all parts must add up to the module's output."""
+        """The part of worker ``place`` of ``ways``. The outputs of all parts must add up to the module's output.
+
+        A part takes slices of the weights as they are, and no weight is in two parts. Before a run, a trial compares
+        one step of the parts with one of the whole module.
+        """
 
 
 class ResidualBranch(NamedTuple):
