@@ -40,6 +40,7 @@ GUIDES = {
     "validate": "../evidence/predictions.md#step-times-on-cpus",
     "reproduce": "../evidence/reproductions.md",
     "strategies": "strategies/index.md",
+    "grade": "../how-to/teach.md#grade-a-class",
 }
 """where the manual explains a command, from ``docs/reference``"""
 TITLES = {"Lora": "LoRA", "PipelineSchedule": "Pipeline schedule", "Schedule": "Learning rate schedule"}

@@ -42,6 +42,7 @@ PAGES = [
     *sorted((DOCS / "reference/strategies").glob("*.md")),
     DOCS / "reference/api.md",
     DOCS / "reference/cli.md",
+    DOCS / "reference/exercises.md",
     DOCS / "reference/commands.md",
     DOCS / "reference/values.md",
     DOCS / "how-to/own-loop.md",

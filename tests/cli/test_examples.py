@@ -24,6 +24,15 @@ def contents(folder):
 def test_all_examples_are_copied():
     assert main(["examples"]) == 0
     assert contents(Path("examples")) == contents(ROOT / "examples")
+    for folder in ("notebooks", "notebooks/jupyter"):
+        assert contents(Path("examples", folder)) == contents(ROOT / folder)
+
+
+def test_each_exercise_has_a_starting_file_that_gives_nothing_away():
+    main(["examples"])
+    starts = contents(Path("examples/exercises"))
+    assert starts.keys() == contents(ROOT / "src/manyhands/exercises").keys() - {"__init__.py"}
+    assert not [name for name, text in starts.items() if b"..." not in text or b"hidden=" in text]
 
 
 def test_an_edited_file_stays_and_a_deleted_one_returns(capsys):
@@ -45,7 +54,8 @@ def test_a_file_in_place_of_the_folder_is_an_error(capsys):
 def test_the_wheel_has_the_examples_where_the_command_looks():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     included = project["tool"]["hatch"]["build"]["targets"]["wheel"]["force-include"]
-    assert Path(included["examples"]).parts == examples.INSTALLED.parts[-2:]
+    for name in examples.SOURCES:
+        assert Path(included[name]).parts == (examples.PACKAGE.name, name)
 
 
 @pytest.mark.parametrize(

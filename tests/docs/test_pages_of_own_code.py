@@ -10,6 +10,7 @@ PAGES = [
     "how-to/reinforcement-learning",
     "how-to/resume",
     "how-to/tabular-data",
+    "how-to/teach",
     "how-to/troubleshooting",
     "how-to/use-the-model",
     "how-to/write-a-strategy",

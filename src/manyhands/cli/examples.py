@@ -1,8 +1,8 @@
-"""``manyhands examples``: copies the programs and data that the guides use into the current folder."""
+"""``manyhands examples``: copies the guides' programs and data, the starting files, and the notebooks."""
 
 import json
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -10,12 +10,13 @@ from manyhands.cli.flags import AsJson, parse
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import terminal
 
-DESCRIPTION = """Copy the examples that the guides use into the folder examples.
+DESCRIPTION = """Copy the guides' examples, the exercises' starting files and the notebooks into the folder examples.
 
 A file that is there already stays as it is. To get the original again, delete the file and repeat the command."""
 
-INSTALLED = Path(__file__).parents[1] / "examples"
-IN_REPOSITORY = Path(__file__).parents[3] / "examples"
+PACKAGE = Path(__file__).parents[1]
+SOURCES = {"examples": Path(), "notebooks": Path("notebooks")}
+"""folders of the package or else of the repository, and where their copies go"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,16 +49,24 @@ def run(argv: Sequence[str]) -> int:
 
 def _copy_missing(folder: Path) -> tuple[list[str], list[str]]:
     """Copy each example that the ``folder`` lacks. Return the names of these, and the names of the others."""
-    source = INSTALLED if INSTALLED.is_dir() else IN_REPOSITORY
     copied, kept = [], []
     try:
-        folder.mkdir(parents=True, exist_ok=True)
-        for example in sorted(filter(Path.is_file, source.iterdir())):
-            if (folder / example.name).exists():
-                kept.append(example.name)
+        for example, name in _originals():
+            if (folder / name).exists():
+                kept.append(name.as_posix())
             else:
-                shutil.copyfile(example, folder / example.name)
-                copied.append(example.name)
+                (folder / name).parent.mkdir(parents=True, exist_ok=True)
+                shutil.copyfile(example, folder / name)
+                copied.append(name.as_posix())
     except OSError as error:
         raise UserError(f"cannot copy the examples to {folder}: {error.strerror}; choose another --out") from None
     return copied, kept
+
+
+def _originals() -> Iterator[tuple[Path, Path]]:
+    """Yield each file with the name of its copy. Caches, and the folders that runs have left, are no examples."""
+    for name, place in SOURCES.items():
+        source = PACKAGE / name if (PACKAGE / name).is_dir() else PACKAGE.parents[1] / name
+        files = *source.glob("*"), *source.glob("exercises/*.py"), *source.glob("jupyter/*.ipynb")
+        for file in sorted(filter(Path.is_file, files)):
+            yield file, place / file.relative_to(source)

@@ -19,6 +19,7 @@ GROUPS = {
     },
     "for teachers: explain and grade": {
         "strategies": "list the strategies and their options, or check a solution",
+        "grade": "give points and feedback to a folder of solutions",
         "schedule": "draw when each worker of a pipeline computes",
         "retime": "How long would a finished run take on another network or device?",
     },

@@ -8,15 +8,16 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from multiprocessing import connection
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 if TYPE_CHECKING:
-    from multiprocessing.context import ForkServerContext, SpawnContext  # Windows lacks the first
+    from multiprocessing.context import ForkContext, ForkServerContext, SpawnContext  # Windows has only the last
 
     import psutil
 
@@ -24,9 +25,10 @@ MOST_PIPES = 60
 """that Windows can wait for at once"""
 _SET_CHILD_SUBREAPER = 36
 """from <linux/prctl.h>"""
+_starts_copies = ContextVar("starts_copies", default=False)
 
 
-def starter(imported: list[str]) -> "ForkServerContext | SpawnContext":
+def starter(imported: list[str]) -> "ForkContext | ForkServerContext | SpawnContext":
     """What starts worker processes. On Linux they are copies of a server process that has ``imported`` these modules.
 
     The server starts with the first process and ends with the program. Windows cannot copy a process, and the libraries
@@ -34,9 +36,21 @@ def starter(imported: list[str]) -> "ForkServerContext | SpawnContext":
     """
     if sys.platform != "linux":
         return multiprocessing.get_context("spawn")
+    if _starts_copies.get():
+        return multiprocessing.get_context("fork")
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(imported)
     return context
+
+
+@contextmanager
+def starting_copies() -> Iterator[None]:
+    """In this block, `starter` copies this process on Linux. That saves the server's import of torch."""
+    earlier = _starts_copies.set(True)
+    try:
+        yield
+    finally:
+        _starts_copies.reset(earlier)
 
 
 def end_with_parent() -> None:

@@ -1,0 +1,1 @@
+"""Grades a folder of solutions of an exercise."""
