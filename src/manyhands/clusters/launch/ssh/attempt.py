@@ -19,7 +19,7 @@ from manyhands.clusters.launch.supervision import Cause, Caution, Role
 from manyhands.utils.system import network
 
 
-class Attempt:
+class JobAttempt:
     """``connections``: in the order of the ranks. The ``record`` gets what the ranks do with files."""
 
     def __init__(

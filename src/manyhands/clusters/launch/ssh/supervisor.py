@@ -6,7 +6,7 @@ from contextlib import closing
 
 from manyhands.clusters.launch.checkpoint_log import FileUse
 from manyhands.clusters.launch.project import JOBS
-from manyhands.clusters.launch.ssh.attempt import Attempt
+from manyhands.clusters.launch.ssh.attempt import JobAttempt
 from manyhands.clusters.launch.ssh.connection import KeeperConnection, News, SharedOutput
 from manyhands.clusters.launch.ssh.copying import Copier
 from manyhands.clusters.launch.ssh.job import SshJob
@@ -103,7 +103,7 @@ class Supervisor:
         return self._must_show_that_it_resumes and (progress.has_forgotten or not progress.checkpoints)
 
     def _run_attempt(self, connections: Sequence[KeeperConnection]) -> AttemptEnding:
-        attempt = Attempt(self._job, connections, self._output, self._news, self._record)
+        attempt = JobAttempt(self._job, connections, self._output, self._news, self._record)
         added_arguments: Sequence[str] = ()
         try:
             self._update_files(connections)
@@ -172,7 +172,7 @@ class Supervisor:
             self._record.note(FileUse("fetched", host.destination))
         return has_answered
 
-    def _watch(self, attempt: Attempt) -> None:
+    def _watch(self, attempt: JobAttempt) -> None:
         """Return when the attempt is over, or should end to take in more machines."""
         self._news.wait_until(lambda: attempt.is_over or attempt.processes)
         if attempt.processes:
@@ -202,7 +202,7 @@ class Supervisor:
             self._journal.warn(line)
         self._first_processes = self._first_processes or processes
 
-    def _should_grow(self, attempt: Attempt) -> bool:
+    def _should_grow(self, attempt: JobAttempt) -> bool:
         """Call the absent machines. If one answers, wait for a moment at which a restart loses least."""
         newcomers = self._machines.newcomers(lambda: attempt.is_over)
         if not newcomers or attempt.is_over:
