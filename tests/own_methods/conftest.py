@@ -13,3 +13,9 @@ def shared():
 @pytest.fixture
 def judge(shared, tmp_path_factory):
     return lambda exercise, **options: Judge(exercise, tmp_path_factory.mktemp("runs"), shared=shared, **options)
+
+
+@pytest.fixture
+def shared_references(judge, monkeypatch):
+    """For commands that check a solution: the runs of the reference come from earlier tests."""
+    monkeypatch.setattr(Judge, "ready_for", lambda exercise, folder, processes: judge(exercise, processes=processes))

@@ -135,7 +135,7 @@ def test_the_table_says_what_went_wrong(student, column, words, graded):
 def test_feedback_only_counts_hidden_variants(graded):
     feedback = (graded / "grades-2/feedback/007.txt").read_text(encoding="utf-8")
     assert "007: 5.5 of 10 points" in feedback
-    assert "1 hidden variant" in feedback
+    assert "1\u00a0hidden variant" in feedback
     assert not [secret for secret in ("77", "3 workers", "missing_in_secret", "all-reduce") if secret in feedback]
 
 

@@ -89,6 +89,7 @@ def text_of(pdf):
 
 @pytest.mark.needs("pypdf")
 @pytest.mark.parametrize("name", NAMES)
+@pytest.mark.usefixtures("shared_references")
 def test_the_pdf_has_the_answer_the_checks_and_the_code(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     exercise = name.lower()
@@ -104,6 +105,7 @@ def test_the_pdf_has_the_answer_the_checks_and_the_code(name, tmp_path, monkeypa
     assert re.search(r"manyhands train --from \S+ --trust", text)
 
 
+@pytest.mark.usefixtures("shared_references")
 def test_a_report_keeps_a_failure_only_with_its_code(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("lazy.py").write_text("from manyhands.strategies import AllReduce\nclass Lazy(AllReduce): pass  # <b>")

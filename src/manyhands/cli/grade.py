@@ -51,11 +51,12 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.studies.grading.gradebook import unused_folder, write_feedback, write_table
     from manyhands.studies.grading.grader import grades_of
     from manyhands.studies.grading.submissions import TABLE, submissions_in
+    from manyhands.utils.config.own_files import loaded_files
     from manyhands.utils.system.cores import available_cores
     from manyhands.utils.system.machine_memory import free_memory, used_memory
 
     exercise, out = load_exercise(options.exercise), unused_folder(options.out)
-    submissions = submissions_in(options.folder, without=[Path(options.exercise).with_suffix(".py"), out])
+    submissions = submissions_in(options.folder, without=[*loaded_files(), out])
     check_writable(out / TABLE)
     if most_bytes < (needed := 2 * used_memory()):
         raise UserError(
