@@ -1,6 +1,5 @@
 """Gives a solution its points: each criterion of an exercise is judged in each of its runs."""
 
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -24,6 +23,7 @@ from manyhands.studies.conformance.trials import TASK, SharedWork, VariantRuns, 
 from manyhands.studies.conformance.watching import COLLECTIVES, WatchingBackend
 from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.system.cores import processor_seconds
 from manyhands.utils.system.time_limit import TimeLimitError
 
 LEAST_SECONDS, PATIENCE = 20, 25
@@ -68,7 +68,7 @@ class Judge:
         reference = as_strategy(exercise.reference)
         stand_in = AllReduce() if reference.name == "single" else reference
         for variant in judge.variants:
-            start = time.process_time()
+            start = processor_seconds()
             try:
                 with blaming("its code fails"):
                     attempt = judge.attempt(stand_in, variant, WatchingBackend())
@@ -78,7 +78,7 @@ class Judge:
             except (UserError, RunError) as error:
                 options = dict(variant.options or exercise.run)
                 raise UserError(f"the exercise does not work with {options}: {error}") from None
-            seconds.append(time.process_time() - start)
+            seconds.append(processor_seconds() - start)
         judge.seconds = max(LEAST_SECONDS, PATIENCE * max(seconds[1:] or seconds))  # the first also imports
         return judge
 

@@ -5,6 +5,7 @@ import shutil
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -109,8 +110,7 @@ def _progress(judge: Judge, strategy: Strategy, announce: Callable[[float], None
     """Judge with real processes that are copies of this one, and need no import. A failure there needs a plain try."""
     if not why_no_fork():
         real = [name for name, criterion in judge.exercise.criteria.items() if isinstance(criterion, RealProcesses)]
-        os.register_at_fork(after_in_child=lambda: _forget_modules(judge.folder))
-        with starting_copies():
+        with starting_copies(partial(_forget_modules, judge.folder)):
             for checked in judge.progress(strategy, announce):
                 if checked.having("failed").keys() & real:
                     break

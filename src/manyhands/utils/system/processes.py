@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from multiprocessing import connection
@@ -44,8 +44,13 @@ def starter(imported: list[str]) -> "ForkContext | ForkServerContext | SpawnCont
 
 
 @contextmanager
-def starting_copies() -> Iterator[None]:
-    """In this block, `starter` copies this process on Linux. That saves the server's import of torch."""
+def starting_copies(begin: Callable[[], None]) -> Iterator[None]:
+    """In this block, `starter` copies this process on Linux. That saves the server's import of torch.
+
+    Each copy calls ``begin`` first. Python cannot undo that at the end of the block.
+    """
+    if sys.platform == "linux":
+        os.register_at_fork(after_in_child=begin)
     earlier = _starts_copies.set(True)
     try:
         yield
