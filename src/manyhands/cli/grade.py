@@ -74,15 +74,10 @@ def run(argv: Sequence[str]) -> int:
     points, most = [grade.checked.points for grade in grades], grades[0].checked.most
     if options.json:
         students = [
-            {
-                "student": grade.submission.student,
-                "id": grade.submission.id,
-                "points": grade.checked.points,
-                "checks": grade.checked.records,
-            }
+            {"student": grade.submission.student, "id": grade.submission.id, **grade.checked.to_json()}
             for grade in grades
         ]
-        print(json.dumps({"table": str(table), "most": most, "students": students}))
+        print(json.dumps({"table": str(table), "students": students}))
     elif options.quiet:
         print(table)
     else:

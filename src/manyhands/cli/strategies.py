@@ -68,13 +68,11 @@ def _check(name: str, options: Strategies) -> int:
     from manyhands.studies.conformance.solutions import check_named
 
     checked = check_named(name, options.exercise)
-    passed = not checked.having("failed")
     if options.json:
-        result = {"passed": passed, "points": checked.points, "most": checked.most, "checks": checked.records}
-        print(json.dumps({"strategy": name, "exercise": options.exercise, **result}))
+        print(json.dumps({"strategy": name, "exercise": options.exercise, **checked.to_json()}))
     else:
         print(repr(checked) if options.quiet else checked)
-    return 0 if passed else 1
+    return 1 if checked.having("failed") else 0
 
 
 def _facts(strategy: type[Strategy]) -> dict[str, Any]:

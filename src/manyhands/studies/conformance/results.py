@@ -57,17 +57,19 @@ class Checked:
 
     @property
     def records(self) -> list[CheckRecord]:
-        """The verdicts for JSON."""
+        """The verdicts as a study stores them."""
         return [
-            {
-                "name": check,
-                "status": verdict.status,
-                "detail": verdict.detail.replace("\u00a0", " "),
-                "points": verdict.points,
-                "most": verdict.most,
-            }
+            {"name": check, "status": verdict.status, "detail": verdict.detail.replace("\u00a0", " ")}
             for check, verdict in self.verdicts.items()
         ]
+
+    def to_json(self) -> dict[str, object]:
+        """Return the points and the verdicts, as ``--json`` prints them."""
+        checks = [
+            {**record, "points": verdict.points, "most": verdict.most}
+            for record, verdict in zip(self.records, self.verdicts.values(), strict=True)
+        ]
+        return {"passed": not self.having("failed"), "points": self.points, "most": self.most, "checks": checks}
 
     def __repr__(self) -> str:
         counts = [f"{len(self.having(status))} {status}" for status in ("passed", "failed", "skipped")]

@@ -71,7 +71,7 @@ def submissions_in(folder: Path, *, without: Collection[Path] = ()) -> list[Subm
 def main_file(folder: Path, wanted: str) -> tuple[Path, list[Path]]:
     """Return the Python file that most likely has the solution, and the others that define its class ``wanted``."""
     files = [
-        file for file in folder.rglob("*.py") if file.is_file() and not _clutter("", file.relative_to(folder).parts)
+        file for file in folder.rglob("*.py") if file.is_file() and not _clutter("", [*file.relative_to(folder).parts])
     ]
     texts = {file: file.read_text(encoding="utf-8-sig", errors="replace") for file in files}
     if not texts:
