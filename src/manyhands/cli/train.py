@@ -12,6 +12,7 @@ from manyhands.cli.flags import FLAT, Output, check_no_augment, parse
 from manyhands.cli.reader import value_of
 from manyhands.runs.folder import SITES, RunFolder, new_run_path, read_record
 from manyhands.runs.format import LedgerRecord, RunRecord, SitesRecord, clock_of
+from manyhands.runs.memory import peak_bytes
 from manyhands.runs.run_summary import RunSummary
 from manyhands.strategies import STRATEGIES, Strategy
 from manyhands.trainer.cluster import Simulated, Sites
@@ -249,7 +250,7 @@ def _measured_memory(run: RunFolder) -> str:
     nodes = read_json(run.path / "ledger.json", LedgerRecord)["nodes"] if (run.path / "ledger.json").exists() else []
     for where, words in (("gpu", "on a GPU"), ("process", "in a process, with Python and torch")):
         if peak := max((node.get("peak_memory", {}).get(where, 0) for node in nodes), default=0):
-            computed = max(sum(node.get("memory", {}).values()) for node in nodes)
+            computed = max(map(peak_bytes, nodes))
             return f"peak memory: measured {format_size(peak)} {words}; computed {format_size(computed)} for training"
     return ""
 

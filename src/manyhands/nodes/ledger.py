@@ -49,7 +49,9 @@ class Ledger:
     """number of updates by the age of their weights, in versions; for servers that do not wait for all workers"""
     memory: dict[str, int] = field(default_factory=dict)
     """the most bytes that the node had in memory of its weights, gradients, optimizer and activations, each by itself;
-    activations are what a forward pass keeps for the backward pass"""
+    activations are what a forward pass keeps for the backward pass, and ``kept`` is what else the strategy holds"""
+    memory_in_step: list[dict[str, Any]] = field(default_factory=list)
+    """what the node held at each call of its fullest step; see `runs.format.MemoryPoint`"""
     peak_memory: dict[str, int] = field(default_factory=dict)
     """of a real process, as measured: the most bytes that the ``process`` had in memory, and in tensors on a ``gpu``"""
     processor: dict[str, float] = field(default_factory=dict)
@@ -158,6 +160,7 @@ class Ledger:
                 "evaluation": self.evaluation / 1e9,
             },
             "memory": dict(sorted(self.memory.items())),
+            **({"memory_in_step": self.memory_in_step} if self.memory_in_step else {}),
             **({"peak_memory": self.peak_memory} if self.peak_memory else {}),
             **({"processor": self.processor} if self.processor else {}),
             "bytes_sent": self.bytes_sent,
@@ -179,6 +182,8 @@ class Ledger:
         state = vars(self) | {"to": dict(sorted(self.to.items())), "staleness": dict(sorted(self.staleness.items()))}
         if not self.processor:
             del state["processor"]
+        if points := state.pop("memory_in_step"):
+            state["memory_in_step"] = list(points)
         if overheads := state.pop("overheads"):
             state["overheads"] = dict(overheads)
         return state

@@ -152,6 +152,7 @@ class Node(ClusterCalls):
                     stacklevel=2,
                 )
             self.state[name] = self._new_state(name, self.initial_weights if initial is None else initial)
+            self.storage.note_kept()
         return self.state[name]
 
     # ---- Loops. After each epoch or round, the cluster evaluates and saves

@@ -223,6 +223,11 @@ class Storage:
         if self.activations:
             ledger.hold("activations", self.activations)
 
+    def note_kept(self) -> None:
+        """Record the memory of the `kept` tensors."""
+        if size := sum([tensor.nbytes for tensor in self.kept.values() if isinstance(tensor, Tensor)]):
+            self.meter.account.ledger.hold("kept", size)
+
     # ---- Messages in flight, and checkpoints
 
     @property

@@ -16,6 +16,8 @@ _BELOW = str(_PACKAGE), str(Path(torch.__file__).parent), contextlib.__file__
 """code that a strategy calls when it waits"""
 _BOOKING = str(_PACKAGE / "nodes"), str(_PACKAGE / "updates")
 """code that a strategy calls without waiting, and that books its own time"""
+_GUARD = str(_PACKAGE / "nodes" / "guard.py")
+_RESUMABLE = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR | inspect.CO_GENERATOR
 
 
 def waits_at(waiting: Coroutine[Any, Any, Any] | BaseException) -> str:
@@ -46,6 +48,22 @@ def is_own_computation(frame: FrameType) -> bool:
         if outer.f_code.co_flags & inspect.CO_COROUTINE:
             return _is_strategy(outer.f_code.co_filename)
     return True  # a thread in which PyTorch runs the backward pass on a GPU
+
+
+def strategy_frames(caller: FrameType) -> list[FrameType]:
+    """The frames of the strategy's code that has called its node from ``caller``; none if the node calls itself."""
+    frames: list[FrameType] = []
+    has_met_coroutine = False
+    for frame, _ in traceback.walk_stack(caller):
+        code = frame.f_code
+        if has_met_coroutine and not code.co_flags & _RESUMABLE:
+            break  # the cluster
+        if _is_strategy(code.co_filename):
+            frames.append(frame)
+            has_met_coroutine |= bool(code.co_flags & inspect.CO_COROUTINE)
+        elif not frames and code.co_filename != _GUARD:
+            break
+    return frames
 
 
 def _is_strategy(file: str) -> bool:

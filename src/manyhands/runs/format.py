@@ -707,6 +707,14 @@ class ProcessorRecord(TypedDict):
     """the same number for all processes that use the same cores"""
 
 
+class MemoryPoint(TypedDict):
+    """What a node held at the end of a call of its strategy."""
+
+    call: str
+    bytes: dict[str, Whole]
+    """by kind"""
+
+
 class AccountRecord(TypedDict):
     rank: Whole
     role: str
@@ -717,6 +725,7 @@ class AccountRecord(TypedDict):
     bytes: NotRequired[TrafficRecord]
     staleness: NotRequired[dict[int, Whole]]
     memory: NotRequired[dict[str, Whole]]
+    memory_in_step: NotRequired[list[MemoryPoint]]
     peak_memory: NotRequired[dict[str, Whole]]
     processor: NotRequired[ProcessorRecord]
     overheads: NotRequired[dict[str, OverheadRecord]]

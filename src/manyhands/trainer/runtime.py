@@ -8,6 +8,7 @@ from typing import Any, Literal, TypeVar, overload
 
 import torch
 from torch import Tensor
+from torch.utils.weak import WeakIdKeyDictionary
 
 from manyhands.learner.fallback import Fallbacks
 from manyhands.learner.learner import Learner
@@ -31,6 +32,7 @@ from manyhands.nodes.duties import Duties
 from manyhands.nodes.guard import guard
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.ledger import NodeAccount
+from manyhands.nodes.memory import count_memory
 from manyhands.nodes.meter import WorkMeter
 from manyhands.nodes.model_part import ModelPart
 from manyhands.nodes.node import Node, Role
@@ -65,6 +67,8 @@ N = TypeVar("N", bound=Node)
 L = TypeVar("L", bound=Learner)
 SLOW_BATCH, SLOW_RUN = 0.002, 0.5
 """another process reads the samples if that takes more seconds than this, for a batch and for the whole run"""
+PLAIN_METHODS = ("single", "all-reduce")
+"""the strategies with whole models whose memory is followed through a step, because sharding is compared with them"""
 MOST_READERS = 8
 """processes that read for one GPU, unless more are asked for"""
 
@@ -204,12 +208,14 @@ class Runtime:
     @overload
     def make_nodes(self, learner: Learner) -> Callable[[int], Node]: ...
     @overload
-    def make_nodes(self, learner: Learner, kind: Callable[..., N]) -> Callable[[int], N]: ...
-    def make_nodes(self, learner: Learner, kind: Callable[..., Node] = Node) -> Callable[[int], Node]:
+    def make_nodes(self, learner: Learner, kind: Callable[..., N], *, trains: bool = False) -> Callable[[int], N]: ...
+    def make_nodes(
+        self, learner: Learner, kind: Callable[..., Node] = Node, *, trains: bool = False
+    ) -> Callable[[int], Node]:
         """Return a function that makes the node of a rank. All nodes start with the weights of ``learner``.
 
         ``kind`` is your subclass of `Node`, or a function that takes its fields. The default node can hold samples and
-        weights, but cannot send or compute.
+        weights, but cannot send or compute. ``trains``: whether the nodes train a run, whose memory is then followed.
         """
         experiment, spec = self.experiment, self.experiment.specification
         layout, initial_weights = Layout.of(learner.module), learner.initial_weights
@@ -221,6 +227,9 @@ class Runtime:
         common, effects = self._common_setup(learner), Counter[str]()
         warned: set[str] = set()
         global_mean = takes_global_mean(experiment, learner.traits)
+
+        is_lab_method = common.has_own_code or experiment.placement.divided or spec.strategy.name in PLAIN_METHODS
+        counts_memory, owners = trains and is_lab_method, WeakIdKeyDictionary()
 
         def warn(meter: WorkMeter, warning: str) -> None:
             if warning not in warned:
@@ -278,6 +287,8 @@ class Runtime:
                 meter=meter,
             )
             self._give_part(node, learner)
+            if counts_memory:
+                count_memory(node, spec.strategy, owners)
             if setup.has_own_code:
                 meter.watch_own_code(layout.parameters)
                 guard(node)

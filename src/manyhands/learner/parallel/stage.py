@@ -319,7 +319,8 @@ class Stage:
         if layer not in self._data and inputs.is_floating_point():
             inputs.requires_grad_()
         self._refresh()
-        self._examples.setdefault(layer, inputs[:2].detach())
+        if layer not in self._examples:
+            self._examples[layer] = inputs[:2].detach().clone()  # a view would keep the whole batch
         key = layer, inputs.shape
         outputs: Tensor
         with (

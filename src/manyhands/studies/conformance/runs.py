@@ -10,6 +10,7 @@ from torch import Tensor
 
 from manyhands.runs.client_models import CLIENT_MODELS
 from manyhands.runs.folder import EARLY, RunFolder
+from manyhands.runs.memory import peak_bytes
 from manyhands.utils.config.json_files import Json
 
 
@@ -70,7 +71,7 @@ class TrainedRun:
     @property
     def memory(self) -> int:
         """The most bytes that a node holds at once."""
-        return int(max(sum(node.get("memory", {}).values()) for node in self.ledger["nodes"]))
+        return max(map(peak_bytes, self.ledger["nodes"]))
 
     def memory_of(self, kind: str) -> int:
         """Return the most bytes that a node holds of a kind, such as "weights", "gradients" or "optimizer"."""
