@@ -6,6 +6,7 @@ names the rest. Only an unusable ``run.json``, or a history that is too large, r
 
 import math
 import re
+import socket
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -52,6 +53,7 @@ from manyhands.utils.config.json_files import Json, read_json
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import ACCURACY, Measure, primary_metric_of
 from manyhands.utils.observations import Observations
+from manyhands.utils.system import locks
 from manyhands.utils.system.files import LocalPath
 
 _AS_HTML = "manyhands.report.views:run_html"
@@ -62,10 +64,21 @@ OWN_MODELS = "the clients’ own models"
 """the fact ``tested`` of runs in which each client has a model of its own, tested on its own samples"""
 NOT_BEGUN, DAMAGED = "not begun", "damaged"
 """the statuses of planned runs without a readable ``run.json``"""
+KILLED = "its process was killed, or its machine was shut down"
 _NAME_IN_STUDY = re.compile(r"-x\d+-seed\d+-[0-9a-f]{6}")
 """the part that the folder of a run has in its name if a study has made it"""
 LEAST_GAIN = 1e-4
 """of a share, such as an accuracy. Reports write less as 0.00 %"""
+
+
+def read_present_record(folder: Path) -> Json:
+    """Read ``run.json``. If the run's process on this host has died before it could say so, the run has failed."""
+    record = read_record(folder / "run.json", "run", RunRecord)
+    runs_here = record.get("status") == "running" and record.get("host") == socket.gethostname()
+    if not runs_here or locks.has_living_owner(folder):
+        return record
+    latest = read_record(folder / "run.json", "run", RunRecord)  # it may have ended properly just now
+    return record | {"status": "failed", "error": KILLED} if latest == record else latest
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -106,7 +119,7 @@ class RunView:
     def read(cls, folder: Path | str) -> "RunView":
         """Read a run's folder; raises UserError if ``run.json`` is missing, damaged or of a newer format."""
         folder = Path(folder)
-        record = read_record(folder / "run.json", "run", RunRecord)
+        record = read_present_record(folder)
         problems: list[str] = []
         of_task = [] if "script" in record else problems  # a script keeps its data and its evaluation to itself
         evaluation = read_part(folder / "evaluation.json", check_evaluation, of_task)

@@ -58,6 +58,15 @@ def is_locked(folder: Path) -> bool:
         return True
 
 
+def has_living_owner(folder: Path) -> bool:
+    """Whether a command of this host owns the folder. Unlike `is_locked`, this neither waits nor writes."""
+    try:
+        renewed_at = _renewed_at(folder)
+    except OSError:  # the lease of another user
+        return True
+    return renewed_at > 0 and (abs(time.time() - renewed_at) < 3 * RENEWAL or _is_held_here(_lease(folder)))
+
+
 @contextmanager
 def locked(folder: Path) -> Iterator[Claim]:
     """Own a folder, which is made if it is missing. Raises BusyError if another command owns it, and OSError."""
