@@ -445,11 +445,7 @@ def first_by_time(answers: Answers, key: str) -> list[Figure]:
 
 
 def _charted(answers: Answers) -> list[Row]:
-    """The rows with the clock and the condition of the first, and their baseline."""
+    """The rows with the clock of the first. If a strategy ran under several conditions, only those of the first."""
     first = answers.shown[0].series
     alike = [one for one in by_condition(answers.shown).values() if any(row.series.runs == first.runs for row in one)]
-    return [
-        row
-        for row in alike[0]
-        if row.series.clock == first.clock and (row.series.is_baseline or row.series.condition == first.condition)
-    ]
+    return [row for row in alike[0] if row.series.clock == first.clock]

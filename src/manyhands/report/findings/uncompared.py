@@ -31,6 +31,19 @@ def why_not_ranked(answers: Sequence[Answers]) -> list[str]:
     ]
 
 
+def about_unranked(answers: Answers) -> list[str]:
+    """For the headline: the result of each strategy that has finished, and is in no ranking under any condition."""
+    ranked = [*answers.rows, *(row for _, rows in answers.apart if is_ranked(rows) for row in rows)]
+    strategies = {row.series.strategy for row in ranked}
+    sentences = []
+    for reason, rows in answers.apart:
+        others = [row for row in rows if row.series.strategy not in strategies and row.score and row.seconds]
+        if ranked and others and reason != UNFINISHED and not others[0].series.is_baseline:
+            results = [f"{row.series.label.in_text} ends with {row.score_text}" for row in others]
+            sentences.append(f"With {reason}, and so not ranked: {numbers.listed(results)}.")
+    return sentences
+
+
 def about_skipped(folders: Sequence[Path], most: int | None = None) -> str:
     """Name the runs that a report skips, or the first ``most`` of them, and say how to include them."""
     if not folders:
