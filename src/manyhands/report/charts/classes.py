@@ -50,7 +50,7 @@ def class_figures(series: Sequence[Series], most_classes: int = MOST_CLASSES) ->
     ]
     least, name, label = min(values, default=(None, "", ""))
     seeds = ", as a mean over the seeds" if any(one.has_several_seeds for one in known) else ""
-    caption = f"{RECALL}{seeds}, in percent. Darker cells are less accurate."
+    caption = f"{RECALL}{seeds}, in percent. A stronger shade is less accurate."
     if len(drawn) < len(classes):
         caption += f" The chart shows the {len(drawn)} least accurate of {len(classes)} classes."
     return [

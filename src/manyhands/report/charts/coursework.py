@@ -82,7 +82,7 @@ def _of_classes(rows: Sequence[Row], *, with_baseline: bool) -> list[Figure]:
     others = [row for row in ranked if not row.series.is_baseline]
     few = baselines[:1] + others[:1] if with_baseline else (others or baselines)[:1]
     for row, prefix in zip(few, prefixes([row.series.label for row in few]), strict=True):
-        caption = f"{_matrix_words([row.series])} Darker: a larger share of the true class."
+        caption = f"{_matrix_words([row.series])} A stronger shade is a larger share of the true class."
         if len(others) > 1 and row is others[0]:
             caption += " This is the most accurate of the distributed runs."
         figures += [

@@ -7,10 +7,12 @@ from manyhands.report.charts.axes import names_axis, two_lines
 from manyhands.report.charts.figure import WIDTH, as_is, layer, legend
 from manyhands.report.colours import INK
 from manyhands.report.document import Chart
+from manyhands.utils.config.json_files import Json
 
 MOST_WRITTEN = 12  # columns whose cells have room for their texts
 HEAT = "#64676c"
 """the colour of cells: grey, because the rows are often strategies, which have their own colours"""
+LETTER = 6  # pixels: width of a letter in a name
 CELL = 24  # pixels: height of a cell with room for its text
 
 
@@ -48,7 +50,10 @@ def heat_map(
         if value is not None
     ]
     room = two_lines(down.names) if wide else {"labelLimit": 90}
-    turned = -90 if sum(map(len, across.names)) > (70 if wide else 40) else 0
+    letters = sum(map(len, across.names))
+    turned: Json = {"labelAngle": -90 if letters > (70 if wide else 40) else 0}
+    if wide and not turned["labelAngle"]:
+        turned = _turned_below(LETTER * (letters + len(across.names)))
     pointed = [{"field": "down", "title": down.title}, {"field": "across", "title": across.title}, {"field": "text"}]
     layers = [layer("rect", {"opacity": as_is("solid"), "tooltip": pointed}, color=HEAT, cornerRadius=2)]
     if len(across.names) <= MOST_WRITTEN and tall >= 14:
@@ -64,7 +69,7 @@ def heat_map(
             "height": tall * len(down.names),
             "data": {"name": "cells"},
             "encoding": {
-                "x": names_axis("across", across.names, across.title, 0.06, labelAngle=turned, labelLimit=150),
+                "x": names_axis("across", across.names, across.title, 0.06, labelLimit=150, **turned),
                 "y": names_axis("down", down.names, down.title, 0.06, **room),
             },
             "layer": layers,
@@ -74,6 +79,12 @@ def heat_map(
         header=(f"{down.title} \\ {across.title}", *across.names),
         rows=[[name, *written] for name, written in zip(down.names, texts, strict=True)],
     )
+
+
+def _turned_below(pixels: int) -> Json:
+    """Options of a horizontal axis that turn its names if the reader's screen makes the chart narrower than this."""
+    choices = {"labelAngle": "-90 : 0", "labelAlign": "'right' : 'center'", "labelBaseline": "'middle' : 'top'"}
+    return {option: {"expr": f"width < {pixels} ? {choice}"} for option, choice in choices.items()}
 
 
 def _opacity(heat: float) -> float:

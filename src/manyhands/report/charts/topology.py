@@ -71,7 +71,7 @@ def _figure(series: Series, key: str, name: str, heaviest_link: float) -> Figure
     servers = sum(role == "server" for _, role in nodes)
     if len(nodes) > MOST_NODES:
         chart = _map(nodes, sent)
-        caption = "Rows send, columns receive. Darker cells mean more bytes than others in this figure."
+        caption = "Rows send, columns receive. A stronger shade means more bytes than others in this figure."
     else:
         in_mesh = _grid(run.mesh)
         graph = _graph(in_mesh or places(nodes), nodes, sent, heaviest_link, series.colour)

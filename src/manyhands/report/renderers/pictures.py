@@ -189,7 +189,7 @@ def _for_paper(figure: Figure, width: float, *, low: bool) -> Json:
         across = width if chart.wide else min(width, _SQUARE)
         spec |= {"width": across, "autosize": {"type": "fit-x", "contains": "padding"}}
     if cells and width < _NARROW and len("".join({row["across"] for row in cells})) > _SHORT:
-        spec["encoding"]["x"]["axis"]["labelAngle"] = -90
+        spec["encoding"]["x"]["axis"] |= {"labelAngle": -90, "labelAlign": "right", "labelBaseline": "middle"}
     for row in (*lines, *names):
         if row.get("colour") in _LOOKS and len(names) > 1:  # the same in all figures
             row["dash"] = _PATTERNS[(_LOOKS.index(row["colour"]) + 7 * DASHES.index(row["dash"])) % len(_PATTERNS)]
