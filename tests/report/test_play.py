@@ -16,6 +16,7 @@ from manyhands import lab
 from manyhands.report.findings.play import NOT_RECORDED, playable
 from manyhands.report.results.rows import Row
 from manyhands.report.views import write_report
+from manyhands.runs.reading import RunView
 from manyhands.strategies import parse_strategy
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.specification import Specification
@@ -59,7 +60,7 @@ def as_in_the_run(request: pytest.FixtureRequest) -> None:
     if "tab" in request.fixturenames:
         tab = request.getfixturevalue("tab")
         tab.locator("#play select").select_option("all-reduce")
-        tab.locator("#play button").click()
+        tab.locator("#play form button").click()
         tab.wait_for_function("document.querySelector('#play .outcome').textContent.includes('as in the run')")
 
 
@@ -123,6 +124,30 @@ def test_the_winner_is_that_of_a_training_on_that_network(browser: Any, rows_of:
         assert "first" not in page.inner_text("#play .winner")
 
 
+@pytest.mark.usefixtures("operations")
+def test_the_verdict_agrees_with_the_table_and_the_chart(browser: Any, rows_of: Any, tmp_path: Path) -> None:
+    for name in ("single", "all-reduce", "fedavg"):
+        options = {"strategy": parse_strategy(name), "workers": 1 if name == "single" else 4, "epochs": 8}
+        lab.train(replace(SPECIFICATION, evaluate_early=False, **options), out=tmp_path / name)
+    target = RunView.read(tmp_path / "single").history[1]["test_accuracy"] - 0.01
+    (single,) = (row for row in rows_of(tmp_path, target) if row.series.is_baseline)
+    assert single.seconds_to_target is None  # the table has only an interval
+    with browser.new_page() as page:
+        page.goto(write_report(tmp_path, tmp_path / "report.html", target).as_uri())
+        page.locator("#play").scroll_into_view_if_needed()
+        page.wait_for_selector("#play .winner b")
+        choose(page, "bandwidth", "1 Mbit/s")
+        verdict = page.inner_text("#play .winner").replace("\u00a0", " ")
+        rows = page.evaluate("document.querySelector('[data-chart=learning]').parentNode.drawing().spec.datasets.lines")
+    assert (first := re.match(r"single reaches .* first, in at most ([\d.]+) (\S+)\.", verdict))
+    assert float(first[1]) * UNITS[first[2]] == pytest.approx(single.time.at_most, rel=0.01)
+    others = re.findall(r"(\S+) needs ([\d.]+) (\w+)", verdict)
+    assert len(others) == 2
+    for name, number, unit in others:
+        in_chart = min(row["seconds"] for row in rows if row["name"] == name and row["score"] >= target)
+        assert float(number) * UNITS[unit] == pytest.approx(in_chart, rel=0.01)
+
+
 def test_the_others_wait_for_a_slow_worker(tab: Any) -> None:
     assert not any("kind: waiting" in str(mark) for mark in marks(tab, "timeline"))
     outcome = choose(tab, "slow", "3×")
@@ -134,7 +159,7 @@ def test_curves_follow_the_workers_only_where_the_steps_stay_the_same(tab: Any) 
     outcome = choose(tab, "workers", "8")
     assert seconds(outcome) == pytest.approx(predicted(workers=8, batch_size=16), rel=0.01)
     assert "Each worker has batch 16" in outcome
-    missing = tab.locator("#play .missing").inner_text()
+    missing = tab.locator("#play figure:has([data-chart=learning]) figcaption p").inner_text()
     assert "No curve with 8 workers: gossip, local-sgd." in missing
     assert "all-reduce" not in missing
 
@@ -193,6 +218,8 @@ def test_a_network_that_cannot_be_is_replaced(runs: Path, tmp_path: Path) -> Non
     assert '"slow":{}' in write_report([tmp_path], tmp_path / "report.html").read_text(encoding="utf-8")
 
 
-def test_runs_without_a_recording_have_no_such_part(fake: ModuleType, tmp_path: Path) -> None:
-    fake.write_run(tmp_path / "old")
-    assert 'id="play"' not in write_report([tmp_path], tmp_path / "report.html").read_text(encoding="utf-8")
+def test_a_page_without_sliders_says_why(fake: ModuleType, tmp_path: Path) -> None:
+    fake.write_run(tmp_path / "real", clock="real")
+    page = write_report([tmp_path], tmp_path / "report.html").read_text(encoding="utf-8")
+    assert "Not available for all-reduce: the run was on real processes" in page
+    assert 'type="range"' not in page

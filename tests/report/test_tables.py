@@ -1,15 +1,21 @@
+import io
 import json
 from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 
+import pandas
 import pytest
 
+from manyhands.report import numbers
+from manyhands.report.document import Table
 from manyhands.report.findings.answers import find_answers
+from manyhands.report.renderers.spreadsheet import spreadsheet
 from manyhands.report.results.columns import columns_of, first_columns
 from manyhands.report.results.rows import Row, summary_rows
 from manyhands.report.results.tidy import summary_table
 from manyhands.runs.reading import OWN_MODELS, RunView
+from manyhands.runs.statistics import Estimate
 
 RowsOf = Callable[[Path], list[Row]]
 
@@ -86,3 +92,23 @@ def test_tasks_with_other_metrics_have_columns_of_their_own(fake: ModuleType, tm
     first, second = (dict(zip(header, line, strict=True)) for line in lines)
     assert first["accuracy"] == pytest.approx(0.94, abs=0.02)
     assert (second["accuracy"], second["loss"]) == (None, rows[1].estimate("loss").mean)
+
+
+@pytest.mark.slow
+def test_in_a_saved_table_numbers_have_one_unit_and_names_stay_text() -> None:
+    rows = [
+        ["=cmd()", numbers.duration(Estimate(0.0123456, 0.002, 3)), numbers.percent(0.97314), "19,300", "2.5 kB/s"],
+        ["1,000 µ", numbers.duration(900), numbers.NONE, "7", "@home"],
+        ["5\u00a0s", "not reached", numbers.signed(numbers.percent(-0.5)), "", "-"],
+    ]
+    table = Table(key="any", title="", words="", header=["Name", "Time", "Score", "Samples", "Other"], rows=rows)
+    frame = pandas.read_csv(io.BytesIO(spreadsheet(table)))
+    assert frame.astype(object).where(frame.notna(), None).to_dict("list") == {
+        "Name": ["'=cmd()", "1,000 µ", "5 s"],
+        "Time (s)": [0.0123456, 900, None],
+        "Time ± (s)": [0.002, None, None],
+        "Time, note": [None, None, "not reached"],
+        "Score (%)": [97.314, None, -50],
+        "Samples": [19300, 7, None],
+        "Other": ["2.5 kB/s", "'@home", "'-"],
+    }

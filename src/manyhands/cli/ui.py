@@ -9,12 +9,15 @@ from typing import TYPE_CHECKING
 from manyhands.cli.advise import Advise
 from manyhands.cli.compare import Compare, check, study_of
 from manyhands.cli.flags import POSITIONAL, parse
-from manyhands.cli.train import how_to_resume
-from manyhands.trainer.specification import Specification
+from manyhands.cli.reader import value_of
+from manyhands.cli.train import how_to_resume, parse_specification
+from manyhands.tasks.names import parse_name
+from manyhands.trainer.specification import Specification, read_specification
 from manyhands.utils.bounds import Port
 from manyhands.utils.config.units import format_count
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import shell
+from manyhands.utils.system.output import dropped_if_lost
 
 if TYPE_CHECKING:
     from manyhands.report.live.form import Form
@@ -58,7 +61,8 @@ def run(argv: Sequence[str]) -> int:
     for job in interrupted:
         again = f"continue with: {shell.join(['manyhands', *job.words])}" if job.folder.exists() else ""
         told = how_to_resume(str(job.folder)) if job.words[0] == "train" else again
-        print("; ".join(filter(None, [f"stopped {job.id}", told])), file=sys.stderr)
+        with dropped_if_lost():  # the terminal may have been closed
+            print("; ".join(filter(None, [f"stopped {job.id}", told])), file=sys.stderr)
     return 0
 
 
@@ -73,7 +77,6 @@ def forms() -> "dict[str, Form]":
             about="Train one model with one strategy.",
             kind=Specification,
             check=_units,
-            omit=frozenset({"loss"}),
         ),
         "compare": Form(
             command="compare",
@@ -81,7 +84,7 @@ def forms() -> "dict[str, Form]":
             about="Train with several strategies and compare them. Several values give all combinations.",
             kind=Compare,
             check=_count,
-            omit=frozenset({"from_", "lists", "loss", "output"}),
+            omit=frozenset({"from_", "lists", "output"}),
         ),
         "advise": Form(
             command="advise",
@@ -94,16 +97,34 @@ def forms() -> "dict[str, Form]":
     }
 
 
-def _units(specification: Specification) -> str:
+def _check_task(name: str) -> None:
+    """Raise UserError for a wrong name of a built-in task. Other tasks are checked when they are loaded."""
+    from manyhands.tasks.registry import KINDS
+
+    if not any(is_of_kind(name) for is_of_kind in KINDS):
+        parse_name(name)
+
+
+def _units(argv: Sequence[str]) -> str:
+    saved = value_of(argv, "--from")
+    start = read_specification(Path(saved, "run.json")) if saved else None
+    specification = parse_specification(argv, "manyhands train", "", start).specification
+    _check_task(specification.task)
     return f"{format_count(specification.total, specification.strategy.unit)} on {specification.nodes:,} nodes"
 
 
-def _count(options: Compare) -> str:
+def _count(argv: Sequence[str]) -> str:
+    options = parse(Compare, argv, "manyhands compare", "")
     check(options)
-    count = len(study_of(options, ()).specifications)
-    return f"{format_count(count, 'run')}, one after another"
+    runs = study_of(options, argv).specifications
+    for task in {run.task for run in runs}:
+        _check_task(task)
+    return f"{format_count(len(runs), 'run')}, one after another"
 
 
-def _advised(options: Advise) -> str:
+def _advised(argv: Sequence[str]) -> str:
+    options = parse(Advise, argv, "manyhands advise", "")
     options.check(has_task=options.task is not None or (options.model, options.run) == (None, None))
+    if options.task is not None:
+        _check_task(options.task)
     return "the answer appears above the list of runs"

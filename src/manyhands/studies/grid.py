@@ -378,7 +378,7 @@ def resolve_strategies(texts: Sequence[str], task: str) -> tuple[Strategy, ...]:
     """
     if not texts:
         return default_strategies()
-    names = STRATEGIES.split(",".join(texts), "all")
+    names = STRATEGIES.split(",".join(filter(None, (text.strip(",") for text in texts))), "all")
     named = [strategies_for(task) if name == "all" else (parse_strategy(name),) for name in names]
     return tuple(dict.fromkeys(strategy for group in named for strategy in group))
 

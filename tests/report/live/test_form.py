@@ -1,6 +1,7 @@
 """The form: it asks for what the command line takes, and its command makes the same specification."""
 
-from dataclasses import fields
+from dataclasses import fields, replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -8,15 +9,18 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from manyhands.cli.compare import Compare
+from manyhands.cli.hand_in import HandIn
 from manyhands.cli.train import parse_specification
 from manyhands.cli.ui import forms
 from manyhands.report.live.form import Form
+from manyhands.report.live.stored import StoredCommand
 from manyhands.strategies import STRATEGIES
 from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import shell
 
 TRAIN, COMPARE = forms()["train"], forms()["compare"]
+LOSS = {"loss.label_smoothing", "loss.one_hot"}
 
 
 def fields_of(form: Form) -> dict[str, Any]:
@@ -25,7 +29,7 @@ def fields_of(form: Form) -> dict[str, Any]:
 
 def test_every_field_of_a_specification_is_asked_for() -> None:
     asked = fields_of(TRAIN)
-    names = {option.name for option in fields(Specification)} - {"loss"}
+    names = {option.name for option in fields(Specification)} - {"loss"} | LOSS
     assert {flag.replace("--no-", "--") for flag in asked} == {f"--{name.replace('_', '-')}" for name in names}
     assert asked["--batch-size"] == {
         "flag": "--batch-size",
@@ -49,7 +53,8 @@ def test_each_strategy_brings_its_own_options() -> None:
 
 
 def test_every_field_of_a_study_is_asked_for() -> None:
-    names = set(Compare.__dataclass_fields__) - {"from_", "lists", "loss", "output"}
+    names = set(Compare.__dataclass_fields__) - {"from_", "lists", "loss", "output", "hand_in"} | LOSS
+    names |= {part.name for part in fields(HandIn)}
     assert {flag.replace("--no-", "--") for flag in fields_of(COMPARE)} == {
         f"--{name.replace('_', '-')}" for name in names
     }
@@ -62,6 +67,7 @@ def test_every_field_of_a_study_is_asked_for() -> None:
         ({"--workers": " 4 ", "--epochs": ""}, "manyhands train --workers 4"),
         ({"--strategy": "all-reduce", "--seed": "0", "--cluster": "simulated"}, "manyhands train"),
         ({"--strategy.topology": "complete"}, "manyhands train"),  # of another strategy than the one chosen
+        ({"--lr": "abc"}, "manyhands train --lr abc"),  # without it, the command would train something else
         ({"--augment": "true"}, "manyhands train --augment"),
         ({"--cluster.slow": "1:2  3:4"}, "manyhands train --cluster.slow 1:2 3:4"),
         ({"--task": "a b;c"}, shell.join(["manyhands", "train", "--task", "a b;c"])),
@@ -77,7 +83,7 @@ def test_the_command_is_short(texts: dict[str, str], command: str) -> None:
     [
         ({"--workers": "0"}, "--workers", "--workers must be at least 1, not 0"),
         ({"--workers": "many"}, "--workers", "--workers must be a whole number, not 'many'"),
-        ({"--epochs": "1", "--rounds": "1"}, "--epochs", "use --epochs or --rounds, not both"),
+        ({"--strategy": "fedavg", "--epochs": "1", "--rounds": "1"}, "--epochs", "use --epochs or --rounds, not both"),
         ({"--strategy": "x"}, "--strategy", "unknown --strategy 'x'"),
         (
             {"--strategy": "fedavg", "--strategy.fraction": "2"},
@@ -89,12 +95,13 @@ def test_the_command_is_short(texts: dict[str, str], command: str) -> None:
         ({"--partition": "x"}, "--partition", "unknown partition 'x'"),
         ({"--augment": "perhaps"}, "--augment", "must be true or false"),
         ({"--seed": "--out"}, "--seed", "cannot have words that begin with --"),
+        ({"--cluster.bandwidth": "fast", "--cluster.jitter": "0.1"}, "--cluster.bandwidth", "fast"),
+        ({"--task": "mnist-mini"}, "--task", "unknown task 'mnist-mini'"),
         ({"--nothing": "1"}, "", "unknown field --nothing"),
     ],
 )
 def test_errors_belong_to_their_fields(texts: dict[str, str], flag: str, said: str) -> None:
     reading = TRAIN.read(texts)
-    assert reading.value is None
     assert list(reading.errors) == [flag]
     assert said in reading.errors[flag]
 
@@ -102,7 +109,6 @@ def test_errors_belong_to_their_fields(texts: dict[str, str], flag: str, said: s
 def test_what_can_be_read_is_checked_although_something_cannot() -> None:
     reading = TRAIN.read({"--workers": "0", "--partition": "x", "--seed": "y"})
     assert reading.errors.keys() == {"--workers", "--partition", "--seed"}
-    assert reading.value is None
 
 
 @pytest.mark.parametrize(
@@ -122,7 +128,7 @@ def test_errors_of_a_study_too(texts: dict[str, str], flag: str, said: str) -> N
 
 
 def test_a_study_says_how_many_runs_it_is() -> None:
-    reading = COMPARE.read({"--strategy": "gossip,local-sgd", "--workers": "4 8", "--seed": "0 1 2"})
+    reading = COMPARE.read({"--strategy": "gossip, local-sgd", "--workers": "4 8", "--seed": "0 1 2"})
     assert reading.note == "15 runs, one after another"
 
 
@@ -162,6 +168,9 @@ def filled(draw: st.DrawFn) -> dict[str, str]:
         "--cluster.slow": ["1:2 3:4", "0:2"],
         "--cluster.jitter": ["0.1"],
         "--precision": ["bf16"],
+        "--loss.label-smoothing": ["0.3"],
+        "--until": ["0.9"],
+        "--no-evaluate-early": ["true"],
     }
     chosen = {"--strategy": strategy}
     for flag, values in {**options, **shared}.items():
@@ -170,19 +179,28 @@ def filled(draw: st.DrawFn) -> dict[str, str]:
     return chosen
 
 
-@pytest.mark.slow
-@settings(max_examples=15)
-@given(filled())
-def test_the_command_makes_the_same_specification(texts: dict[str, str]) -> None:
-    reading = TRAIN.read(texts)
-    assert reading.errors == {}
-    parsed = parse_specification(reading.words[1:], "manyhands train", "")
-    assert parsed.specification == reading.value
+def specification_of(words: tuple[str, ...], start: Specification | None = None) -> Specification:
+    return parse_specification(words[1:], "manyhands train", "", start).specification
 
 
 @pytest.mark.slow
-@settings(max_examples=15)
-@given(filled())
-def test_a_specification_fills_in_a_form_that_means_it(texts: dict[str, str]) -> None:
-    specification = TRAIN.read(texts).value
-    assert TRAIN.read(TRAIN.fill(specification.to_json())).value == specification
+@settings(max_examples=20)
+@given(filled(), filled())
+def test_a_run_like_another_is_what_its_form_shows(first: dict[str, str], second: dict[str, str]) -> None:
+    stored, wanted = (specification_of(TRAIN.read(texts).words).resolved() for texts in (first, second))
+    like, shown = (StoredCommand("train", {}, one.to_json()) for one in (stored, wanted))
+    unchecked = replace(TRAIN, check=lambda argv: "")
+    assert unchecked.read(TRAIN.fill(like), like).words == ("train",)
+    reading = unchecked.read(TRAIN.fill(shown), like)
+    if stored.cluster.slow and not wanted.cluster.slow:  # no command can empty a list
+        assert list(reading.errors) == ["--cluster.slow"]
+    else:
+        assert specification_of(reading.words, stored).resolved() == wanted
+
+
+@pytest.mark.parametrize("flag", ["--task", "--strategy", "--partition"])
+def test_checking_a_form_runs_no_file(flag: str, tmp_path: Path) -> None:
+    (tmp_path / "typed.py").write_text(f"open({str(tmp_path / 'ran')!r}, 'w').close()")
+    for form in (TRAIN, COMPARE):
+        assert "checked only when it starts" in form.read({flag: f"{tmp_path}/typed.py:Mine"}).note
+    assert not (tmp_path / "ran").exists()

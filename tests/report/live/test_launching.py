@@ -1,9 +1,11 @@
 """Commands started from the page: where their results go, what is said of them, and how they end."""
 
+import json
 import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 
@@ -12,7 +14,9 @@ from manyhands.report.live import launching
 from manyhands.report.live.form import Reading
 from manyhands.report.live.index import Index
 from manyhands.report.live.launching import LaunchedJob, Launcher
+from manyhands.report.live.stored import repeating, resuming
 from manyhands.report.live.watch import Watch
+from manyhands.utils.config.own_files import run_file
 from manyhands.utils.errors import UserError
 from waiting import PATIENCE, until
 
@@ -78,6 +82,14 @@ def test_a_bug_is_reported_by_its_last_line(
     assert ended(launcher.start(reading)).error == "the command ended with status 7"
 
 
+@pytest.mark.unix
+def test_a_killed_command_is_not_explained_by_its_last_line(
+    launcher: Launcher, reading: Reading, pretend: Callable[[str], None]
+) -> None:
+    pretend("import os; print('device cpu', flush=True); os.kill(os.getpid(), 9)")
+    assert ended(launcher.start(reading)).error == "the command was killed (signal 9)"
+
+
 def test_it_has_begun_when_its_record_is_there(
     launcher: Launcher, reading: Reading, pretend: Callable[[str], None]
 ) -> None:
@@ -102,40 +114,6 @@ def test_a_run_of_a_study_is_stopped_with_the_study(launcher: Launcher, pretend:
     ended(job)
     with pytest.raises(UserError, match="was not started here"):
         launcher.stop(job.id)
-    again = launcher.resume(job.folder)
-    assert again.words == job.words
-    launcher.stop(job.id)
-    ended(again)
-
-
-def test_only_runs_that_were_started_here_are_trusted(launcher: Launcher, pretend: Callable[[str], None]) -> None:
-    pretend("import time; time.sleep(1000)")
-    theirs = launcher.root / "theirs"
-    theirs.mkdir(parents=True)
-    (theirs / "run.json").write_text("{}")
-    for _ in range(2):  # also after the first attempt
-        job = launcher.resume(theirs)
-        assert "--trust" not in job.words
-        launcher.stop(job.id)
-        ended(job)
-    job = launcher.start(forms()["train"].read({"--strategy": "gossip"}))
-    launcher.stop(job.id)
-    ended(job)
-    job.folder.mkdir(exist_ok=True)
-    (job.folder / "run.json").write_text("{}")
-    for _ in range(2):
-        job = launcher.resume(job.folder)
-        assert job.words[-1] == "--trust"
-        launcher.stop(job.id)
-        ended(job)
-
-
-def test_a_study_of_another_terminal_is_continued_there(launcher: Launcher, tmp_path: Path) -> None:
-    folder = launcher.root / "study"
-    folder.mkdir(parents=True)
-    (folder / "study.json").write_text("{}")
-    with pytest.raises(UserError, match="study was not started here: run its command again in a terminal"):
-        launcher.resume(folder)
 
 
 @pytest.mark.slow
@@ -168,3 +146,55 @@ def test_a_job_may_start_while_the_server_looks_at_the_others(
         patch.setattr(LaunchedJob, "state", property(start_another))
         look(Watch(Index(launcher.root), launcher))
     assert len(launcher.jobs) == 2
+
+
+def study_with(command: str, fake: ModuleType, folder: Path) -> Path:
+    file = fake.write_study(folder, [fake.write_run(folder / "run")]) / "study.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"command": command}))
+    return folder
+
+
+def test_only_a_file_that_the_user_has_run_is_trusted(
+    fake: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run, file = fake.write_run(tmp_path / "run", task="known_or_not.py:task"), Path("known_or_not.py")
+    for place in ("elsewhere", "here"):
+        (tmp_path / place).mkdir()
+        (tmp_path / place / file).write_text("task = None")
+    monkeypatch.chdir(tmp_path / "here")
+
+    def is_refused() -> None:
+        for command in (repeating, resuming):
+            with pytest.raises(UserError, match=r"uses the code in known_or_not.py, .* in a terminal: .* --trust"):
+                command(run)
+
+    is_refused()
+    run_file(file, "")
+    assert resuming(run) == ["train", "--resume", str(run), "--trust"]
+    monkeypatch.chdir(tmp_path / "elsewhere")
+    is_refused()
+    monkeypatch.chdir(tmp_path / "here")
+    file.write_text("task = 1")
+    is_refused()
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "manyhands compare --task theirs.py:task",
+        "manyhands compare --strategy=gossip,theirs.py:Theirs",
+        "manyhands compare --from theirs",
+        "manyhands launch theirs",
+        "manyhands compare theirs",
+        "manyhands compare '",
+        "",
+    ],
+)
+def test_a_study_does_not_run_whatever_it_names(command: str, fake: ModuleType, tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=r"uses the code in|was not made by manyhands compare"):
+        resuming(study_with(command, fake, tmp_path))
+
+
+def test_a_study_goes_on_in_the_folder_in_which_it_is_now(fake: ModuleType, tmp_path: Path) -> None:
+    folder = study_with("manyhands compare --out=elsewhere --batch_size 4 8 --tune", fake, tmp_path)
+    assert resuming(folder) == ["compare", "--batch-size", "4", "8", "--tune", "--out", str(folder)]

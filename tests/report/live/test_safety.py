@@ -8,7 +8,16 @@ from manyhands.report.live.server import Application
 TOKEN, PORT = "a-token-of-tests", 8765
 HERE = f"http://127.0.0.1:{PORT}"
 PAGES = ["/", "/run?id=done", "/compare", "/new", "/report?id=done", "/nothing"]
-PLACES = [*PAGES, "/static/app.js", "/vega.js", "/events", "/api/runs", "/api/run?id=done"]
+PLACES = [
+    *PAGES,
+    "/static/app.js",
+    "/vega.js",
+    "/api/changes",
+    "/runs.csv",
+    "/pdf?id=done",
+    "/api/runs",
+    "/api/run?id=done",
+]
 
 
 @pytest.fixture
@@ -102,7 +111,7 @@ def test_a_report_runs_its_scripts_but_reaches_nobody(client: TestClient) -> Non
     answer = client.get("/report?id=done")
     assert answer.status_code == 200
     policy = answer.headers["content-security-policy"]
-    assert policy.startswith("sandbox allow-scripts; default-src 'none'")
+    assert policy.startswith("sandbox allow-scripts allow-downloads; default-src 'none'")
     assert "connect-src" not in policy
 
 
@@ -111,7 +120,8 @@ def test_a_report_runs_its_scripts_but_reaches_nobody(client: TestClient) -> Non
 def test_a_path_outside_is_refused(client: TestClient, id_: str) -> None:
     for path in ("run", "whole", "compare"):
         assert client.get(f"/api/{path}", params={"id": id_}).status_code == 403
-    assert client.get("/report", params={"id": id_}).status_code == 403
+    for path in ("/report", "/pdf"):
+        assert client.get(path, params={"id": id_}).status_code == 403
     assert client.get("/api/form", params={"like": id_}).status_code == 403
     assert client.post("/api/resume", json={"id": id_}).status_code == 403
 

@@ -76,7 +76,9 @@ def server(tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
 
 @pytest.mark.slow
 @pytest.mark.unix
-def test_it_says_where_it_is_and_ctrl_c_stops_what_it_started(server: subprocess.Popen[str], tmp_path: Path) -> None:
+def test_it_says_where_it_is_and_closing_its_terminal_stops_what_it_started(
+    server: subprocess.Popen[str], tmp_path: Path
+) -> None:
     assert server.stdout is not None
     passed = server.stdout.readline()
     assert re.fullmatch(r"port \d+ is in use: using \d+\n", passed)
@@ -84,7 +86,7 @@ def test_it_says_where_it_is_and_ctrl_c_stops_what_it_started(server: subprocess
     found = re.fullmatch(r"(http://127\.0\.0\.1:\d+)/\?token=([\w-]{32})", address)
     assert found
 
-    given = {"--workers": "2", "--epochs": "500", "--samples": "400"}
+    given = {"--task": "mnist-mini/logistic", "--workers": "2", "--epochs": "500", "--samples": "400"}
     request = urllib.request.Request(
         f"{found[1]}/api/launch?token={found[2]}",
         json.dumps({"form": "train", "given": given}).encode(),
@@ -94,7 +96,7 @@ def test_it_says_where_it_is_and_ctrl_c_stops_what_it_started(server: subprocess
         id_ = json.load(answer)["id"]
     while not RunFolder(tmp_path / "runs" / id_).checkpoints():
         time.sleep(0.05)
-    server.send_signal(signal.SIGINT)
+    server.send_signal(signal.SIGHUP)
     _, said = server.communicate()
     assert server.returncode == 0, said
     assert said.startswith(f"stopped {id_}; continue with: manyhands train --resume")

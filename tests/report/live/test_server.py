@@ -115,6 +115,19 @@ def test_a_study_is_compared_by_its_name(client: TestClient) -> None:
     assert {"accuracy_by_real_time", "accuracy_by_simulated_time"} <= set(keys)  # the clocks are never in one chart
 
 
+@pytest.mark.slow
+def test_a_run_on_other_data_is_in_the_headline_and_the_first_chart(
+    client: TestClient, root: Path, fake: ModuleType
+) -> None:
+    fake.write_run(root / "even", "all-reduce", partition="iid")
+    fake.write_run(root / "skewed", "fedavg", partition="dirichlet:0.1")
+    content = client.get("/api/compare", params={"id": ["even", "skewed"]}).json()
+    headline = next(block["text"] for block in content["document"] if block["kind"] == "headline")
+    assert "With skewed data (dirichlet:0.1), and so not ranked: fedavg" in headline
+    lines = content["first"][0]["spec"]["datasets"]["lines"]
+    assert {"all-reduce", "fedavg"} <= {line["series"].split()[0] for line in lines if line["series"]}
+
+
 def test_too_many_runs_are_too_many(client: TestClient) -> None:
     answer = client.get("/api/compare", params={"id": ["done"] * 61})
     assert answer.status_code == 404
@@ -177,19 +190,20 @@ def test_what_is_sent_must_be_an_object(client: TestClient, content: bytes) -> N
 
 @pytest.mark.slow
 def test_a_run_is_filled_in_again(client: TestClient) -> None:
-    like = client.get("/api/form", params={"like": "done"}).json()["like"]
+    like = client.get("/api/form", params={"like": "done"}).json()["like"]["texts"]
     assert like["--strategy"] == "gossip"
     assert like["--seed"] == "3"
     assert client.get("/api/form", params={"like": "damaged"}).status_code == 404
 
 
-def test_a_form_does_not_name_the_code_that_a_folder_names(client: TestClient, root: Path) -> None:
+def test_code_that_only_a_folder_names_is_not_run(client: TestClient, root: Path) -> None:
     record = json.loads((root / "done" / "run.json").read_text())
     record["specification"]["task"] = "theirs.py:task"
     (root / "done" / "run.json").write_text(json.dumps(record))
-    like = client.get("/api/form", params={"like": "done"}).json()["like"]
-    assert like["--strategy"] == "gossip"
-    assert "--task" not in like
+    assert "uses the code in theirs.py" in client.get("/api/form", params={"like": "done"}).json()["error"]
+    for path in ("/api/check", "/api/launch", "/api/resume"):
+        answer = client.post(path, json={"form": "train", "given": {}, "like": "done", "id": "done"})
+        assert "uses the code in theirs.py" in answer.json()["error"]
 
 
 def test_errors_in_a_launch_start_nothing(client: TestClient, application: Application, root: Path) -> None:
@@ -294,6 +308,10 @@ def test_a_study_has_the_colours_and_the_sentence_of_its_report(
     [
         ("plan", "plan --model mnist-mini/lenet5 --gpu t4 --hosts 2 --per-host 1"),
         ("prediction", "predict --strategy all-reduce --workers 2 --samples 256"),
+        (
+            "benchmark",
+            "bench scaling --task mnist-mini/logistic --cluster simulated --workers 2 --batch-size 32 --parts strong",
+        ),
         ("advice", "advise --task mnist-mini/logistic --strategy all-reduce --workers 2 --samples 512 --target 0.5"),
     ],
 )
@@ -301,7 +319,7 @@ def test_findings_are_listed_with_their_reports(kind: str, command: str, client:
     assert main([*command.split(), "--network", "100Mbit/s", "--out", str(root / "found"), "--quiet"]) == 0
     (found,) = client.get("/api/runs").json()["findings"]
     assert (found["id"], found["kind"]) == ("found", kind)
-    assert "100 Mbit/s" in " ".join(found["sentence"].split())
+    assert kind == "benchmark" or "100 Mbit/s" in " ".join(found["sentence"].split())
     assert found["sentence"][:20] in client.get("/report", params={"id": "found"}).text
-    (root / "found" / f"{kind}.json").write_text("{}")
+    (root / "found" / ("result.json" if kind == "benchmark" else f"{kind}.json")).write_text("{}")
     assert "is damaged" in client.get("/api/runs").json()["findings"][0]["problem"]

@@ -37,7 +37,7 @@ from manyhands.report.findings.play import playable
 from manyhands.report.findings.run_section import common, methods, provenance, run_section, stored_commands, unfinished
 from manyhands.report.findings.speed import speed_table
 from manyhands.report.findings.summary import about_conditions, sentences
-from manyhands.report.findings.uncompared import about_skipped
+from manyhands.report.findings.uncompared import about_skipped, about_unranked
 from manyhands.report.findings.wording import claim
 from manyhands.report.results.clients import training_set_table
 from manyhands.report.results.columns import first_columns
@@ -195,6 +195,7 @@ class _ComparisonBuilder:
         yield self._headline(first, answers, is_first=not self.contents.leading_networks)
         yield from others
         yield from each_as("finding", about_conditions(answers.shown), SCREEN)
+        yield from each_as("finding", about_unranked(answers))
         table = first_table(answers, with_workers=any(one.varies_workers for one in self.contents.answers))
         yield self._placed(table, "ranking")
         yield Facts(list(answers.explanations.items()), "explained")
@@ -318,11 +319,11 @@ class _ComparisonBuilder:
     def _play(self) -> Iterator[Block]:
         try:
             play = playable(self.contents.rows)
-            json.dumps(play and play.content, allow_nan=False)
+            json.dumps(play.content, allow_nan=False)
         except failures.FAULTS as error:
             yield Sentence(f"The page has no sliders. {failures.why_not_drawn(error)}", "note", DETAIL)
         else:
-            yield from filter(None, [play])
+            yield play
 
     # ---- the details
 

@@ -34,11 +34,12 @@ from manyhands.utils.errors import UserError
 
 MOST = 16  # series that can be played
 ON_PROCESSES = "the run was on real processes; “manyhands retime” moves it to another network"
+OF_A_SCRIPT = "the run is that of a script with its own loop"
 NOT_RECORDED = "what the nodes did is not in the run’s folder; earlier versions did not record it"
 
 
-def playable(rows: Sequence[Row]) -> Play | None:
-    """None if no run has recorded what its nodes did."""
+def playable(rows: Sequence[Row]) -> Play:
+    """Return the series that a reader can play, and the reason for each that cannot be played."""
     runs: list[Json] = []
     others: defaultdict[str, list[str]] = defaultdict(list)
     drawn = [row.series for row in rows]
@@ -50,7 +51,7 @@ def playable(rows: Sequence[Row]) -> Play | None:
         one = series.runs[0]
         operations = one.operations
         if one.clock == "real":
-            others[ON_PROCESSES].append(series.label)
+            others[OF_A_SCRIPT if one.is_script else ON_PROCESSES].append(series.label)
         elif operations is None:
             others[NOT_RECORDED].append(series.label)
         elif "unplayable" in operations:
@@ -61,19 +62,19 @@ def playable(rows: Sequence[Row]) -> Play | None:
             others[f"there are more than {MOST}"].append(series.label)
         else:
             runs.append(_content(series, operations, _network(one), metric) | _race(row, finished))
-    if not runs and set(others) <= {ON_PROCESSES, NOT_RECORDED, UNFINISHED}:
-        return None
-    looks = {run["name"]: run["colour"] for run in runs}
+    reasons = {reason: labels for reason, labels in others.items() if labels}
+    if not runs:
+        return Play({}, metric.title, {}, reasons)
     curves = [[score for _, score, _ in run["scores"]] for run in runs]
     target = rows[0].target if len({row.target for row in rows}) == 1 else None
     ends = deciding_region(curves, target, drawn[0].headline) or reach(chain(*curves), metric)
     charts = {
         "timeline": _timeline(acts=any(series.runs[0].acts for series in drawn)),
-        "learning": _learning(looks, metric, ends, target),
+        "learning": _learning(runs, metric, ends, target),
     }
     names = {place: run["name"] for place, run in enumerate(runs) if run["workers"] > 1}  # one worker only compares
-    reasons = {reason: labels for reason, labels in others.items() if labels}
-    return Play({"runs": runs, "charts": charts}, metric.title, names or dict(enumerate(looks)), reasons)
+    names = names or {place: run["name"] for place, run in enumerate(runs)}
+    return Play({"runs": runs, "charts": charts}, metric.title, names, reasons)
 
 
 def _content(series: Series, operations: Json, network: Json, metric: Axis) -> Json:
@@ -110,9 +111,12 @@ def _race(row: Row, rows: Sequence[Row]) -> Json:
         "rivals": [other.label for other in others if other.is_baseline or other.condition == series.condition],
     }
     progress = Needed.of(series, lambda run: crossing(run, target, "completed"))
-    if not (progress and mean(progress.value) and row.seconds_to_target):
+    if not (progress and progress.at_most and row.time):
         return race
-    return race | {"reached": {"completed": mean(progress.value), "seconds": row.seconds_to_target.mean}}
+    reached = {"score": target, "completed": progress.at_most, "seconds": row.time.at_most}
+    if row.time.value is None:  # the table has only an interval, of which the numbers above are the end
+        reached |= {"completed": progress.between.high, "earliest": progress.between.low}
+    return race | {"reached": reached, "sign": 1 if series.headline.higher_is_better else -1}
 
 
 def _network(run: RunView) -> Json:
@@ -153,13 +157,15 @@ def _timeline(*, acts: bool) -> Json:
     }
 
 
-def _learning(looks: dict[str, str], metric: Axis, ends: tuple[float, float], target: float | None) -> Json:
+def _learning(runs: Sequence[Json], metric: Axis, ends: tuple[float, float], target: float | None) -> Json:
     across = axis("seconds", TIME, (0, 1))
     across["scale"] = {"domainMin": 0, "domainMax": {"expr": "until"}, "nice": False}
     across["axis"]["labelExpr"] = across["axis"]["labelExpr"].replace("~g", ".3~r")  # any time can be the last one
     pointed = [{"field": "name"}, {"field": "text", "title": metric.title}]
     up = axis("score", metric, ends) | {"title": None}
-    colour = legend("name", looks) | {"legend": None}  # the page writes the names below the chart
+    names = {"orient": "bottom", "columns": 2, "symbolType": "stroke", "symbolOpacity": 1, "symbolSize": 300}
+    colour = legend("name", {run["name"]: run["colour"] for run in runs}) | {"legend": names}
+    dash = legend("name", {run["name"]: run["dash"] for run in runs}) | {"legend": names}
     level = {"y": {"datum": target}, "x": {"value": 0}, "x2": {"value": "width"}, "color": {"value": INK}}
     goal = layer("rule", level, strokeDash=DASHES[2], opacity=0.6, clip=True) | {
         "data": {"values": [{"seconds": 0, "score": target}]}
@@ -170,8 +176,8 @@ def _learning(looks: dict[str, str], metric: Axis, ends: tuple[float, float], ta
         "data": {"name": "lines"},
         "encoding": {"x": across, "y": up, "color": colour, "detail": {"field": "name"}},
         "layer": [
-            layer("line", {"strokeDash": as_is("dash"), "strokeWidth": as_is("width")}, clip=True),
-            layer("point", {"tooltip": pointed}, opacity=0, size=90, clip=True),
+            layer("line", {"strokeDash": dash, "strokeWidth": as_is("width")}, clip=True),
+            layer("circle", {"tooltip": pointed, "opacity": as_is("dot")}, size=90, clip=True),
             *([] if target is None else [goal]),
         ],
     }

@@ -1,19 +1,23 @@
 """A form for the options of a command, made from its dataclass, and the command that the filled-in form stands for."""
 
 import re
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, is_dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, is_dataclass
+from functools import cached_property
 from typing import Any, Literal, get_args, get_origin
 
+from manyhands.report.live.stored import Arguments, StoredCommand, files_in, words_of
 from manyhands.tasks.recipes import recipe_of
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.options import Option, alternatives, first_line, options_of, read_texts
 from manyhands.utils.config.unstated import plain
-from manyhands.utils.config.values import Family, is_list, is_value
+from manyhands.utils.config.values import is_list, is_value
 from manyhands.utils.errors import UserError
 from manyhands.utils.system import shell
 
 _FLAG = re.compile(r"--[a-z][\w.-]*")
+_SEE_HELP = re.compile(r" \(see manyhands \w+ --help\)$")
+UNCHECKED = "The command runs your own code, so it is checked only when it starts."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -21,8 +25,8 @@ class Reading:
     """A filled-in form: the words of its command, and its errors by flag ("" for the whole form)."""
 
     words: tuple[str, ...]
-    value: Any  # the dataclass, or None if there are errors
     errors: Mapping[str, str]
+    name: str  # for the folder of the results
     note: str = ""  # what the command will do
 
     @property
@@ -38,7 +42,8 @@ class Form:
     title: str
     about: str
     kind: type[Any]
-    check: Callable[[Any], str]  # returns what will be done, or raises UserError
+    check: Callable[[Sequence[str]], str]
+    """reads arguments as the command does. It returns what will be done, or raises UserError"""
     omit: frozenset[str] = frozenset()  # names of fields that the form does not have
 
     def describe(self) -> Json:
@@ -50,26 +55,48 @@ class Form:
             "fields": [one for option in self._options for one in (_describe(option), *_opposite(option))],
         }
 
-    def read(self, given: Mapping[str, str]) -> Reading:
-        """Read the texts of the fields, by flag. Empty fields have their default."""
-        filled = _Filled({flag: text.strip() for flag, text in given.items() if text.strip()}, self.place)
-        values, texts, errors = filled.values(self._options), filled.texts, filled.errors
-        if unknown := [flag for flag in texts if flag not in self._flags]:
-            errors[""] = f"unknown field {unknown[0]}"
-        value, note = None, ""
-        try:
-            value = self.kind(**values)
-            note = self.check(value)
-        except UserError as error:
-            flag = self.place(error)
-            if not errors or flag in texts:  # other errors may only follow from fields that cannot be read
-                errors.setdefault(flag, str(error))
-        value, note = (None, "") if errors else (value, note)
-        return Reading(words=(self.command, *filled.words), value=value, errors=errors, note=note)
+    def read(self, given: Mapping[str, str], like: StoredCommand | None = None) -> Reading:
+        """Read the texts of the fields, by flag. Empty fields have their default.
 
-    def fill(self, value: Json) -> dict[str, str]:
-        """The texts of the fields, by flag, for a value in its JSON form. Fields at their default are skipped."""
-        return _fill(self._options, value)
+        With ``like``, the command is the stored one, and states only the fields that differ from those of `fill`.
+        """
+        texts = {flag: text.strip() for flag, text in given.items() if text.strip()}
+        unknown = [flag for flag in texts if flag not in self._flags]
+        errors = {"": f"unknown field {unknown[0]}"} if unknown else {}
+        before, arguments = (self.fill(like), dict(like.arguments)) if like else ({}, {})
+        starts_from_run = like is not None and like.specification is not None
+        for flag, option, earlier in self._changes(self._options, texts, before):
+            arguments.pop(flag, None)
+            try:
+                if text := texts.get(flag):
+                    arguments |= _stating(option, flag, text, is_needed=bool(earlier) or _has_recipe(option, texts))
+                elif earlier and starts_from_run:
+                    arguments |= _restoring_default(option, flag)
+            except UserError as error:
+                errors[flag] = str(error)
+        if starts_from_run and "--optimizer" in arguments and "--lr" in texts:  # or --from would drop the shown rate
+            arguments["--lr"] = [texts["--lr"]]
+
+        runs_code = ("--trust" if starts_from_run else "--from") in arguments
+        note = UNCHECKED  # the server itself runs no file
+        if not (runs_code or files_in(words_of(arguments))):
+            note = self._check(arguments, errors)
+        axes = {
+            option.flag: texts.get(option.flag, _default_text(option)) for option in self._options if option.components
+        }
+        name = axes.get("--strategy", "")
+        return Reading(
+            words=(self.command, *words_of(arguments)),
+            errors=errors,
+            name=name if re.fullmatch(r"[\w-]+", name) else self.command,
+            note="" if errors else note,
+        )
+
+    def fill(self, like: StoredCommand) -> dict[str, str]:
+        """The texts of the fields, by flag, that show a stored command. Fields at their default are skipped."""
+        if like.specification is not None:
+            return _fill(self._options, like.specification)
+        return {flag: " ".join(words) or "true" for flag, words in like.arguments.items() if flag in self._flags}
 
     def place(self, error: UserError) -> str:
         """The flag of the field at which to show an error: that of its option, or else one that it names, or ""."""
@@ -82,11 +109,48 @@ class Form:
             return "--strategy"
         return "--task" if re.match(r"unknown (task|dataset|model)", message) else ""
 
-    @property
-    def _options(self) -> list[Option]:
-        return [option for option in options_of(self.kind) if option.field.name not in self.omit]
+    def _changes(
+        self, options: Sequence[Option], texts: Mapping[str, str], before: Mapping[str, str]
+    ) -> Iterator[tuple[str, Option, str]]:
+        """Yield the flag, option and earlier text of each changed field. Only a chosen member's options count."""
+        for option in options:
+            for flag in filter(None, [option.flag, option.opposite_flag]):
+                if texts.get(flag, "") != before.get(flag, ""):
+                    yield flag, option, before.get(flag, "")
+            if option.components:
+                name, earlier = (fields.get(option.flag, _default_text(option)) for fields in (texts, before))
+                if member := option.components.get(name):
+                    own = options_of(member, f"{option.name}.")
+                    yield from self._changes(own, texts, before if name == earlier else {})
 
-    @property
+    def _check(self, arguments: Arguments, errors: dict[str, str]) -> str:
+        """Return what the command will do. Add each of its errors at the field without which that error goes away."""
+        note, error = self._try(arguments)
+        while error is not None:
+            causes = [flag for flag in arguments if str(self._try(_without(arguments, flag))[1]) != str(error)]
+            causes = [flag for flag in causes if flag in self._flags and not _has_options(causes, flag)]
+            if not causes:
+                if not errors:
+                    errors[self.place(error)] = str(error)
+                break
+            flag = named if (named := self.place(error)) in causes else causes[-1]
+            errors.setdefault(flag, str(error))
+            arguments = _without(arguments, flag)
+            error = self._try(arguments)[1]
+        return note
+
+    def _try(self, arguments: Arguments) -> tuple[str, UserError | None]:
+        try:
+            return self.check(words_of(arguments)), None
+        except UserError as error:
+            return "", UserError(_SEE_HELP.sub("", str(error)), option=error.option)
+
+    @cached_property
+    def _options(self) -> list[Option]:
+        offered = [option for option in options_of(self.kind) if option.field.name not in self.omit]
+        return [own for option in offered for own in _parts(option)]
+
+    @cached_property
     def _flags(self) -> set[str]:
         flags = {flag for option in self._options for flag in (option.flag, option.opposite_flag) if flag}
         for option in self._options:
@@ -95,62 +159,52 @@ class Form:
         return flags
 
 
-@dataclass(frozen=True)
-class _Filled:
-    """Reads the ``texts`` of a form, by flag, and collects the words of its command and its errors."""
+def _parts(option: Option) -> list[Option]:
+    """The option itself, or those of its group, such as ``--loss.label-smoothing``."""
+    kind = option.kind
+    if not (isinstance(kind, type) and is_dataclass(kind)) or is_value(kind):
+        return [option]
+    return options_of(kind, option.prefix if "flat" in option.field.metadata else f"{option.name}.")
 
-    texts: Mapping[str, str]
-    place: Callable[[UserError], str]
-    words: list[str] = field(default_factory=list)
-    errors: dict[str, str] = field(default_factory=dict)
 
-    def values(self, options: Sequence[Option]) -> dict[str, Any]:
-        """The values of those options that are given and can be read."""
-        values: dict[str, Any] = {}
-        for option in options:
-            try:
-                if option.components and (chosen := self._component(option, option.components)):
-                    values[option.field.name] = chosen
-                elif not option.components and option.flag in self.texts:
-                    values[option.field.name] = self._value(option, self.texts[option.flag])
-                if (flag := option.opposite_flag) and read_texts(flag, bool, [self.texts.get(flag, "false")]):
-                    if option.flag in self.words:
-                        raise UserError(f"use {option.flag} or {flag}, not both")
-                    values[option.field.name] = plain(option.default)
-                    self.words.append(flag)
-            except UserError as error:
-                self.errors[option.flag] = str(error)
-        return values
+def _without(arguments: Arguments, flag: str) -> Arguments:
+    """The arguments without a flag, and without the options of the member that it names."""
+    return {other: words for other, words in arguments.items() if not f"{other}.".startswith(f"{flag}.")}
 
-    def _value(self, option: Option, text: str) -> Any:
-        if any(word.startswith("--") for word in text.split()):  # the command line would read them as other flags
-            raise UserError(f"{option.flag} cannot have words that begin with --")
-        given = text.split() if is_list(option.kind) else [text]
-        value = read_texts(option.flag, option.kind, given)
-        if option.kind is bool:  # the text says whether the flag is given, which may switch the option off
-            if value:
-                self.words.append(option.flag)
-            return not option.default if value else option.default
-        if value != option.default or (option.follows_recipe and recipe_of(self.texts.get("--task", ""))):
-            self.words.extend([option.flag, *given])
-        return value
 
-    def _component(self, option: Option, family: Family[Any]) -> Any:
-        """The chosen member with its options, or None; the options of other members do not count."""
-        usual = option.default.name if option.default else ""
-        if not (name := self.texts.get(option.flag, usual)):
-            return None
-        member = family.member(name, option.flag)
-        if name != usual:
-            self.words.extend([option.flag, name])
-        options = options_of(member, f"{option.name}.")
-        try:
-            return member(**self.values(options))
-        except UserError as error:
-            said = str(error)  # such as "momentum must be at least 0"
-            named = next((own.flag for own in options if said.startswith(_label(own))), option.flag)
-            self.errors[self.place(error) or named] = said
-            return None
+def _has_options(flags: Sequence[str], flag: str) -> bool:
+    return any(other.startswith(f"{flag}.") for other in flags)
+
+
+def _has_recipe(option: Option, texts: Mapping[str, str]) -> bool:
+    """Whether the task may replace the default of the option."""
+    return (option.follows_recipe or option.prefix == "loss.") and recipe_of(texts.get("--task", "")) is not None
+
+
+def _stating(option: Option, flag: str, text: str, *, is_needed: bool) -> Arguments:
+    """The arguments for the text of a field; none for its default, unless that ``is_needed``."""
+    if option.kind is bool:  # the text says whether the flag is given, which may switch the option off
+        return {flag: []} if read_texts(flag, bool, [text]) else {}
+    if any(word.startswith("--") or word == "-h" for word in text.split()):  # the command would read other flags
+        raise UserError(f"{flag} cannot have words that begin with --, or -h")
+    if text == _default_text(option) and not is_needed:
+        return {}
+    return {flag: text.split() if is_list(option.kind) else [text]}
+
+
+def _restoring_default(option: Option, flag: str) -> Arguments:
+    """The arguments for a field that was emptied, and that would otherwise keep the value of the stored run."""
+    if option.kind is bool:
+        name = flag.removeprefix(f"--{option.prefix}")
+        return {f"--{option.prefix}{name[3:] if name.startswith('no-') else f'no-{name}'}": []}
+    if is_list(option.kind) and not option.default:
+        raise UserError(f"a run like this one keeps its {flag}: to go without it, begin with New run")
+    return {flag: ["none" if option.default is None else _default_text(option)]}
+
+
+def _default_text(option: Option) -> str:
+    default = plain(option.default)
+    return default.name if option.components and default else _written(default)
 
 
 def _describe(option: Option) -> Json:
@@ -160,7 +214,7 @@ def _describe(option: Option) -> Json:
         "flag": option.flag,
         "label": option.flag[2:].replace("-", " ") if option.opposite_flag else _label(option),
         "about": option.help + option.restriction,
-        "default": _written(default),
+        "default": _default_text(option),
         "takes": option.takes,
     }
     if option.components:
@@ -172,8 +226,7 @@ def _describe(option: Option) -> Json:
             }
             for name, member in option.components.items()
         ]
-        chosen = "" if default is None else default.name
-        return content | {"kind": "axis", "default": chosen, "options": members, "optional": default is None}
+        return content | {"kind": "axis", "options": members, "optional": default is None}
     if option.kind is bool:
         return content | {"kind": "switch", "default": default}
     if choices := _choices(option.kind):
@@ -195,15 +248,18 @@ def _label(option: Option) -> str:
 def _fill(options: Sequence[Option], values: Json) -> dict[str, str]:
     given: dict[str, str] = {}
     for option in options:
-        value = values.get(option.field.name)
+        group = values.get(option.prefix[:-1], values)  # the values of --loss.* are in "loss"
+        value = (group if isinstance(group, dict) else values).get(option.field.name)
         if not option.components:
             text = " ".join(map(str, value)) if isinstance(value, list) else str(value)
             if value is not None and text != _written(option.default):
                 given[option.flag] = "true" if option.kind is bool else text
             elif value is not None and option.follows_recipe and recipe_of(values.get("task", "")):
                 given[option.opposite_flag or option.flag] = "true" if option.kind is bool else text
-        elif isinstance(value, dict) and (member := option.components.get(str(value.get("name")))):
-            given |= {option.flag: member.name} | _fill(options_of(member, f"{option.name}."), value)
+        elif isinstance(value, dict):
+            given[option.flag] = str(value.get("name"))  # also that of the user's own class, whose options stay stored
+            if member := option.components.get(given[option.flag]):
+                given |= _fill([own for own in options_of(member, f"{option.name}.") if own.is_offered], value)
     return given
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from manyhands.report import numbers
 from manyhands.report.builders.advice import ADVICE
+from manyhands.report.builders.bench import RESULT
 from manyhands.report.builders.plan import PLAN
 from manyhands.report.builders.prediction import PREDICTION
 from manyhands.report.colours import INK
@@ -21,9 +22,9 @@ from manyhands.report.numbers import Number
 from manyhands.report.results.series import collect_series, run_colours, strategy_colours
 from manyhands.report.results.target import goal, time_needed
 from manyhands.runs.files import finite, last_row
-from manyhands.runs.folder import read_record
-from manyhands.runs.format import RunRecord, StudyRecord, clock_of
-from manyhands.runs.reading import BASELINE, RunView, condition
+from manyhands.runs.folder import has_diverged, read_record
+from manyhands.runs.format import StudyRecord, clock_of
+from manyhands.runs.reading import BASELINE, RunView, condition, read_present_record
 from manyhands.runs.targets import score_at_target
 from manyhands.trainer.specification import DEFAULT_EPOCHS, read_strategy
 from manyhands.trainer.traits import traits_of
@@ -31,9 +32,11 @@ from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.units import timestamp
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import primary_metric_of
+from manyhands.utils.system import locks
 
-KINDS = {ADVICE: "advice", PLAN: "plan", PREDICTION: "prediction"}
+KINDS = {ADVICE: "advice", PLAN: "plan", PREDICTION: "prediction", RESULT: "benchmark"}
 """of findings, by the file that such a folder has"""
+PDF = "report.pdf"
 MOST_FOLDERS = 20_000  # folders that are searched; the page says if there are more
 PATIENCE, LONGEST_PATIENCE = 120.0, 7200.0
 """seconds without a change after which a run counts as stalled: three evaluations, but within these limits"""
@@ -69,7 +72,7 @@ class Index:
     root: Path
     runs: dict[str, Json] = field(default_factory=dict)
     studies: dict[str, Json] = field(default_factory=dict)
-    findings: dict[str, Json] = field(default_factory=dict)  # advice, plans and predictions; advice can be a study too
+    findings: dict[str, Json] = field(default_factory=dict)  # of the `KINDS`; advice can be a study too
     cut: bool = False  # whether there are more folders than `MOST_FOLDERS`
 
     def __post_init__(self) -> None:
@@ -101,14 +104,15 @@ class Index:
     def _read(self, id_: str, study: str | None, stamp: Stamp) -> None:
         path = self.root / id_
         names = {name for name, _, _ in stamp}
+        files = {"has_pdf": PDF in names}
         if "run.json" in names:
-            self.runs[id_] = self._run(id_, path, study, stamp)
+            self.runs[id_] = self._run(id_, path, study, stamp) | files
             return
         if "study.json" in names:
-            self.studies[id_] = self._study(id_, path)
+            self.studies[id_] = self._study(id_, path) | files
             self._to_colour.add(id_)
         if file := next((name for name in KINDS if name in names), None):
-            self.findings[id_] = self._finding(id_, path / file, stamp)
+            self.findings[id_] = self._finding(id_, path / file, stamp) | files
         else:
             self.findings.pop(id_, None)
 
@@ -207,7 +211,7 @@ class Index:
         damaged = content | {"status": "damaged", "strategy": "", "colour": INK}
         try:
             self._check_links(path)
-            record = read_record(path / "run.json", "run", RunRecord)
+            record = read_present_record(path)
         except (UserError, OSError) as error:
             return damaged | {"problem": _problem(error, path)}
         if study and self._records.get(id_) != record:
@@ -289,6 +293,7 @@ def _progress(path: Path, record: Json, touched: float) -> Json:
         "status": _text(record.get("status")) or "unknown",
         "host": "" if (host := _text(record.get("host"))) == socket.gethostname() else host,
         "error": _text(record.get("error")) or None,
+        "diverged": has_diverged(record),
         "completed": completed,
         "patience": min(LONGEST_PATIENCE, max(PATIENCE, 3 * lasted / completed if completed else 0.0)),
         "epoch": _told(row, "epoch", numbers.general),
@@ -330,7 +335,7 @@ def _text(value: object) -> str:
 
 
 def _stamp(folder: Path) -> Stamp:
-    """The stamp of the visible files."""
+    """The stamp of the visible files, and of whether the owner of the folder lives: a killed one changes no file."""
     stamp = []
     try:
         with os.scandir(folder) as entries:
@@ -338,6 +343,8 @@ def _stamp(folder: Path) -> Stamp:
                 if entry.name[0] != ".":
                     facts = entry.stat(follow_symlinks=False)
                     stamp.append((entry.name, facts.st_mtime_ns, facts.st_size))
+                elif locks.is_claim(entry.name) and entry.is_file(follow_symlinks=False):
+                    stamp.append((entry.name, 0, locks.has_living_owner(folder)))
     except OSError:
         return ((".", time.time_ns(), 0),)
     return tuple(sorted(stamp))

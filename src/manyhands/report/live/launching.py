@@ -1,6 +1,7 @@
 """Runs and studies that are started from the page, each with its own command, as in a terminal."""
 
 import sys
+import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -10,6 +11,7 @@ from typing import Literal
 
 from manyhands.report.builders.advice import ADVICE
 from manyhands.report.live.form import Reading
+from manyhands.report.live.stored import resuming
 from manyhands.runs.folder import new_run_path
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
@@ -50,12 +52,15 @@ class LaunchedJob:
     def error(self) -> str | None:
         """Why it failed, in one line; None if it is running, has succeeded or was interrupted."""
         status = self.process.status
-        if status in (None, 0) or self.interrupted:
+        if not status or self.interrupted:
             return None
         lines = [line for line in self.said.splitlines() if line.strip()]
         if errors := [line.removeprefix(ERROR) for line in lines if line.startswith(ERROR)]:
             return errors[-1]
-        return lines[-1] if lines else f"the command ended with status {status}"
+        has_traceback = any(line.startswith("Traceback") for line in lines)
+        if status == 1 and has_traceback:
+            return lines[-1]
+        return f"the command was killed (signal {-status})" if status < 0 else f"the command ended with status {status}"
 
     def to_json(self) -> Json:
         return {
@@ -81,6 +86,7 @@ class Launcher:
 
     root: Path
     jobs: dict[str, LaunchedJob] = field(default_factory=dict)
+    _resuming: threading.Lock = field(default_factory=threading.Lock)
 
     def all_jobs(self) -> list[LaunchedJob]:
         """The jobs in a new list, because another thread may start one while the caller goes through them."""
@@ -88,9 +94,8 @@ class Launcher:
 
     def start(self, reading: Reading) -> LaunchedJob:
         """Run the command of a form that has no errors, with a new folder for its results."""
-        assert reading.value is not None
-        strategy = getattr(reading.value, "strategy", None)
-        folder = new_run_path(self.root, getattr(strategy, "name", reading.words[0]))
+        assert not reading.errors
+        folder = new_run_path(self.root, reading.name)
         try:
             folder.mkdir(parents=True)  # reserves the name
         except OSError as error:
@@ -100,21 +105,13 @@ class Launcher:
     def resume(self, folder: Path) -> LaunchedJob:
         """Continue a stopped run, or run the command of a study again.
 
-        Raises UserError if it is already running, or if it is a study that this server did not start.
+        Raises UserError if it is already running, or if `resuming` has no command for it.
         """
         id_ = self._id(folder)
-        known = self.jobs.get(id_)
-        if known is not None and known.state != "ended":
-            raise UserError(f"{id_} is already running")
-        if (folder / "run.json").exists():
-            # A run that was started here has run its code already; one that was only resumed here may be of others.
-            words = ["train", "--resume", str(folder)]
-            if known is not None and ("--resume" not in known.words or "--trust" in known.words):
-                words.append("--trust")
-            return self._run(folder, words, new=False)
-        if known is None:
-            raise UserError(f"{id_} was not started here: run its command again in a terminal")
-        return self._run(folder, known.words, new=False)
+        with self._resuming:
+            if self.under_way(id_):
+                raise UserError(f"{id_} is already running")
+            return self._run(folder, resuming(folder), new=False)
 
     def stop(self, id_: str) -> None:
         """Interrupt the job of a run or of its study. Raises UserError if this server did not start it."""

@@ -12,7 +12,6 @@ from contextlib import asynccontextmanager, suppress
 from functools import cache
 from importlib.resources import files
 from pathlib import Path
-from types import FrameType
 from typing import TypeVar
 
 import uvicorn
@@ -20,24 +19,25 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.requests import Request
-from starlette.responses import HTMLResponse, JSONResponse, Response, StreamingResponse
+from starlette.responses import FileResponse, HTMLResponse, JSONResponse, Response
 from starlette.routing import Route
 
 from manyhands.report.charts.figure import THEME
 from manyhands.report.contents import Contents
-from manyhands.report.live.form import Form
-from manyhands.report.live.index import Index, OutsideError
+from manyhands.report.live.form import Form, Reading
+from manyhands.report.live.index import PDF, Index, OutsideError
 from manyhands.report.live.launching import LaunchedJob, Launcher
 from manyhands.report.live.safety import Guard
+from manyhands.report.live.stored import StoredCommand, repeating
 from manyhands.report.live.views import SCALES, Views
 from manyhands.report.live.watch import Watch
 from manyhands.report.renderers.page import renderer
+from manyhands.report.renderers.spreadsheet import spreadsheet
 from manyhands.report.views import render
-from manyhands.runs.folder import read_record
-from manyhands.runs.format import RunRecord
 from manyhands.utils.config.json_files import Json, parse_json
 from manyhands.utils.errors import UserError
 from manyhands.utils.observations import short_digest
+from manyhands.utils.system import signals
 from manyhands.utils.system.network import LOOPBACK, listen
 
 T = TypeVar("T")
@@ -47,10 +47,10 @@ TYPES = {"js": "text/javascript", "css": "text/css"}
 MOST_SENT = 65_536  # bytes in the body of a request
 PORTS = 50  # that are tried one after another if the first is in use
 ALONE = (
-    "sandbox allow-scripts; default-src 'none'; script-src 'unsafe-inline' 'unsafe-eval'; style-src 'unsafe-inline'; "
-    "img-src data:"
+    "sandbox allow-scripts allow-downloads; default-src 'none'; script-src 'unsafe-inline' 'unsafe-eval'; "
+    "style-src 'unsafe-inline'; img-src data:"
 )
-"""the policy for a report, which is one file with scripts: it may run them, but may not contact anybody, even us"""
+"""the policy for a report, which is one file with scripts: it may run them and save files, but may contact nobody"""
 
 
 class Application:
@@ -77,7 +77,9 @@ class Application:
                 Route("/static/{name}", self.static),
                 Route("/vega.js", self.vega),
                 Route("/report", self.report),
-                Route("/events", self.events),
+                Route("/pdf", self.pdf),
+                Route("/runs.csv", self.list_file),
+                Route("/api/changes", self.changes),
                 *(Route(f"/api/{ask.__name__}", ask) for ask in (self.runs, self.run, self.whole, self.compare)),
                 Route("/api/form", self.form),
                 *(Route(f"/api/{act.__name__}", act, methods=["POST"]) for act in do),
@@ -89,14 +91,12 @@ class Application:
 
     @asynccontextmanager
     async def _life(self, _: Starlette) -> AsyncIterator[None]:
-        watching = asyncio.create_task(self.watch.run())
         looking = asyncio.create_task(asyncio.to_thread(self.index.refresh))  # before a browser asks
         warming = asyncio.get_running_loop().run_in_executor(self._maker, _vega)
         try:
             yield
         finally:
-            self.watch.close()
-            for task in (watching, looking, warming):
+            for task in (looking, warming):
                 task.cancel()
             await asyncio.to_thread(self.launcher.stop_all)
             self.launcher.tidy()
@@ -133,10 +133,20 @@ class Application:
             html = self._page.environment.get_template("problem.html.j2").render(problem=str(error))
         return HTMLResponse(html.encode(errors="replace"), headers={"content-security-policy": ALONE})
 
-    async def events(self, request: Request) -> Response:
-        return StreamingResponse(self.watch.events(), media_type="text/event-stream")
+    async def pdf(self, request: Request) -> Response:
+        id_ = request.query_params.get("id", "")
+        if not (file := self.index.folder(id_) / PDF).is_file():
+            raise UserError(f"{id_} has no {PDF}")
+        return FileResponse(file, filename=PDF)
+
+    async def list_file(self, request: Request) -> Response:
+        await asyncio.to_thread(self.index.refresh)
+        return Response(spreadsheet(self.views.list_table()), media_type="text/csv")
 
     # ---- data for the pages
+
+    async def changes(self, request: Request) -> Response:
+        return JSONResponse(await asyncio.to_thread(self.watch.since, request.query_params.get("mark", "")))
 
     async def runs(self, request: Request) -> Response:
         await asyncio.to_thread(self.index.refresh)
@@ -174,27 +184,21 @@ class Application:
 
     async def form(self, request: Request) -> Response:
         content: Json = {"forms": {name: form.describe() for name, form in self.forms.items()}}
-        if like := request.query_params.get("like"):
-            content["like"] = await asyncio.to_thread(self._like, like)
+        if like := await self._like(request.query_params.get("like")):
+            content["like"] = {"form": like.name, "texts": self.forms[like.name].fill(like)}
         return JSONResponse(content)
 
-    def _like(self, id_: str) -> Json:
-        """The texts of a form that repeats a run."""
-        file = self.index.folder(id_) / "run.json"
-        record = read_record(file, "run", RunRecord)
-        given = self.forms["train"].fill(record["specification"])
-        return {flag: text for flag, text in given.items() if ".py:" not in text}  # code that a folder names is not run
+    async def _like(self, id_: object) -> StoredCommand | None:
+        return await asyncio.to_thread(lambda: repeating(self.index.folder(str(id_)))) if id_ else None
 
     # ---- actions
 
     async def check(self, request: Request) -> Response:
-        form, given = await self._form(request)
-        reading = await asyncio.to_thread(form.read, given)
+        _, reading = await self._read_form(request)
         return JSONResponse({"command": reading.command, "errors": dict(reading.errors), "note": reading.note})
 
     async def launch(self, request: Request) -> Response:
-        form, given = await self._form(request)
-        reading = await asyncio.to_thread(form.read, given)
+        form, reading = await self._read_form(request)
         if reading.errors:
             return JSONResponse({"errors": dict(reading.errors)}, status_code=422)
         job = await asyncio.to_thread(self.launcher.start, reading)
@@ -214,12 +218,15 @@ class Application:
         job = await asyncio.to_thread(self.launcher.resume, self.index.folder(id_))
         return JSONResponse({"id": job.id})
 
-    async def _form(self, request: Request) -> tuple[Form, dict[str, str]]:
+    async def _read_form(self, request: Request) -> tuple[Form, Reading]:
         body = await _body(request)
         form, given = self.forms.get(str(body.get("form"))), body.get("given")
         if form is None or not isinstance(given, dict) or not all(isinstance(text, str) for text in given.values()):
             raise UserError("the request needs the name of a form and its fields")
-        return form, given
+        like = await self._like(body.get("like"))
+        if like and like.name != form.command:
+            raise UserError(f"{body['like']} was not made by manyhands {form.command}")
+        return form, await asyncio.to_thread(form.read, given, like)
 
 
 async def _body(request: Request) -> Json:
@@ -261,7 +268,8 @@ def _cached(request: Request, text: str, kind: str) -> Response:
 @cache
 def _static_files() -> dict[str, str]:
     folder = files("manyhands.report.live").joinpath("static")
-    return {file.name: file.read_text(encoding="utf-8") for file in folder.iterdir() if file.name[0] != "."}
+    shared = files("manyhands.report.renderers").joinpath("templates", "saving.js")
+    return {file.name: file.read_text(encoding="utf-8") for file in (*folder.iterdir(), shared) if file.name[0] != "."}
 
 
 @cache
@@ -285,11 +293,9 @@ class LiveServer(uvicorn.Server):
             timeout_graceful_shutdown=2,
         )
         super().__init__(config)
-        self._watch = application.watch
 
-    def handle_exit(self, sig: int, frame: FrameType | None) -> None:
-        self._watch.close()  # otherwise browsers would listen forever
-        super().handle_exit(sig, frame)
+    def stop(self) -> None:
+        self.should_exit = True
 
 
 def bind(port: int) -> socket.socket:
@@ -322,6 +328,7 @@ def serve(
         tell(address)
         if open_browser:  # the socket listens already, so the first request waits for the server
             threading.Thread(target=webbrowser.open, args=(address.replace(token, once),), daemon=True).start()
+        signals.on_termination(server.stop)  # uvicorn itself does not hear that its terminal is closed
         with suppress(KeyboardInterrupt):  # uvicorn raises it again when it has stopped
             server.run(sockets=[listener])
     return [job for job in application.launcher.all_jobs() if job.interrupted]

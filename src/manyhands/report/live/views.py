@@ -30,20 +30,24 @@ from manyhands.report.charts.learning import (
 )
 from manyhands.report.charts.partition import partition_figures
 from manyhands.report.contents import Contents
-from manyhands.report.document import Block, Figure, Priority, Sentence
+from manyhands.report.document import Block, Figure, Priority, Sentence, Table
 from manyhands.report.findings.run_section import plain
 from manyhands.report.findings.sites import site_tables, untested
 from manyhands.report.folders import absent_runs, as_recognised, read_run, studies_at
 from manyhands.report.live.index import Index
-from manyhands.report.renderers.live import render_live
+from manyhands.report.live.stored import resuming
+from manyhands.report.renderers.live import live_figures, render_live
+from manyhands.report.renderers.spreadsheet import csv_address
 from manyhands.report.results.series import Series, collect_series
 from manyhands.report.results.status import naming_absent
 from manyhands.runs import commands
 from manyhands.runs.files import NotWrittenYet, accounts_so_far
+from manyhands.runs.folder import RunFolder
 from manyhands.runs.reading import RunView
 from manyhands.utils.config.json_files import Json, flatten
 from manyhands.utils.config.units import timestamp
 from manyhands.utils.errors import UserError
+from manyhands.utils.system import shell
 
 SCALES = {"steps": STEPS, "epoch": EPOCH, "round": ROUND, "step": STEP, "time": TIME, "bytes": BYTES}
 """what accuracy and loss are drawn against, by the name that the page uses"""
@@ -56,6 +60,20 @@ MOST_COMPARED = 60  # runs side by side
 MOST_POINTS = 250  # of a line
 MOST_NODES = 24  # with a bar each
 KEPT = 64  # answers that are kept until their files change
+_LISTED = {
+    "Run": "id",
+    "Strategy": "written",
+    "Task": "task",
+    "Workers": "workers",
+    "Network": "network",
+    "Data, faults": "condition",
+    "Seed": "seed",
+    "Status": "status",
+    "Started": "created",
+    "Clock": "timing",
+    "Metric": "metric",
+}
+"""by their headings, the keys of the runs in the index that the file of the list has as they are"""
 
 
 @dataclass(eq=False)
@@ -74,7 +92,9 @@ class Views:
             raise UserError(f"{id_} is {what}")
         colour = self.index.colour(id_)
         detail = self._keep((id_, scale), (self.index.stamp(id_), colour), lambda: self._detail(folder, scale, colour))
-        return {"run": summary | {"colour": colour}, **detail}
+        can_go_on = summary["status"] in ("stopped", "failed") and not summary["diverged"]
+        resume = _how_to_resume(folder) if can_go_on and RunFolder(folder).checkpoints() else None
+        return {"run": summary | {"colour": colour}, "resume": resume, **detail}
 
     def whole(self, id_: str) -> Json:
         """The figures of a run that do not show its history. They take long to make and seldom change."""
@@ -88,7 +108,7 @@ class Views:
             run = read_run(folder)
         except UserError:
             return []
-        return [figure.to_json() for figure in [*run_figures(run, "run"), *partition_figures(collect_series([run]))]]
+        return live_figures([*run_figures(run, "run"), *partition_figures(collect_series([run]))])
 
     def compare(self, ids: Sequence[str], scale: str) -> Json:
         """Runs, and all runs of studies, side by side: one table, and one chart of each kind."""
@@ -106,7 +126,23 @@ class Views:
         compared = self._keep(
             (*each, *studies, scale, target), stamp, lambda: self._compared(ordered, studies, scale, target)
         )
-        return {"study": study, "runs": [self.index.runs[id_] for id_ in each], **compared}
+        runs = [self.index.runs[id_] for id_ in each]
+        resume = _how_to_resume(self.index.folder(ids[0])) if study and _can_go_on(study, runs) else None
+        return {"study": study, "runs": runs, "resume": resume, **compared}
+
+    def list_table(self) -> Table:
+        """All runs with the columns of the list, for a file."""
+        rows = [
+            [
+                *(run.get(key) for key in _LISTED.values()),
+                *((run.get("at_target") or run).get(key, [None])[0] for key in ("score", "seconds")),
+                run.get("at_target") and run["at_target"]["goal"],
+                run.get("bytes", [None])[0],
+            ]
+            for _, run in sorted(self.index.runs.items())
+        ]
+        header = [*_LISTED, "Test result", "Time (s)", "Target", "Sent by the end (B)"]
+        return Table(key="runs", title="Runs", words="", header=(), rows=(), plain=(header, rows))
 
     def folders(self, ids: Sequence[str]) -> list[Path]:
         """The folders of runs and studies, for a report."""
@@ -132,13 +168,12 @@ class Views:
         return {
             "problems": [*problems, *filter(None, [untested(run)])],
             "tiles": _tiles(run),
-            "sites": [asdict(table) for table in site_tables(run)],
+            "sites": [asdict(table) | {"csv": csv_address(table)} for table in site_tables(run)],
             "scales": _scales([run]),
             "figures": _figures([replace(one, colour=colour) for one in collect_series([_thinned(run)])], scale),
-            "nodes": [figure.to_json() for figure in accounts_figures(nodes, so_far=run.ledger is None)],
+            "nodes": live_figures(accounts_figures(nodes, so_far=run.ledger is None)),
             "facts": [[key, plain(value)] for key, value in flatten(run.specification).items()],
             "command": commands.repeating(run.record, folder),
-            "resumable": run.outcome in ("stopped", "failed") and any((folder / "checkpoints").glob("[0-9]*")),
         }
 
     def _compared(self, ids: Sequence[str], studies: Sequence[str], scale: str, target: float | None) -> Json:
@@ -159,7 +194,7 @@ class Views:
         return {
             "document": render_live(document),
             "problems": contents.problems,
-            "first": [figure.to_json() for figure in contents.first_figures],
+            "first": live_figures(contents.first_figures),
             "target_leads": target_leads,
             "scales": _scales(runs),
             "figures": _figures(
@@ -167,6 +202,20 @@ class Views:
             ),
             "differ": _differing(runs),
         }
+
+
+def _can_go_on(study: Json, runs: Sequence[Json]) -> bool:
+    """Whether a study has runs that are left to train, and nothing is working on it."""
+    ended = sum(run["status"] == "finished" or run.get("diverged", False) for run in runs)
+    return ended < (study["planned"] or 0) and all(run["status"] != "running" for run in runs)
+
+
+def _how_to_resume(folder: Path) -> Json:
+    """The ``command`` that continues a run or study, or the ``problem`` for which the page cannot."""
+    try:
+        return {"command": shell.join(["manyhands", *resuming(folder)])}
+    except UserError as error:
+        return {"problem": str(error)}
 
 
 def _unless_conclusion(block: Block) -> Block | None:
@@ -206,7 +255,7 @@ def _figures(series: Sequence[Series], scale: str) -> list[Json]:
     quantities = [*tested(series), training(series)[1], *logged(series)]
     drawn = [figure for y in quantities for figure in curves(series, y, SCALES[scale or scales[0]])]
     drawn += [*consensus_figures(series), *curves(series, rate, EPOCH), *curves(senders, SENT, EPOCH)]
-    return [figure.to_json() for figure in naming_absent(drawn, [one.label for one in series])]
+    return live_figures(naming_absent(drawn, [one.label for one in series]))
 
 
 @or_note("Where each node’s time goes")
@@ -284,4 +333,8 @@ def _differing(runs: Sequence[RunView]) -> Json:
     keys = dict.fromkeys(key for own in flat for key in own)
     written = {key: [plain(own.get(key)) for own in flat] for key in keys}
     lines = [[key, *values] for key, values in written.items() if len(set(values)) > 1]
-    return {"heading": [run.name for run in runs], "lines": lines if len(runs) > 1 else []}
+    heading = ["Setting", *(run.name for run in runs)]
+    table = Table(
+        key="settings", title="Different settings", words="", header=heading, rows=lines, plain=(heading, lines)
+    )
+    return {"heading": heading, "lines": lines, "key": table.key, "csv": csv_address(table)}

@@ -1,9 +1,12 @@
-"""Sends changes in the folder to the browsers that listen."""
+"""Tells browsers what has changed in the folder since they last asked.
 
-import asyncio
-import json
+They ask again and again, and keep no connection: a browser has only six for all its tabs.
+"""
+
+import secrets
+import threading
 import time
-from collections.abc import AsyncIterator
+from collections import deque
 from dataclasses import dataclass, field
 
 from manyhands.report.live.index import Changes, Index, Stamp
@@ -11,38 +14,41 @@ from manyhands.report.live.launching import Launcher
 from manyhands.utils.config.json_files import Json
 
 PAUSE, LONGEST_PAUSE = 0.3, 1.2  # seconds between two looks at the folder, depending on how long a look takes
-HEARTBEAT = 10.0  # seconds after which a browser hears something even if nothing changes
+KEPT = 50  # events; a browser that has missed more loads everything again
 
 
 @dataclass(eq=False)
 class Watch:
-    """``events`` are server-sent events. Each is a JSON object with what is new and what is gone."""
+    """Keeps the last events. Each is a JSON object with what is new and what is gone."""
 
     index: Index
     launcher: Launcher
-    _listeners: "set[asyncio.Queue[str | None]]" = field(default_factory=set)
+    _marks: deque[str] = field(default_factory=lambda: deque([secrets.token_hex(8)], KEPT + 1))
+    """names for the moments before, between and after the events. A restarted server knows none of them"""
+    _events: deque[Json] = field(default_factory=lambda: deque(maxlen=KEPT))
     _told: dict[str, Stamp] = field(default_factory=dict)
     _jobs: dict[str, Json] = field(default_factory=dict)
-    _has_problem: bool = False
-    closed: bool = False
+    _problem: str = ""
+    _next_look: float = 0.0
+    _lock: threading.Lock = field(default_factory=threading.Lock)
 
-    async def run(self) -> None:
-        """Look at the folder repeatedly while a browser listens."""
-        while not self.closed:
-            begun = time.monotonic()
-            if self._listeners:
+    def since(self, mark: str) -> Json:
+        """Return the ``events`` after a mark, or None if they are not known; the new ``mark``; and any ``problem``."""
+        with self._lock:
+            if (begun := time.monotonic()) >= self._next_look:
                 try:
-                    await self._look()
+                    self._look()
+                    self._problem = ""
                 except Exception as error:  # the next look may succeed
-                    self._show(f"The page could not be updated, and tries again. {type(error).__name__}: {error}")
-                else:
-                    self._show("")
-            took = time.monotonic() - begun
-            await asyncio.sleep(min(LONGEST_PAUSE, max(PAUSE, 5 * took)))
+                    self._problem = f"The page could not be updated, and tries again. {type(error).__name__}: {error}"
+                now = time.monotonic()
+                self._next_look = now + min(LONGEST_PAUSE, max(PAUSE, 5 * (now - begun)))
+            events = list(self._events)[self._marks.index(mark) :] if mark in self._marks else None
+            return {"events": events, "mark": self._marks[-1], "problem": self._problem}
 
-    async def _look(self) -> None:
-        """Tell the browsers what has changed since the last look that succeeded."""
-        await asyncio.to_thread(self.index.refresh)
+    def _look(self) -> None:
+        """Add an event with what has changed since the last look that succeeded."""
+        self.index.refresh()
         stamps = self.index.stamps  # requests refresh the index too
         changes = Changes.between(self._told, stamps)
         self.launcher.tidy()
@@ -52,43 +58,10 @@ class Watch:
         findings = [one for id_ in changes.changed if (one := self.index.findings.get(id_))]
         jobs = self._changed_jobs()
         if changes or jobs:
-            told = {"runs": runs, "studies": studies, "findings": findings, "gone": sorted(changes.gone), "jobs": jobs}
-            self._tell(f"data: {json.dumps(told)}\n\n")
+            gone = sorted(changes.gone)
+            self._events.append({"runs": runs, "studies": studies, "findings": findings, "gone": gone, "jobs": jobs})
+            self._marks.append(secrets.token_hex(8))
         self._told = stamps
-
-    def _show(self, problem: str) -> None:
-        """Tell a problem each time, as a browser may be new. An empty one says once that it is over."""
-        if problem or self._has_problem:
-            self._tell(f"event: problem\ndata: {json.dumps(problem)}\n\n")
-        self._has_problem = bool(problem)
-
-    async def events(self) -> AsyncIterator[str]:
-        """Events for one browser, until it leaves or the server stops."""
-        queue: asyncio.Queue[str | None] = asyncio.Queue()
-        if not self._listeners:
-            self._told = self.index.stamps
-        self._listeners.add(queue)
-        try:
-            yield "retry: 1000\nevent: hello\ndata: {}\n\n"
-            while not self.closed:
-                try:
-                    told = await asyncio.wait_for(queue.get(), HEARTBEAT)
-                except TimeoutError:
-                    told = "event: beat\ndata: {}\n\n"
-                if told is None:
-                    return
-                yield told
-        finally:
-            self._listeners.discard(queue)
-
-    def close(self) -> None:
-        """End the events of all browsers."""
-        self.closed = True
-        self._tell(None)
-
-    def _tell(self, told: str | None) -> None:
-        for queue in self._listeners:
-            queue.put_nowait(told)
 
     def _changed_jobs(self) -> list[Json]:
         before = self._jobs

@@ -1,10 +1,11 @@
 """A document as JSON, which ``document.js`` draws on the live page."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import asdict
 
 from manyhands.report.cells import Cell, Label
-from manyhands.report.document import Command, Document, Facts, Figures, Priority, Section, Sentence, Table
+from manyhands.report.document import Command, Document, Facts, Figure, Figures, Priority, Section, Sentence, Table
+from manyhands.report.renderers.spreadsheet import csv_address
 from manyhands.utils.config.json_files import Json
 
 
@@ -24,16 +25,26 @@ def _items(section: Section) -> Iterator[Json]:
             case Table():
                 yield _table(block)
             case Figures():
-                yield {"kind": "figures", "figures": [figure.to_json() for figure in block.figures]}
+                yield {"kind": "figures", "figures": live_figures(block.figures)}
             case Command():
                 yield {"kind": "command", "words": block.words, "text": block.text}
             case Facts():
                 yield from ({"kind": "note", "text": f"{name}: {value}"} for name, value in block.pairs)
 
 
+def live_figures(figures: Iterable[Figure]) -> list[Json]:
+    return [
+        {"key": one.key, "title": one.title, "caption": one.caption, "broad": one.broad, "csv": csv_address(one)}
+        | vars(one.chart)
+        for one in figures
+    ]
+
+
 def _table(table: Table) -> Json:
     return {
         "kind": "table",
+        "key": table.key,
+        "csv": csv_address(table),
         "title": table.title,
         "words": table.explanation,
         "is_ranking": table.is_ranking,

@@ -12,6 +12,7 @@ from manyhands.report.cells import Label
 from manyhands.report.charts.figure import THEME
 from manyhands.report.document import Document, Play, Priority, Section
 from manyhands.report.files import write_file
+from manyhands.report.renderers.spreadsheet import csv_address
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.files import user_cache
 
@@ -19,8 +20,8 @@ if TYPE_CHECKING:
     from jinja2 import Environment
 
 
-def render_page(document: Document) -> str:
-    """The HTML, with the charts and the scripts that draw them."""
+def render_page(document: Document, pdf: str = "") -> str:
+    """The HTML, with the charts and the scripts that draw them. It links to the file ``pdf`` in its folder."""
     from markupsafe import Markup
 
     document = document.down_to(Priority.DETAIL)
@@ -28,8 +29,9 @@ def render_page(document: Document) -> str:
     page = _templates().get_template("page.html.j2")
     return page.render(
         document=document,
+        pdf=pdf,
         has_details=any(section.style == "details" for section in document.find(Section)),
-        can_play=any(document.find(Play)),
+        can_play=any(play.names for play in document.find(Play)),
         specifications={"theme": THEME, "charts": charts},
         renderer=Markup(renderer()),
     )
@@ -53,6 +55,7 @@ def _templates() -> "Environment":
     )
     environment.policies["json.dumps_kwargs"] = {"allow_nan": False, "separators": (",", ":")}
     environment.filters["whole"] = numbers.whole
+    environment.filters["csv"] = csv_address
     environment.filters["label"] = Label.of
     environment.filters["kind"] = lambda block: type(block).__name__
     environment.filters["below_headline"] = lambda section: replace(section, blocks=section.blocks[1:])

@@ -18,6 +18,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, TypeVar
 
+from manyhands.utils.config.known_files import note_run
 from manyhands.utils.config.loaded_source import Namespace, keep_text, loaded_text, own_file
 from manyhands.utils.config.own_code import errors_name_the_line, file_of, is_installed
 from manyhands.utils.config.reachable import own_functions
@@ -109,6 +110,7 @@ def run_file(path: Path, purpose: str) -> ModuleType:
         source = _source(path)
     except OSError as error:
         raise UserError(f"cannot read {path} ({error.strerror}): {purpose}") from None
+    note_run(file)
     if file.parent not in _entered:
         _entered[file.parent] = {package for package, home in _homes().items() if home == file.parent}
     _enter(file.parent)

@@ -71,8 +71,8 @@ def on_termination(end: Callable[[], None]) -> None:
     signal.signal(signal.SIGTERM, requests)
     if sys.platform == "win32":
         signal.signal(signal.SIGBREAK, signal.default_int_handler)
-    elif signal.getsignal(signal.SIGHUP) == signal.SIG_DFL:  # not under nohup
-        signal.signal(signal.SIGHUP, requests)
+    elif (hang_up := signal.getsignal(signal.SIGHUP)) == signal.SIG_DFL or isinstance(hang_up, _Requests):
+        signal.signal(signal.SIGHUP, requests)  # not under nohup, nor if the program has a handler of its own
 
 
 def on_any_request_to_end(call: Callable[[], None]) -> None:

@@ -1,5 +1,5 @@
 // Draws the figures from the server: each when it becomes visible, and again only if it has changed.
-import { h, table } from "./dom.js";
+import { arrange, h, saving, table } from "./dom.js";
 
 let theme = {};
 let library = null;
@@ -50,7 +50,11 @@ function element(figure) {
   const plot = h("div", { class: "plot", role: "img" });
   const numbers = h("details", { class: "data" }, h("summary", {}, "Numbers"));
   const holder = h("figure", { "data-key": figure.key },
-    h("figcaption", {}, h("h3", {}), h("p", {})), plot, numbers);
+    h("figcaption", {}, h("h3", {}), h("p", {})), plot, saving(figure, figure.title, ["svg", "png"]), numbers);
+  holder.drawing = async () => {
+    await vega();
+    return { spec: holder.figure.spec, theme };
+  };
   numbers.addEventListener("toggle", () => fill(holder));
   seen.observe(plot);
   return holder;
@@ -66,9 +70,7 @@ function fill(holder) {
 export function show(place, figures) {
   const known = new Map([...place.children].map((child) => [child.dataset.key, child]));
   const holders = figures.map((figure) => known.get(figure.key) ?? element(figure));
-  if (holders.length !== place.children.length || holders.some((holder, at) => place.children[at] !== holder)) {
-    place.replaceChildren(...holders);
-  }
+  arrange(place, holders);
   figures.forEach((figure, at) => {
     const holder = holders[at];
     if (holder.told === JSON.stringify(figure)) return;
@@ -77,6 +79,7 @@ export function show(place, figures) {
     holder.className = figure.broad ? "broad" : "";
     holder.querySelector("h3").textContent = figure.title;
     holder.querySelector("figcaption p").textContent = figure.caption;
+    holder.querySelector(".save a").href = figure.csv;
     const plot = holder.querySelector(".plot");
     plot.setAttribute("aria-label", figure.alt);
     plot.figure = figure;

@@ -1,43 +1,26 @@
 // Several runs side by side, or all runs of a study.
+import { actions, likeLink, pdfLink, reportLink } from "./actions.js";
 import { scales, show, useTheme } from "./charts.js";
 import { showDocument } from "./document.js";
-import { address, count, h, problems, table, update } from "./dom.js";
-import { act, latest, listen, soon } from "./live.js";
+import { address, count, h, problems, saving, table, update } from "./dom.js";
+import { latest, listen, soon } from "./live.js";
 
 export function compare(main, query) {
   const ids = query.getAll("id");
-  const launch = "launch" in document.body.dataset;
   let scale = query.get("scale") ?? "";
   let content = null;
-  let failure = "";
 
-  const head = h("div", { class: "head" });
+  const title = h("div", {});
+  const controls = actions(ids[0], load);
+  const head = h("div", { class: "head" }, title, controls.buttons);
   const notes = h("div", {});
   const answer = h("div", { class: "answer" });
   const chooser = h("div", { class: "chooser", hidden: true });
   const learning = h("div", { class: "figures" });
   const toTarget = h("div", { class: "figures" });
   const differ = h("section", { class: "differ" });
-  const parts = [head, notes, answer, chooser, learning, toTarget, differ];
+  const parts = [head, notes, controls.notes, answer, chooser, learning, toTarget, differ];
   main.replaceChildren(...parts);
-
-  const attempt = (path) => async () => {
-    failure = "";
-    await act(path, { id: ids[0] }).catch((error) => { failure = error.message; });
-    await load();
-  };
-
-  function actions() {
-    const { study, job, runs } = content;
-    const working = job && job.state !== "ended";
-    const left = study && (study.planned === null || runs.filter((run) => run.status === "finished").length < study.planned);
-    return h("div", { class: "actions" },
-      h("a", { class: "button quiet", href: address("/report", ids), target: "_blank" }, "Report"),
-      launch && working ? h("button", { type: "button", class: "stop", disabled: job.interrupted, onclick: attempt("/api/stop") },
-        job.interrupted ? "Stopping …" : "Stop") : null,
-      launch && study && left && job && !working && !runs.some((run) => run.status === "running")
-        ? h("button", { type: "button", onclick: attempt("/api/resume") }, "Resume") : null);
-  }
 
   function render() {
     const { study, runs, job } = content;
@@ -47,13 +30,12 @@ export function compare(main, query) {
     const words = study
       ? `${finished} of ${study.planned ?? runs.length} runs finished${job && job.state === "starting" ? "; starting" : ""}`
       : runs.map((run) => run.name).join(", ");
-    update(head, JSON.stringify([name, words, job, finished]), () => [
-      h("div", {}, h("p", { class: "kind" }, h("a", { href: "/" }, "Runs"), study ? ` / ${study.id}` : " / side by side"),
-        h("h1", {}, name), h("p", { class: "words" }, words)),
-      actions(),
+    update(title, JSON.stringify([name, words]), () => [
+      h("p", { class: "kind" }, h("a", { href: "/" }, "Runs"), study ? ` / ${study.id}` : " / side by side"),
+      h("h1", {}, name), h("p", { class: "words" }, words),
     ]);
-    const texts = [failure, job?.error ?? ""].filter(Boolean);
-    update(notes, JSON.stringify(texts), () => problems(texts));
+    controls.show([reportLink(ids), pdfLink(study), study && likeLink(study.id, "study")], content);
+    update(notes, job?.error ?? "", () => job?.error && problems([job.error]));
     showDocument(answer, content.document);
     chooser.hidden = content.figures.length === 0;
     const { scales: offered } = content;
@@ -65,7 +47,8 @@ export function compare(main, query) {
     show(learning, content.figures);
     show(toTarget, content.target_leads ? [] : content.first); // the document has them if the user gave the target
     update(differ, JSON.stringify(content.differ), () => content.differ.lines.length ? [
-      h("h2", {}, "Different settings"), table(["", ...content.differ.heading], content.differ.lines, "Different settings")] : []);
+      h("h2", {}, "Different settings"), table(content.differ.heading, content.differ.lines, "Different settings"),
+      saving(content.differ, "Different settings")] : []);
   }
 
   const askAnew = latest();

@@ -41,7 +41,7 @@ export function condition(run, job) {
   if (run.status === "running" && !working && since(run.touched) > run.patience) {
     return { text: `no progress for ${lasting(since(run.touched))}${where}`, kind: "warn" };
   }
-  const kinds = { running: "live", finished: "good", damaged: "bad", failed: "bad" };
+  const kinds = { starting: "live", running: "live", finished: "good", damaged: "bad", failed: "bad" };
   return { text: run.status + (run.status === "running" ? where : ""), kind: kinds[run.status] ?? "warn" };
 }
 
@@ -87,10 +87,31 @@ export function table(heading, rows, label) {
         place ? h("td", {}, cell) : h("th", { scope: "row" }, cell)))))));
 }
 
-// Replaces the content of a place only if its key has changed, so that nothing else loses its position or focus.
+/** The controls that save a table, or with `formats` a figure. The buttons need saving.js. */
+export const saving = ({ key, csv }, title, formats = []) =>
+  h("p", { class: "save", role: "group", "aria-label": `Save ${title}` }, "Save",
+    formats.map((format) => h("button", { type: "button", "data-save": key, value: format }, format.toUpperCase())),
+    h("a", { download: `${key}.csv`, href: csv }, "CSV"));
+
+const controls = (place) => [...place.querySelectorAll("a, button, input, select, summary, [tabindex]")];
+
+// Replaces the children of a place. If the focus was in it, it stays, or goes to the control that takes its place.
+export function refill(place, children) {
+  const focused = document.activeElement, position = controls(place).indexOf(focused);
+  place.replaceChildren(...[children].flat(Infinity).filter(Boolean));
+  if (position < 0) return;
+  const left = controls(place);
+  (focused.isConnected ? focused : left[position] ?? left.at(-1) ?? document.getElementById("main")).focus({ preventScroll: true });
+}
+
+// Gives a place these children, unless it has them already.
+export function arrange(place, children) {
+  if (children.length !== place.children.length || children.some((child, at) => place.children[at] !== child)) refill(place, children);
+}
+
+// Replaces the content of a place only if its key has changed, so that nothing else loses its position.
 export function update(place, key, make) {
-  if (place.dataset.key === key) return false;
+  if (place.dataset.key === key) return;
   place.dataset.key = key;
-  place.replaceChildren(...[make()].flat(Infinity).filter(Boolean));
-  return true;
+  refill(place, make());
 }

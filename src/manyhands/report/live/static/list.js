@@ -1,5 +1,6 @@
-// All runs of the folder, to filter, sort, select and compare, below its advice, plans and predictions.
-import { address, ago, chip, command, count, h, lasting, problems, progress, quoted, since, status, update } from "./dom.js";
+// All runs of the folder, to filter, sort, select and compare, below its advice, plans, predictions and benchmarks.
+import { reportLink } from "./actions.js";
+import { address, ago, arrange, chip, command, h, lasting, problems, progress, quoted, saving, since, status, update } from "./dom.js";
 import { latest, listen, soon } from "./live.js";
 
 // A run that stops at a target is ranked by the moment at which it reached that, as in its report.
@@ -27,7 +28,8 @@ export function list(main, query) {
   const jobs = new Map();
   const ticked = new Set(JSON.parse(sessionStorage.getItem("ticked") ?? "[]"));
   const rows = new Map(); // id → { element, told }
-  let sorting = NEWEST;
+  const sorted = COLUMNS.findIndex(({ name }) => name === query.get("sort"));
+  let sorting = sorted < 0 ? NEWEST : { column: sorted, down: !query.has("up") };
   let state = query.get("state") ?? "";
   let cut = false;
 
@@ -38,24 +40,32 @@ export function list(main, query) {
     h("button", { type: "button", onclick: () => sort(place) }, column.name)));
   const body = h("tbody", {});
   const all = h("input", { type: "checkbox", "aria-label": "Select all shown runs", onchange: () => tickAll(all.checked) });
-  const tabled = h("div", { class: "wide list", hidden: true }, h("table", { class: "runs" },
-    h("thead", {}, h("tr", {}, h("th", { class: "tick" }, all), heads)), body));
+  const tabled = h("div", { class: "wide list", hidden: true }, h("table", { class: "runs", onkeydown: toTray },
+    h("thead", {}, h("tr", {}, h("th", { class: "tick" }, all), heads)), body), saving({ key: "runs", csv: "/runs.csv" }, "all runs"));
   const title = h("h1", {}, "Runs");
   const empty = h("div", { class: "empty", hidden: true });
   const notes = h("div", {});
-  const answers = h("section", { class: "findings", "aria-label": "Advice, plans and predictions" });
+  const answers = h("section", { class: "findings", "aria-label": "Advice, plans, predictions and benchmarks" });
   const tray = h("div", { class: "tray", hidden: true, role: "region", "aria-label": "Selected runs" });
   main.replaceChildren(
-    h("div", { class: "head" }, title, h("div", { class: "tools" }, states, filter)), notes, answers, empty, tabled, tray);
+    h("div", { class: "head" }, title, h("div", { class: "tools" }, states, filter)), notes, answers, empty, tray, tabled);
 
   function remember() {
-    const given = { ...(filter.value ? { q: filter.value } : {}), ...(state ? { state } : {}) };
-    history.replaceState(null, "", Object.keys(given).length ? `/?${new URLSearchParams(given)}` : "/");
+    const order = sorting === NEWEST ? {} : { sort: COLUMNS[sorting.column].name, up: sorting.down ? "" : "1" };
+    const given = Object.entries({ q: filter.value, state, ...order }).filter(([, text]) => text);
+    history.replaceState(null, "", given.length ? `/?${new URLSearchParams(given)}` : "/");
+  }
+
+  function toTray(event) {
+    if (event.key !== "Enter" || event.target.type !== "checkbox") return;
+    event.preventDefault();
+    tray.querySelector("a").focus();
   }
 
   function sort(place) {
     if (sorting.column === place) sorting = sorting.down ? { column: place, down: false } : NEWEST;
     else sorting = { column: place, down: true };
+    remember();
     render();
   }
 
@@ -143,7 +153,7 @@ export function list(main, query) {
     if (known?.element.isConnected) {
       const focused = known.element.contains(document.activeElement) ? document.activeElement.tagName : null;
       known.element.replaceWith(element);
-      if (focused) element.querySelector(focused.toLowerCase())?.focus();
+      if (focused) element.querySelector(focused.toLowerCase())?.focus({ preventScroll: true });
     }
     rows.set(id, { element, told });
     return element;
@@ -153,9 +163,7 @@ export function list(main, query) {
     const found = [...runs.values()];
     const shown = found.filter(matches);
     const elements = lines(shown).map(rowOf);
-    if (elements.length !== body.children.length || elements.some((one, at) => body.children[at] !== one)) {
-      body.replaceChildren(...elements);
-    }
+    arrange(body, elements);
     heads.forEach((head, place) => head.setAttribute("aria-sort",
       sorting.column !== place ? "none" : sorting.down ? "descending" : "ascending"));
     all.checked = shown.length > 0 && shown.every((run) => ticked.has(run.id));
@@ -178,21 +186,19 @@ export function list(main, query) {
     update(answers, JSON.stringify([shown, Math.floor(Date.now() / 20000)]), () => shown.map((one) =>
       h("article", { "data-id": one.id },
         h("a", { href: address("/report", [one.id]), target: "_blank" }, h("b", {}, one.title)),
+        one.has_pdf && h("small", {}, h("a", { href: address("/pdf", [one.id]) }, "PDF")),
         h("small", {}, `${one.kind} · ${one.id} · ${lasting(since(one.touched))} ago`),
         one.problem ? problems([one.problem]) : h("p", {}, one.sentence))));
   }
 
   function renderStates(found) {
     const counts = STATES.map((name) => [name, found.filter((run) => run.status === name).length]).filter(([, n]) => n);
-    const told = JSON.stringify([counts, state]);
-    if (states.dataset.told === told) return;
-    states.dataset.told = told;
     states.hidden = counts.length < 2 && !state;
     const choose = (name) => () => { state = name; remember(); render(); };
-    states.replaceChildren(
+    update(states, JSON.stringify([counts, state]), () => [
       h("button", { type: "button", "aria-pressed": String(!state), onclick: choose("") }, "all"),
       ...counts.map(([name, number]) => h("button", { type: "button", "aria-pressed": String(state === name),
-        onclick: choose(state === name ? "" : name) }, name, h("small", {}, String(number)))));
+        onclick: choose(state === name ? "" : name) }, name, h("small", {}, String(number))))]);
   }
 
   function renderEmpty(found, none) {
@@ -204,7 +210,7 @@ export function list(main, query) {
     empty.dataset.told = told;
     if (found.length) {
       empty.replaceChildren(h("p", {}, "No matching runs."),
-        h("button", { type: "button", class: "quiet", onclick: () => { filter.value = ""; state = ""; remember(); render(); } },
+        h("button", { type: "button", class: "quiet", onclick: () => { filter.value = ""; state = ""; remember(); render(); filter.focus(); } },
           "Show all"));
       return;
     }
@@ -220,13 +226,9 @@ export function list(main, query) {
     const ids = [...ticked].filter((id) => runs.has(id));
     sessionStorage.setItem("ticked", JSON.stringify(ids));
     tray.hidden = ids.length === 0;
-    const told = JSON.stringify(ids);
-    if (tray.dataset.told === told) return;
-    tray.dataset.told = told;
-    tray.replaceChildren(h("span", {}, `${ids.length} selected`),
-      h("a", { class: "button", href: address("/compare", ids) }, "Compare"),
-      h("a", { class: "button quiet", href: address("/report", ids), target: "_blank" }, "Report"),
-      h("button", { type: "button", class: "quiet", onclick: () => { ticked.clear(); render(); } }, "Clear"));
+    update(tray, JSON.stringify(ids), () => [h("span", {}, `${ids.length} selected`, h("small", {}, " (press Enter)")),
+      h("a", { class: "button", href: address("/compare", ids) }, "Compare"), reportLink(ids),
+      h("button", { type: "button", class: "quiet", onclick: () => { all.focus(); ticked.clear(); render(); } }, "Clear")]);
   }
 
   function tickAll(on) {

@@ -1,7 +1,7 @@
-// Sends requests to the server and listens to its events. After a lost connection, it tries again until it is back.
+// Sends requests to the server and asks it for events. After a lost connection, it tries again until it is back.
 
-const LONGEST = 5000; // milliseconds between two attempts
-const SILENCE = 25000; // milliseconds without an event, which comes every ten seconds, until the connection counts as lost
+const PAUSE = 400, LONG_PAUSE = 3000; // milliseconds between two questions: usually, and in a hidden tab or without a server
+const SILENCE = 25000; // milliseconds without an answer until the connection counts as lost
 
 export class Refusal extends Error {
   constructor(message, status, content) {
@@ -17,7 +17,7 @@ async function answered(response) {
   return content;
 }
 
-export const ask = async (path) => answered(await fetch(path));
+export const ask = async (path, options) => answered(await fetch(path, options));
 
 export const act = async (path, body) => answered(await fetch(path, {
   method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body),
@@ -46,67 +46,34 @@ export function latest() {
 }
 
 // Calls `changed` with each event, and `again` at the beginning and whenever events may have been missed.
-export function listen({ changed, again }) {
+export async function listen({ changed, again }) {
   const link = document.getElementById("link");
   const lost = document.getElementById("lost");
-  let pause = 500;
-  let quiet;
 
-  function down(source) {
-    source.close();
-    clearTimeout(quiet);
-    link.textContent = "offline";
-    link.className = "link off";
-    setTimeout(retry, pause);
-    pause = Math.min(LONGEST, 2 * pause);
-  }
-
-  async function retry() {
-    try {
-      await ask("/api/runs");
-    } catch (error) {
-      lost.hidden = false;
-      lost.textContent = error.status === 403
-        ? "The server was restarted and has a new token. Open the address that it printed; then this page continues."
-        : "The connection is lost. Is manyhands ui still running? This page continues when the server is back.";
-    }
-    connect();
-  }
-
-  function connect() {
-    const source = new EventSource("/events");
-    const heard = () => {
-      clearTimeout(quiet);
-      quiet = setTimeout(() => down(source), SILENCE);
-    };
-    source.addEventListener("hello", async () => {
-      heard();
-      pause = 500;
-      link.textContent = "live";
-      link.className = "link on";
-      lost.hidden = true;
-      await again();
-    });
-    source.addEventListener("beat", heard);
-    source.addEventListener("problem", (event) => {
-      heard();
-      const text = JSON.parse(event.data);
-      if (lost.textContent !== text) lost.textContent = text;
-      lost.hidden = !text;
-      if (!text) again();
-    });
-    source.onmessage = (event) => {
-      heard();
-      const told = JSON.parse(event.data);
-      for (const events of underWay) events.push(told);
-      changed(told);
-    };
-    source.onerror = () => down(source);
+  function tell(isOnline, problem) {
+    const state = isOnline ? "live" : "offline";
+    if (link.textContent !== state) link.textContent = state;
+    link.className = isOnline ? "link on" : "link off";
+    if (lost.textContent !== problem) lost.textContent = problem;
+    lost.hidden = !problem;
   }
 
   again(); // now, and once more when events start, as something may change in between
-  window.addEventListener("pagehide", () => clearTimeout(quiet));
-  connect();
+  for (let mark = ""; ;) {
+    const told = await ask(`/api/changes?mark=${mark}`, { signal: AbortSignal.timeout(SILENCE) }).catch((error) => {
+      tell(false, error.status === 403
+        ? "The server was restarted and has a new token. Open the address that it printed; then this page continues."
+        : "The connection is lost. Is manyhands ui still running? This page continues when the server is back.");
+    });
+    mark = told?.mark ?? "";
+    if (told) tell(true, told.problem);
+    if (told?.events === null) again();
+    for (const event of told?.events ?? []) {
+      for (const events of underWay) events.push(event);
+      changed(event);
+    }
+    await new Promise((resolve) => { setTimeout(resolve, told && !document.hidden ? PAUSE : LONG_PAUSE); });
+  }
 }
 
 // Calls `work` soon: once for several calls in a row, and never twice at the same time.

@@ -1,5 +1,5 @@
 // A form for a run or a study. Its fields and their errors come from the server.
-import { command, h } from "./dom.js";
+import { command, h, update } from "./dom.js";
 import { act, ask, listen, soon } from "./live.js";
 
 const FIRST = {
@@ -12,42 +12,50 @@ const NETWORK = ["--cluster.bandwidth", "--cluster.latency", "--cluster.hosts", 
 
 export async function compose(main, query) {
   const launch = "launch" in document.body.dataset;
-  const texts = new Map(); // texts by flag, kept when the user changes the strategy
+  const like = query.get("like");
+  const draft = `draft ${like ?? ""}`;
+  // For each form, its texts by flag. They outlast another strategy, another form and a reload.
+  const drafts = JSON.parse(sessionStorage.getItem(draft) ?? "{}");
   let forms = {};
-  let chosen = query.get("form") ?? "train";
+  let chosen = "";
+  let texts = {};
   document.title = "New run · manyhands";
 
   const tabs = h("div", { class: "switch", role: "group", "aria-label": "Kind" });
   const title = h("h1", {});
   const about = h("p", { class: "words" });
   const fields = h("div", { class: "fields" });
-  const general = h("p", { class: "error", role: "alert", hidden: true });
+  const general = h("p", { class: "error", role: "alert", tabindex: -1, hidden: true });
   const line = h("div", {});
   const note = h("p", { class: "words" });
   const start = launch ? h("button", { type: "submit", class: "start" }, "Start") : null;
+  const reset = h("button", { type: "button", class: "quiet start", onclick: () => { delete drafts[chosen]; choose(chosen); } }, "Reset");
   const form = h("form", { class: "compose", novalidate: true, onsubmit: begin },
     h("div", { class: "asked" }, general, fields),
-    h("aside", { class: "told" }, h("h2", {}, "Command"), line, note, start,
+    h("aside", { class: "told" }, h("h2", {}, "Command"), line, note, start, reset,
       launch ? null : h("p", { class: "words" }, "This page cannot start runs. To allow it, start the server with --allow-launch.")));
   main.replaceChildren(h("div", { class: "head" }, h("div", {}, title, about), tabs), form);
 
   // Defaults that depend on other fields are only in the help.
   const usual = (field) => /default: ([^;]*)$/.exec(field.about)?.[1] ?? "";
 
-  const given = () => Object.fromEntries([...form.querySelectorAll("[data-flag]")]
-    .map((input) => [input.dataset.flag, input.type === "checkbox" ? (input.checked ? "true" : "") : input.value])
-    .filter(([, text]) => text.trim()));
+  const textOf = (input) => (input.type === "checkbox" ? (input.checked ? "true" : "") : input.value);
+  const shownFlags = () => [...form.querySelectorAll("[data-flag]")].map((input) => input.dataset.flag);
+  const request = () => ({ form: chosen, like, given: Object.fromEntries(shownFlags().map((flag) => [flag, texts[flag] ?? ""])) });
+
+  const isStated = ({ flag, default: usualText }) => Boolean(texts[flag]) && texts[flag] !== usualText;
 
   function control(field) {
-    const kept = texts.get(field.flag) ?? "";
+    const kept = texts[field.flag] ?? "";
     const id = `field${field.flag}`;
     const shared = { id, "data-flag": field.flag, "aria-describedby": `${id}-about ${id}-error`, autocomplete: "off" };
     if (field.kind === "switch") return h("input", { ...shared, type: "checkbox", checked: kept === "true" });
     const choices = field.choices ?? field.options?.map((option) => option.name);
     if (choices) {
       const current = kept || field.default;
+      const all = !current || choices.includes(current) ? choices : [...choices, current]; // such as the user's own strategy
       return h("select", shared, field.optional ? h("option", { value: "" }, "default") : null,
-        choices.map((name) => h("option", { value: name, selected: name === current }, name)));
+        all.map((name) => h("option", { value: name, selected: name === current }, name)));
     }
     const suggested = field.flag === "--strategy" ? forms.train.fields.find((one) => one.flag === "--strategy").options.map((one) => one.name)
       : field.suggestions;
@@ -72,7 +80,6 @@ export async function compose(main, query) {
     const network = h("div", { class: "fields network" });
     const select = box.querySelector("select");
     const refill = () => {
-      keep();
       const option = field.options.find((one) => one.name === select.value);
       box.querySelector(".about").textContent = option?.about ?? field.about;
       heading.textContent = `Options of ${select.value}`;
@@ -81,8 +88,7 @@ export async function compose(main, query) {
       network.replaceChildren(...all.filter((one) => NETWORK.includes(one.flag)).map(element));
       network.hidden = others.length === all.length;
       grid.replaceChildren(...others.map(element));
-      if (folded) options.open = others.some((one) => texts.get(one.flag) && texts.get(one.flag) !== "false"
-        && texts.get(one.flag) !== one.default);
+      if (folded) options.open = others.some(isStated);
       options.hidden = !option?.fields.length;
     };
     select.addEventListener("change", refill);
@@ -90,27 +96,28 @@ export async function compose(main, query) {
     return h("div", { class: "axis" }, box, network, options);
   }
 
-  const keep = () => { for (const input of form.querySelectorAll("[data-flag]")) texts.set(input.dataset.flag,
-    input.type === "checkbox" ? String(input.checked) : input.value); };
+  function keep() {
+    drafts[chosen] = texts;
+    sessionStorage.setItem(draft, JSON.stringify(drafts));
+    check();
+  }
 
   function choose(name) {
-    keep();
-    if (name !== chosen && [name, chosen].includes("advise")) { // a strategy from another form would limit the advice
-      fields.replaceChildren();
-      for (const flag of texts.keys()) if (flag !== "--task") texts.delete(flag);
-    }
     chosen = name;
+    texts = drafts[name] ?? { ...content.like?.texts };
+    if (!like) history.replaceState(null, "", name === "train" ? "/new" : `/new?form=${name}`);
     const { fields: all, about: words } = forms[name];
     title.textContent = launch ? TITLES[name] : "New command";
-    about.textContent = words;
+    about.textContent = like ? `Like ${like}. It keeps all its options, except those that you change here.` : words;
     const first = FIRST[name].map((flag) => all.find((field) => field.flag === flag)).filter(Boolean);
     const more = all.filter((field) => !first.includes(field));
     fields.replaceChildren(...first.map(element),
-      h("details", { class: "more", open: more.some((field) => Object.hasOwn(content.like ?? {}, field.flag) && !["--lr", "--optimizer"].includes(field.flag)) },
+      h("details", { class: "more", open: more.some((field) => field.kind !== "axis" && isStated(field)) },
         h("summary", {}, "More options"), h("div", { class: "fields" }, more.map(element))));
-    tabs.replaceChildren(...Object.entries(forms).map(([key, one]) =>
+    tabs.hidden = Boolean(like);
+    update(tabs, name, () => Object.entries(forms).map(([key, one]) =>
       h("button", { type: "button", "aria-pressed": String(key === name), onclick: () => choose(key) }, one.title)));
-    check();
+    keep();
   }
 
   function show(errors) {
@@ -132,41 +139,45 @@ export async function compose(main, query) {
   }
 
   const check = soon(async () => {
-    const told = await act("/api/check", { form: chosen, given: given() }).catch((error) => ({ failed: error.message }));
-    if (told.failed) return;
-    if (line.dataset.told !== told.command) {
-      line.dataset.told = told.command;
-      line.replaceChildren(command(told.command));
-    }
-    note.textContent = told.note;
+    const asked = chosen;
+    const told = await act("/api/check", request()).catch((error) => ({ errors: error.status ? { "": error.message } : {} }));
+    if (asked !== chosen) return;
+    update(line, told.command ?? "", () => told.command && command(told.command));
+    note.textContent = told.note ?? "";
     show(told.errors);
   }, 150);
 
-  async function begin(event) {
-    event.preventDefault();
-    if (!launch || start.disabled) return;
-    start.disabled = true;
-    start.textContent = chosen === "advise" ? "Working …" : "Starting …";
-    try {
-      const { id, kind } = await act("/api/launch", { form: chosen, given: given() });
-      window.location = kind === "advise" ? "/" : `/${kind === "compare" ? "compare" : "run"}?${new URLSearchParams({ id })}`;
-      return;
-    } catch (error) {
-      show(error.content?.errors ?? { "": error.message })?.scrollIntoView({ block: "center" });
-    }
-    start.disabled = false;
-    start.textContent = "Start";
+  // A button that is really disabled would lose the focus.
+  function setWaiting(text) {
+    start.setAttribute("aria-disabled", String(Boolean(text)));
+    start.textContent = text || "Start";
   }
 
-  form.addEventListener("input", () => { check(); });
-  const like = query.get("like");
+  async function begin(event) {
+    event.preventDefault();
+    if (!launch || start.getAttribute("aria-disabled") === "true") return;
+    setWaiting(chosen === "advise" ? "Working …" : "Starting …");
+    try {
+      const { id, kind } = await act("/api/launch", request());
+      window.location = kind === "advise" ? "/" : `/${kind === "compare" ? "compare" : "run"}?${new URLSearchParams({ id })}`;
+    } catch (error) {
+      const wrong = show(error.content?.errors ?? { "": error.message });
+      (wrong?.querySelector("[data-flag]") ?? general).focus();
+      setWaiting("");
+    }
+  }
+
+  window.addEventListener("pageshow", () => start && setWaiting("")); // after going back
+  form.addEventListener("input", ({ target }) => {
+    texts[target.dataset.flag] = textOf(target);
+    keep();
+  });
   const content = await ask(like ? `/api/form?${new URLSearchParams({ like })}` : "/api/form").catch((error) => ({ failed: error.message }));
   if (content.failed) {
     main.replaceChildren(h("h1", {}, "Cannot show the form"), h("p", { class: "problem" }, content.failed));
     return;
   }
   forms = content.forms;
-  for (const [flag, text] of Object.entries(content.like ?? {})) texts.set(flag, text);
-  choose(forms[chosen] ? chosen : "train");
-  listen({ changed: () => {}, again: async () => {} });
+  choose(content.like?.form ?? (Object.hasOwn(forms, query.get("form")) ? query.get("form") : "train"));
+  listen({ changed: () => {}, again: check });
 }

@@ -1,18 +1,17 @@
 // One run: its progress, curves and nodes, and the actions for it.
+import { actions, likeLink, pdfLink, reportLink } from "./actions.js";
 import { scales, show, useTheme } from "./charts.js";
-import { address, ago, chip, command, h, lasting, problems, progress, quoted, share, since, status, table, update } from "./dom.js";
-import { act, ask, latest, listen, soon } from "./live.js";
+import { address, ago, chip, command, h, lasting, problems, progress, saving, share, since, status, table, update } from "./dom.js";
+import { ask, latest, listen, soon } from "./live.js";
 
 export function run(main, query) {
   const id = query.get("id") ?? "";
-  const launch = "launch" in document.body.dataset;
   let scale = query.get("scale") ?? "";
   let content = null;
-  let failure = "";
 
   const title = h("div", {});
-  const buttons = h("div", { class: "actions" });
-  const head = h("div", { class: "head" }, title, buttons);
+  const controls = actions(id, load);
+  const head = h("div", { class: "head" }, title, controls.buttons);
   const notes = h("div", {});
   const tiles = h("dl", { class: "tiles" });
   const output = h("div", {});
@@ -29,33 +28,9 @@ export function run(main, query) {
   const results = h("section", { hidden: true, "aria-labelledby": "results" },
     h("h2", { id: "results" }, "Data and results"), whole);
   const about = h("section", {});
-  const parts = [head, notes, output, tiles, sites, chooser, learning, nodes, results, about];
+  const parts = [head, notes, controls.notes, output, tiles, sites, chooser, learning, nodes, results, about];
   main.replaceChildren(...parts);
   document.title = `${id} · manyhands`;
-
-  const attempt = (path) => async () => {
-    failure = "";
-    try {
-      await act(path, { id: content.run?.study && content.job?.id === content.run.study ? content.run.study : id });
-    } catch (error) {
-      failure = error.message;
-    }
-    await load();
-  };
-
-  // The buttons stay the same elements while the numbers change: one that is replaced under the pointer misses the click.
-  function renderButtons() {
-    const { run: own, job, resumable } = content;
-    const readable = own && own.problem === undefined;
-    const working = job && job.state !== "ended";
-    update(buttons, JSON.stringify([readable, working, job?.interrupted, job?.id, resumable]), () => [
-      readable ? h("a", { class: "button quiet", href: address("/report", [id]), target: "_blank" }, "Report") : null,
-      readable ? h("a", { class: "button quiet", href: address("/new", [], { like: id }) }, "New run like this") : null,
-      launch && working ? h("button", { type: "button", class: "stop", disabled: job.interrupted, onclick: attempt("/api/stop") },
-        job.interrupted ? "Stopping …" : job.id === id ? "Stop" : "Stop the study") : null,
-      launch && resumable && !working ? h("button", { type: "button", onclick: attempt("/api/resume") }, "Resume") : null,
-    ]);
-  }
 
   // The progress that this page has seen. The run's own start says nothing: it may have been slow, or been resumed.
   const marks = [];
@@ -76,32 +51,30 @@ export function run(main, query) {
 
   function renderHead() {
     const { run: own, job } = content;
-    renderButtons();
+    const isReadable = own && own.problem === undefined;
+    controls.show(isReadable ? [reportLink([id]), pdfLink(own), content.command && likeLink(id, "run")] : [], content);
     update(title, JSON.stringify([own, job, Math.floor(Date.now() / 5000)]), () => [
       h("p", { class: "kind" }, h("a", { href: "/" }, "Runs"),
         own?.study ? [" / ", h("a", { href: address("/compare", [own.study]) }, own.study)] : null, ` / ${own?.name ?? id}`),
       h("h1", {}, chip(own?.strategy ? own.colour : "var(--line)"), own?.written ?? own?.name ?? id),
       own?.problem !== undefined
         ? h("p", { class: "words" }, `Nothing more is known about ${document.body.dataset.folder}/${id}. Other runs are not affected.`) : null,
-      own && own.problem === undefined ? h("p", { class: "words" },
+      isReadable ? h("p", { class: "words" },
         [own.task, `${own.workers.toLocaleString("en")} workers, ${own.timing} time`, own.network, own.condition, `seed ${own.seed}`,
           own.created ? `started ${ago(own.created)}` : ""].filter(Boolean).join(" · ")) : null,
-      h("p", { class: "now" }, own ? status(own, job) : h("span", { class: "state live" }, "starting"),
+      h("p", { class: "now" }, status(own ?? { status: job.state === "ended" ? "failed" : "starting" }, job),
         own ? progress(own) : null, own ? h("small", {}, left(own)) : null),
     ]);
   }
 
   function renderNotes() {
     const { run: own, job } = content;
-    const texts = [failure, own?.error ? `${own.status}: ${own.error}` : "", job?.error ?? "", ...(content.problems ?? [])];
+    const error = own?.error ? `${own.status}: ${own.error}` : "";
+    const texts = [error, job?.error && !error.includes(job.error) ? job.error : "", ...(content.problems ?? [])];
     update(notes, JSON.stringify(texts), () => problems([...new Set(texts.filter(Boolean))]));
-    const ended = job?.state === "ended" && job.status !== 0;
-    update(output, JSON.stringify([ended, job?.said, content.resumable]), () => [
-      ended && job.said && !job.interrupted ? h("details", { class: "data" }, h("summary", {}, "Output of the command"),
-        h("pre", { tabindex: 0 }, job.said)) : null,
-      content.resumable ? h("div", { class: "resume" }, h("p", { class: "words" }, "To continue from the last checkpoint:"),
-        command(`manyhands train --resume ${quoted(`${document.body.dataset.folder}/${id}`)}`)) : null,
-    ]);
+    const said = job?.error ? job.said : "";
+    update(output, said, () => said && h("details", { class: "data" }, h("summary", {}, "Output of the command"),
+      h("pre", { tabindex: 0 }, said)));
   }
 
   function renderTiles() {
@@ -117,10 +90,11 @@ export function run(main, query) {
     siteEvents.hidden = !events;
     if (states) {
       update(siteStates, JSON.stringify(states), () => [h("h2", {}, states.title), h("p", { class: "words" }, states.words),
-        table(states.header, states.rows.map(marked), states.title)]);
+        table(states.header, states.rows.map(marked), states.title), saving(states, states.title)]);
     }
     if (events) {
-      update(siteEvents, JSON.stringify(events), () => [h("summary", {}, events.title), table(events.header, events.rows, events.title)]);
+      update(siteEvents, JSON.stringify(events), () => [h("summary", {}, events.title),
+        table(events.header, events.rows, events.title), saving(events, events.title)]);
     }
   }
 
@@ -190,7 +164,7 @@ export function run(main, query) {
     const own = runs.find((one) => one.id === id);
     if (!own || !content?.run || own.problem !== undefined) return;
     content.run = { ...own, colour: content.run.colour }; // that of its study
-    const told = { [`Test ${own.metric}`]: own.score, "Test loss": own.loss, Time: own.seconds, "Sent in all": own.bytes };
+    const told = { [`Test ${own.metric}`]: own.score, "Test loss": own.loss, Time: own.seconds, Sent: own.bytes };
     content.tiles = content.tiles.map(([name, value, what]) => [name, told[name]?.[1] ?? value, what]);
     renderHead();
     renderTiles();

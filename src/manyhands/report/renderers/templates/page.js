@@ -55,4 +55,7 @@ for (const button of document.querySelectorAll("button.open-all")) {
   button.hidden = false;
   button.addEventListener("click", () => sections.forEach((section) => { section.open = true; }));
 }
+for (const plot of document.querySelectorAll(".plot")) {
+  plot.closest("figure").drawing = () => ({ spec: specifications.charts[plot.id], theme: specifications.theme });
+}
 drawAll(document);

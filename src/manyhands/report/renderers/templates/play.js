@@ -80,11 +80,13 @@
       input.setAttribute("aria-valuetext", text);
     }
     const result = played(run, workers, conditions);
-    drawTimeline(result, workers);
+    const slow = value("slow") > 1 ? `, worker 0 is ${value("slow")}× slower` : "";
+    const setting = `Simulated with ${workers} workers, ${rate(conditions.bandwidth)} and ${time(conditions.latency)} latency${slow}.`;
+    drawTimeline(result, workers, `${run.name}. ${setting}`);
     tell(run, workers, result);
     const { results, missing } = playAll(run, workers, conditions, result);
     tellWinner(run, results, missing);
-    drawLearning(run, workers, results, missing);
+    drawLearning(run, workers, results, missing, setting);
   }
 
   /** A strategy with another number of workers learns as its run did, if the steps stay the same, or as another run. */
@@ -100,20 +102,30 @@
     return { results, missing };
   }
 
-  /** Who reaches the target first. The times are those of the first table, scaled as the simulation says. */
+  /** The time until `completed`, for the verdict and the curves: that of the report's table, scaled as the simulation says. */
+  function timeOf(run, result, completed) {
+    const { reached } = run;
+    return elapsed(result, completed) * (reached ? 1e9 * reached.seconds / elapsed(original(run), reached.completed) : 1);
+  }
+
+  /** Who reaches the target first. Where the table has only an interval, its end counts, as in the table. */
   function tellWinner({ aim, rivals = [] }, results, missing) {
     const place = panel.querySelector(".winner");
     const ranked = [...results].filter(([one]) => one.reached && rivals.includes(one.name)).map(([one, result]) => {
-      const { completed, seconds } = one.reached;
-      return { name: one.name, ns: 1e9 * seconds * elapsed(result, completed) / elapsed(original(one), completed) };
+      const { completed, earliest } = one.reached;
+      const ns = timeOf(one, result, completed), isBound = earliest !== undefined;
+      return { name: one.name, ns, least: timeOf(one, result, earliest ?? completed), isBound };
     }).sort((a, b) => a.ns - b.ns);
     if (!ranked.length) return place.replaceChildren();
     const unknown = rivals.filter((name) => missing.includes(name) || !runs.find((one) => one.name === name)?.reached);
-    const best = ranked.filter(({ ns }) => ns <= TIE * ranked[0].ns), others = ranked.slice(best.length);
+    const [first] = ranked;
+    const best = ranked.filter((one) => one.ns <= TIE * first.ns && one.isBound === first.isBound);
+    const others = ranked.filter((one) => !best.includes(one));
+    const isFirst = others.length > 0 && !unknown.length && others.every(({ least }) => least > first.ns);
     const verdict = document.createElement("b");
     verdict.textContent = `${best.map(({ name }) => name).join(" and ")} ${best.length > 1 ? "reach" : "reaches"} ${aim}`
-      + `${others.length && !unknown.length ? " first," : ""} in about ${time(best[0].ns)}.`;
-    const rest = others.map(({ name, ns }) => `${name} needs ${time(ns)}`).join(", ");
+      + `${isFirst ? " first," : ""} in ${first.isBound ? "at most" : "about"} ${time(first.ns)}.`;
+    const rest = others.map(({ name, ns, isBound }) => `${name} needs ${isBound ? "at most " : ""}${time(ns)}`).join(", ");
     place.replaceChildren(verdict, rest && ` ${rest}.`, unknown.length ? ` Not known for ${unknown.join(", ")}, which may be faster.` : "");
   }
 
@@ -130,7 +142,7 @@
       + (workers > MOST_NODES ? " The timeline shows the first workers." : "");
   }
 
-  function drawTimeline({ spans, shown }, workers) {
+  function drawTimeline({ spans, shown }, workers, caption) {
     const nodes = Math.max(...spans.map(([rank]) => rank)) + 1;
     const servers = nodes - workers, first = Math.min(workers, MOST_NODES - Math.min(servers, 3));
     const place = (rank) => (rank < workers ? rank : first + rank - workers);
@@ -142,37 +154,44 @@
           top, bottom: top + (kind === "hidden" ? 0.16 : 0.52),
         };
       });
-    show("timeline", "spans", rows, { until: shown / 1e9, workers: first, nodes: first + servers }, ROW * (first + servers));
+    show("timeline", "spans", rows, caption, { until: shown / 1e9, workers: first, nodes: first + servers }, ROW * (first + servers));
   }
 
-  function drawLearning(run, workers, results, missing) {
-    const rows = [];
-    for (const [one, result] of results) {
-      for (const [completed, score, told] of one.scores) {
-        const seconds = elapsed(result, completed) / 1e9;
-        rows.push({
-          name: one.name, dash: one.dash, width: one === run ? 3 : 1.5, seconds, score,
-          text: `${told} after ${time(seconds * 1e9)}`,
-        });
-      }
-    }
+  /** The evaluations of a run. A straight line between two of them would meet the target at another time than the verdict says. */
+  function curve({ scores, reached, sign }) {
+    const points = scores.map(([completed, score, told]) => ({ completed, score, told }));
+    if (!reached || reached.earliest !== undefined) return points;
+    const before = points.filter(({ completed }) => completed < reached.completed), after = points.slice(before.length);
+    const isOnTheWay = before.every(({ score }) => sign * score < sign * reached.score);
+    return isOnTheWay ? [...before, { ...reached, told: "the target", dot: 1 }, ...after] : points;
+  }
+
+  function drawLearning(run, workers, results, missing, setting) {
+    const rows = [...results].flatMap(([one, result]) => curve(one).map(({ completed, score, told, dot = 0 }) => {
+      const ns = timeOf(one, result, completed);
+      return { name: one.name, width: one === run ? 3 : 1.5, seconds: ns / 1e9, score, dot, text: `${told} after ${time(ns)}` };
+    }));
     const last = (name) => Math.max(0, ...rows.filter((row) => !name || row.name === name).map((row) => row.seconds));
-    show("learning", "lines", rows, { until: Math.min(last(), 3 * last(run.name) || Infinity) });
-    panel.querySelector(".missing").textContent = missing.length
-      ? `No curve with ${workers} workers: ${missing.join(", ")}. With another number of workers, ${missing.length > 1 ? "they" : "it"} `
+    const dots = rows.some((row) => row.dot) ? " Dots: the times to the target." : "";
+    const absent = missing.length
+      ? ` No curve with ${workers} workers: ${missing.join(", ")}. With another number of workers, ${missing.length > 1 ? "they" : "it"} `
       + "would learn something else: train again to see it." : "";
+    show("learning", "lines", rows, `${setting}${dots}${absent}`, { until: Math.min(last(), 3 * last(run.name) || Infinity) });
   }
 
   /** Draw a chart, or change its data. */
-  async function show(name, data, rows, signals, height) {
-    const chart = charts[name];
+  async function show(name, data, rows, caption, signals, height) {
+    const plot = panel.querySelector(`[data-chart=${name}]`), figure = plot.closest("figure");
+    const params = Object.entries(signals).map(([signal, content]) => ({ name: signal, value: content }));
+    const spec = { ...charts[name], params, height: height ?? charts[name].height, datasets: { [data]: rows } };
+    figure.querySelector("figcaption p").textContent = caption;
+    figure.drawing = () => ({ spec, theme: specifications.theme });
     if (!views[name]) {
-      const params = Object.entries(signals).map(([signal, content]) => ({ name: signal, value: content }));
+      const hasNames = data === "lines"; // the page writes them below the chart, where they can wrap
+      if (hasNames) namesBelow(plot, runs.map(({ name: series, colour, dash }) => ({ series, colour, dash })));
+      const shown = JSON.parse(JSON.stringify(spec, (key, content) => (hasNames && key === "legend" ? null : content)));
       const options = { actions: false, renderer: "svg", config: specifications.theme, tooltip: { theme: "page" } };
-      const plot = panel.querySelector(`[data-chart=${name}]`);
-      if (data === "lines") namesBelow(plot, runs.map(({ name: series, colour, dash }) => ({ series, colour, dash })));
-      const whole = { ...chart, params, height: height ?? chart.height, datasets: { [data]: rows } };
-      views[name] = vegaEmbed(plot, whole, options).then(({ view }) => view);
+      views[name] = vegaEmbed(plot, shown, options).then(({ view }) => view);
       return;
     }
     const view = await views[name];
