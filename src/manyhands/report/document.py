@@ -164,10 +164,6 @@ class Figure:
     where: str = ""  # the task, the condition or the run that it shows, if neither its title nor its caption says so
     has_failed: bool = False  # whether its chart is empty, and its caption says why
 
-    def to_json(self) -> Json:
-        """For the live page."""
-        return {"key": self.key, "title": self.title, "caption": self.caption, "broad": self.broad} | vars(self.chart)
-
 
 @dataclass(frozen=True)
 class Figures:

@@ -8,7 +8,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from manyhands.utils.system.files import user_cache
+from platformdirs import user_cache_path
 
 
 def note_run(file: Path) -> None:
@@ -30,4 +30,4 @@ def has_run(file: Path) -> bool:
 def _note_of(file: Path) -> Path:
     with file.open("rb") as opened:
         digest = hashlib.file_digest(opened, lambda: hashlib.sha256(os.fsencode(file.resolve()) + b"\0"))
-    return user_cache() / "known-files" / digest.hexdigest()
+    return user_cache_path("manyhands") / "known-files" / digest.hexdigest()
