@@ -26,7 +26,7 @@ from manyhands.lab import dry_run
 from manyhands.nodes.ledger import Ledger
 from manyhands.optim.optimizers import OPTIMIZERS
 from manyhands.own_loop.suitability import Usage, check_usage, obstacle
-from manyhands.report.charts.time import PURPOSES
+from manyhands.report.charts.memory import USUAL
 from manyhands.report.numbers import listed, size
 from manyhands.strategies import STRATEGIES, Single, Strategy, formula, parse_strategy
 from manyhands.studies import reproduction
@@ -153,9 +153,9 @@ def held(_: Strategy) -> str:
     for name, what in HELD.items():
         ledgers = _divided(name)
         memory = max((ledger.memory for ledger in ledgers), key=lambda memory: sum(memory.values()))
-        sizes = [size(memory[purpose]) for purpose in PURPOSES]
+        sizes = [size(memory[purpose]) for purpose in USUAL]
         rows.append([f"`{name}`", what, *sizes, size(_sent(ledgers))])
-    return table(["strategy", "splits", *PURPOSES, "a worker sends"], rows)
+    return table(["strategy", "splits", *USUAL, "a worker sends"], rows)
 
 
 def _divided(strategy: str) -> list[Ledger]:

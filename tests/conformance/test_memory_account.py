@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import allocations
+import process_peaks
 import pytest
 import torch
 from pool import ProcessPool
@@ -131,9 +131,9 @@ def measured(strategy: Any, pool: ProcessPool, folder: Path, **shape: int) -> tu
         model=partial(llama, 64, 64, **shape), train=samples, test=(text[:1, :-1], text[:1, 1:]), loss=next_character
     )
     specification = specify(strategy, 2, optimizer=AdamW(), lr=1e-3, batch_size=2, epochs=1)
-    pool.call(allocations.begin)
+    pool.call(process_peaks.begin)
     run = pool.train(replace(specification, evaluate_early=False, kernels="torch"), task, folder)
-    return run, pool.call(allocations.peak_of_second_step)
+    return run, pool.call(process_peaks.peak_of_second_step)
 
 
 @pytest.fixture(scope="module")

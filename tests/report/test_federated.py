@@ -3,7 +3,9 @@
 import json
 import re
 
+import numpy as np
 import pytest
+from safetensors.numpy import save_file
 
 from manyhands import Study
 from manyhands.report.contents import Contents
@@ -221,3 +223,27 @@ def test_real_sites_have_gains_in_the_metric_that_they_have_sent(fake, run, tmp_
         ]
         fake.write_json(folder / "sites.json", {"run": "1", "sites": sites, "events": [], "model": None})
     assert [(row[0], row[-1]) for row in gains(tmp_path)][-1] == ("alder", "+0.300")
+
+
+def crossing(run, strategy, accuracies):
+    """A run with these accuracies in its first rounds, and the last of them from then on."""
+    history = run(strategy) / "history.jsonl"
+    rows = [json.loads(line) for line in history.read_text().splitlines()]
+    for number, row in enumerate(rows):
+        row["test_accuracy"] = accuracies[min(number, len(accuracies) - 1)]
+    history.write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+@pytest.mark.parametrize(("behind", "is_chance"), [(0.7999, True), (0.5, False)])
+def test_to_cross_the_target_by_a_hair_is_no_win(run, tmp_path, behind, is_chance):
+    crossing(run, "fedavg", [0.1, 0.4, 0.8001])
+    crossing(run, "fedprox", [0.1, 0.4, behind, behind, 0.8001])
+    assert ("that lead could be chance" in Contents.read([tmp_path], 0.8).answers[0].sentence) == is_chance
+
+
+def test_methods_that_end_with_the_same_weights_differ_only_by_rounding(run, tmp_path):
+    crossing(run, "fedavg", [0.1, 0.81])
+    crossing(run, "fedprox", [0.1, 0.4, 0.81])
+    for number, folder in enumerate(tmp_path.iterdir()):
+        save_file({"weight": np.full(4, 1 + 1e-7 * number, np.float32)}, folder / "model.safetensors")
+    assert "that is only rounding" in Contents.read([tmp_path], 0.8).answers[0].sentence

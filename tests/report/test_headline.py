@@ -39,6 +39,7 @@ def run(fake: ModuleType, tmp_path: Path) -> Callable[..., None]:
                 "epoch": more * row["epoch"],
                 "samples": more * row["samples"],
                 "step": steps * place,
+                **({"test_loss": 2.3} if reached < 0.2 else {}),
             }
         (folder / "history.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
         if (file := folder / "ledger.json").exists():  # with stale updates, no time to a target is exact
@@ -368,10 +369,16 @@ def test_a_time_between_two_epochs_shows_both(run: Write, said: Said, tmp_path: 
     assert found.notes[0].startswith("A time with brackets is estimated")
 
 
-@pytest.mark.parametrize(("accuracy", "has_learned"), [(0.0, False), (0.00002, False), (0.02, True)])
+@pytest.mark.parametrize(
+    ("accuracy", "last_loss", "has_learned"),
+    [(0.0, 2.5, False), (0.00002, 2.49, False), (0.02, 2.5, True), (0.0, 2.2, True)],
+)
 def test_a_model_without_classes_that_stays_at_zero_has_learned_nothing(
-    fake: ModuleType, tmp_path: Path, accuracy: float, has_learned: bool
+    fake: ModuleType, tmp_path: Path, accuracy: float, last_loss: float, has_learned: bool
 ) -> None:
     run = fake.reaches(fake.write_run(tmp_path / "a"), accuracy, epoch=1)
     (run / "evaluation.json").unlink()
+    rows = [json.loads(line) for line in (run / "history.jsonl").read_text().splitlines()]
+    rows[0]["test_loss"], rows[-1]["test_loss"] = 2.5, last_loss
+    (run / "history.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     assert ("learned nothing" not in Study.read(run).summary) == has_learned

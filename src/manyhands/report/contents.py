@@ -29,6 +29,7 @@ from manyhands.report.findings.joining import joining_table
 from manyhands.report.findings.ledger import ledger_tables
 from manyhands.report.findings.overheads import overhead_tables
 from manyhands.report.findings.roles import role_tables
+from manyhands.report.findings.sharding import ShardedRow, sharded_rows, sharding_table
 from manyhands.report.findings.sites import site_tables
 from manyhands.report.findings.uncompared import why_not_compared
 from manyhands.report.findings.worth import worth_tables
@@ -199,6 +200,11 @@ class Contents:
     @cached_property
     def answers(self) -> list[Answers]:
         return find_answers(self.rows, self.study.about if self.study else "", self.unplaced)
+
+    @cached_property
+    def sharding(self) -> list[ShardedRow]:
+        """The memory, bubble and bytes of each row, if all have the same task and some of them shard."""
+        return sharded_rows(self.answers[0].shown) if len(self.answers) == 1 else []
 
     @cached_property
     def uncompared(self) -> list[str]:
@@ -411,6 +417,7 @@ class Contents:
             return []
         tables = [summary_table(self.rows), *self.second_views, *(part.table for part in self.sweeps)]
         tables += [*self.comparisons, *self.crashes, *(part.table for part in self.joinings)]
+        tables += [sharding_table(self.sharding, is_narrow=False)] if self.sharding else []
         tables += filter(None, [self.networks_table, self.tuning])
         names = prefixes([f"{one.task} {one.clock}" for one in self.times])
         tables += [one.as_table(f"{name}time_to_accuracy") for one, name in zip(self.times, names, strict=True)]

@@ -65,6 +65,8 @@ class RowMarks:
     footnote: str = ""
     """what keeps one of its numbers from misleading"""
     is_chosen: bool = False
+    is_own: bool = False
+    """whether it shows a strategy of your own. No view leaves it out"""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -23,6 +23,7 @@ from manyhands.report.charts.learning import (
     training,
     whole_curves,
 )
+from manyhands.report.charts.memory import memory_figures, steps_side_by_side
 from manyhands.report.charts.partition import partition_figures
 from manyhands.report.charts.sweeps import Sweep
 from manyhands.report.charts.time import speedup_figures, time_figures, training_time_figures
@@ -30,6 +31,7 @@ from manyhands.report.contents import Contents
 from manyhands.report.document import Figure, Section
 from manyhands.report.results.rows import Row, labels_of
 from manyhands.report.results.series import UNDISTURBED, Series
+from manyhands.report.results.sharding import is_sharded
 from manyhands.report.results.status import naming_absent
 from manyhands.utils.grouping import group_by
 
@@ -49,12 +51,12 @@ def usual_figures(contents: Contents) -> list[Figure]:
     kinds = [_learning, _time, _of_training_set]
     if len(list(divided(contents.rows))) == 1:
         kinds = [_learning, _time, _scaling, _of_workers, _partition]
-    figures = []
+    figures = of_each_part(contents.rows, _memory)
     for kind in kinds:
         figures += of_each_part(contents.rows, kind)
         if kind is _learning:
             figures += [figure for part in contents.joinings for figure in part.figures]
-    if contents.networks:
+    if contents.networks and (contents.leading_networks or not _shards(contents.rows)):
         figures += naming_absent(contents.networks.figures, labels_of(contents.rows))
     figures += class_results(contents.rows)
     return figures + [one for sheet in contents.sheets for one in _of_sheet(sheet)]
@@ -64,6 +66,18 @@ def each_once(figures: Sequence[Figure]) -> list[Figure]:
     """The figures, without those that are also a part of a figure with several charts."""
     parts = {one.chart.numbers for figure in figures if figure.more for one in (figure, *figure.more)}
     return [figure for figure in figures if figure.more or figure.chart.numbers not in parts]
+
+
+def _shards(rows: Sequence[Row]) -> bool:
+    return any(is_sharded(row.series.runs[0]) for row in rows)
+
+
+def _memory(rows: Sequence[Row]) -> list[Figure]:
+    """The peaks, and one figure with a step of each method; nothing unless some method shards."""
+    if not _shards(rows):
+        return []
+    series = [row.series for row in rows]
+    return [*memory_figures(series), *steps_side_by_side(series)]
 
 
 def _learning(rows: Sequence[Row]) -> list[Figure]:
@@ -102,7 +116,8 @@ def _scaling(rows: Sequence[Row]) -> list[Figure]:
     figures = [gains[key] for key in keys if key in gains]
     if sweep:
         *_, option = sweep.options
-        figures += sweep.final_score(option)
+        if not _shards(rows):  # a stage or a schedule changes no result
+            figures += sweep.final_score(option)
         for batch in ("batch_size", "total_batch"):
             if batch in sweep.options:
                 figures += sweep.epoch_time(batch)

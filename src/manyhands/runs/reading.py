@@ -67,6 +67,8 @@ NOT_BEGUN, DAMAGED = "not begun", "damaged"
 KILLED = "its process was killed, or its machine was shut down"
 _NAME_IN_STUDY = re.compile(r"-x\d+-seed\d+-[0-9a-f]{6}")
 """the part that the folder of a run has in its name if a study has made it"""
+LEAST_FALL = 0.02
+"""the share by which a test loss must fall to show that a model learns"""
 LEAST_GAIN = 1e-4
 """of a share, such as an accuracy. Reports write less as 0.00 %"""
 
@@ -488,10 +490,10 @@ def has_learned_nothing(run: RunView) -> bool:
     """Whether the final model is no better than guessing or, without classes, than the untrained one.
 
     An accuracy must exceed `guessed` by two standard errors. Any other metric must improve by 1 %. A rising share must
-    also gain `LEAST_GAIN`.
+    also gain `LEAST_GAIN`. A model whose test loss has clearly fallen has learned, whatever its metric says.
     """
     headline, score = run.headline, final(run, run.headline.key)
-    if score is None or not run.finished or _knows_rare_class(run):
+    if score is None or not run.finished or _knows_rare_class(run) or _loss_has_fallen(run):
         return False
     if headline == ACCURACY and run.evaluation and 0 < (chance := guessed(run)) < 1:
         tested = sum(map(sum, run.evaluation["confusion"]))
@@ -502,6 +504,14 @@ def has_learned_nothing(run: RunView) -> bool:
     if not headline.higher_is_better:
         return bool(start - score <= 0.01 * abs(start))
     return bool(score - start <= max(0.01 * abs(start), LEAST_GAIN if headline.share else 0.0))
+
+
+def _loss_has_fallen(run: RunView) -> bool:
+    """Whether the test loss has clearly fallen; with classes, to below that of guessing by their frequencies."""
+    first, last = run.history[0].get("test_loss"), final(run, "test_loss")
+    if run.history[0]["seconds"] != 0 or first is None or last is None or first - last <= LEAST_FALL * abs(first):
+        return False
+    return not run.evaluation or beats_frequencies(last, np.array(run.evaluation["confusion"], ndmin=2).sum(axis=1))
 
 
 def _knows_rare_class(run: RunView) -> bool:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from manyhands.report.charts import failures
+from manyhands.report.charts.memory import memory_figures, step_figures
 from manyhands.report.colours import INK
 from manyhands.report.contents import Contents, first_by_time, first_curves
 from manyhands.report.document import (
@@ -35,6 +36,7 @@ from manyhands.report.findings.films import films
 from manyhands.report.findings.first_table import first_table
 from manyhands.report.findings.play import playable
 from manyhands.report.findings.run_section import common, methods, provenance, run_section, stored_commands, unfinished
+from manyhands.report.findings.sharding import SYMBOLS, about_sharding, sharding_table
 from manyhands.report.findings.speed import speed_table
 from manyhands.report.findings.summary import about_conditions, sentences
 from manyhands.report.findings.uncompared import about_skipped, about_unranked
@@ -100,6 +102,7 @@ class _ComparisonBuilder:
         return [
             (OVERVIEW, self._uncompared),
             (ESSENTIAL, self._networks),
+            (ESSENTIAL, self._sharding),
             (ESSENTIAL, self._answers),
             (OVERVIEW, self._problems),
             (OVERVIEW, self._summary),
@@ -139,6 +142,8 @@ class _ComparisonBuilder:
         """A terminal has room for one table: the one that answers the user's question."""
         if self.contents.leading_networks:
             return "networks"
+        if self.contents.sharding and not self.contents.answers[0].target_leads:
+            return "sharding"
         methods = [row for row in self.contents.rows if not row.series.is_baseline]
         if self.contents.joinings and len(methods) == 2:  # one method and alone: there is nothing to rank
             return "joining"
@@ -177,9 +182,25 @@ class _ComparisonBuilder:
             blocks.append(self._draw(naming_absent(networks.figures, labels_of(self.contents.rows))))
         yield Section(key="networks", style="answer", about=f"{table.title}, simulated time", blocks=blocks)
 
+    def _sharding(self) -> Iterator[Block]:
+        if not (results := self.contents.sharding):
+            return
+        leads = self._leading_table == "sharding"
+        first, *others = about_sharding(results)
+        blocks: list[Block] = [self._headline(first, self.contents.answers[0], is_first=leads), *others]
+        if leads and self.lowest < OVERVIEW:  # small views omit the answers, which have these doubts
+            blocks += map(claim, doubts_about(self.contents.runs))
+        blocks.append(self._placed(sharding_table(results, is_narrow=self.lowest <= SCREEN), "sharding"))
+        if self.lowest <= SCREEN:
+            blocks.append(Sentence(SYMBOLS, "note", SCREEN))
+        if self.lowest is DETAIL:
+            series = [row.series for row in self.contents.rows]
+            blocks.append(self._draw([*memory_figures(series), *step_figures(series)]))
+        yield Section(key="sharding", style="answer", priority=ESSENTIAL if leads else OVERVIEW, blocks=blocks)
+
     def _answers(self) -> Iterator[Block]:
         networks = self.contents.leading_networks
-        is_answered = networks and networks.target is not None
+        is_answered = (networks and networks.target is not None) or self._leading_table == "sharding"
         for answers, key in zip(self.contents.answers, self.contents.first_keys, strict=True):
             blocks = list(self._answer(answers))
             if self.lowest is DETAIL:
@@ -192,7 +213,7 @@ class _ComparisonBuilder:
 
     def _answer(self, answers: Answers) -> Iterator[Block]:
         first, *others = answers.sentences
-        yield self._headline(first, answers, is_first=not self.contents.leading_networks)
+        yield self._headline(first, answers, is_first=self._leading_table not in ("networks", "sharding"))
         yield from others
         yield from each_as("finding", about_conditions(answers.shown), SCREEN)
         yield from each_as("finding", about_unranked(answers))

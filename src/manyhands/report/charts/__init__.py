@@ -24,12 +24,12 @@ from manyhands.report.cells import Label
 from manyhands.report.charts.classes import accuracy_figures, class_figures, confused_figures, confusion_figures
 from manyhands.report.charts.clients import client_figures, client_run_figures, reply_figures
 from manyhands.report.charts.learning import asked_curves, given_target, learning_figures
+from manyhands.report.charts.memory import memory_figures, step_figures
 from manyhands.report.charts.networks import network_figures
 from manyhands.report.charts.partition import partition_figures
 from manyhands.report.charts.per_worker import training_set_figures, worker_figures
 from manyhands.report.charts.speedup_by_target import speedup_by_target
 from manyhands.report.charts.time import (
-    memory_figures,
     speedup_figures,
     staleness_figures,
     target_figures,
@@ -64,7 +64,7 @@ def study_figures(rows: Sequence[Row]) -> dict[str, list[Figure]]:
             groups["Time", condition] = placed([*times, *training_time_figures(series)], prefix)
             groups["Clients", condition] = placed(client_figures(series), prefix)
         series = [row.series for row in of_task]
-        groups["Memory", ""] = memory_figures(series)
+        groups["Memory", ""] = [*memory_figures(series), *step_figures(series)]
         groups["Classes", ""] = [*(class_figures(series) if len(series) > 1 else []), *confused_figures(series)]
         groups["Who sends to whom", ""] = topology_figures(series)
         groups["Partition of the data", ""] = partition_figures(series)

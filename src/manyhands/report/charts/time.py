@@ -1,4 +1,4 @@
-"""Where time and memory go, what more workers gain, how soon an accuracy is reached, and how old updates are."""
+"""Where time goes, what more workers gain, how soon an accuracy is reached, and how old updates are."""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -24,9 +24,6 @@ from manyhands.utils.grouping import group_by
 SHARE = Axis(title="share of the time", unit="share", write=lambda share: numbers.percent(share, 1))
 EFFICIENCY = Axis(title=BY_KEY["efficiency"].heading, unit="share", write=lambda share: numbers.percent(share, 1))
 WORKERS = Axis(key="workers", title="workers", scale="steps", write=numbers.exact)
-MEMORY = Axis(title="memory", unit="B", write=numbers.size)
-PURPOSES = {"weights": "#2c7a2c", "gradients": "#58a858", "optimizer": "#93cb8a", "activations": "#c9e4bd"}
-"""what a node needs memory for, and its colour, which no strategy or activity has"""
 MOST_BINS = 40
 
 
@@ -83,32 +80,6 @@ def _shares(series: Sequence[Series]) -> list[BarSegment]:
         if not any(one.value for one in drawn if one.part == rare):
             drawn = [one for one in drawn if one.part != rare]
     return drawn
-
-
-def memory_by_purpose(run: RunView, booked: Mapping[str, int]) -> dict[str, int]:
-    """A task needs nothing for a purpose that its ledger lacks. For a script, that purpose is unknown and left out."""
-    return {part: booked.get(part, 0) for part in PURPOSES if part in booked or not run.is_script}
-
-
-@or_note("Memory of a worker")
-def memory_figures(series: Sequence[Series]) -> list[Figure]:
-    """The memory of the worker that needs most, for each strategy and number of workers; nothing if it is not known."""
-    drawn = []
-    for one, *_ in group_by(series, lambda one: (one.subject, one.workers)).values():
-        if needed := [node["memory"] for node in worker_accounts(one.runs[0]) if node.get("memory")]:
-            most = max(needed, key=lambda own: sum(own.values()))
-            drawn += [
-                BarSegment(name=one.label, value=size, part=part, colour=PURPOSES[part])
-                for part, size in memory_by_purpose(one.runs[0], most).items()
-            ]
-    caption = (
-        "The peak memory for each purpose, at the worker that needs the most. Activations are what the forward pass "
-        "keeps for the backward pass."
-    )
-    if any(one.runs[0].is_script for one in series):
-        caption += " A script needs more than is shown, because not all of its memory is counted."
-    title = "Memory of a worker"
-    return [Figure(key="memory", title=title, caption=caption, chart=bars(drawn, MEMORY))] if drawn else []
 
 
 @or_note("Speedup")

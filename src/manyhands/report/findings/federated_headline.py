@@ -11,12 +11,14 @@ from manyhands.report.results import length
 from manyhands.report.results.clients import named_results, own_names
 from manyhands.report.results.differences import may_be_chance
 from manyhands.report.results.joining import Joining, find_joinings
-from manyhands.report.results.noise import judge
+from manyhands.report.results.noise import is_level_after, judge
 from manyhands.report.results.quantities import BY_KEY
 from manyhands.report.results.ranking import Ranking, conditions_of, is_ranked
 from manyhands.report.results.rows import Row, stop_at_target
 from manyhands.report.results.target import Needed
+from manyhands.report.results.twins import SAME, relative_difference
 
+ROUNDING = "; but that is only rounding, because both end with the same weights"
 MOST_NAMED = 5
 """clients whose results a sentence lists"""
 
@@ -90,7 +92,9 @@ def _best_score(rows: Sequence[Row]) -> str:
     said += f", against {others[0].score_text} for {_name(others[0])}"
     if not length.are_equally_long([best.series, others[0].series]):
         said += ", which has trained on another number of samples"
-    if best.score_text != others[0].score_text and judge(best.series, others[0].series) != "better":
+    if best.score_text != others[0].score_text and _end_alike(best, others[0]):
+        said += ROUNDING
+    elif best.score_text != others[0].score_text and judge(best.series, others[0].series) != "better":
         said += "; that lead could be chance"
     return said
 
@@ -117,7 +121,16 @@ def _fewest_rounds(rows: Sequence[Row]) -> str:
         return f"{said}, as {verb} {numbers.listed(ties)}"
     second = others[0]
     said += f", against {_needed_rounds(needs[second])} for {_name(second)}"
-    return f"{said}; that lead could be chance" if may_be_chance(second, best, quantity) else said
+    if _end_alike(best, second):
+        return said + ROUNDING
+    is_unsure = may_be_chance(second, best, quantity) or is_level_after(second.series, best.series, needs[best].at_most)
+    return f"{said}; that lead could be chance" if is_unsure else said
+
+
+def _end_alike(row: Row, other: Row) -> bool:
+    """Whether two methods end with the same weights, up to rounding."""
+    difference = relative_difference(row.series.runs[0], other.series.runs[0])
+    return difference is not None and difference <= SAME
 
 
 def _needed_rounds(needed: Needed) -> str:

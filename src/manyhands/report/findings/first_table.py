@@ -14,7 +14,7 @@ from manyhands.report.results.computing import COMPUTING
 from manyhands.report.results.quantities import OWN_WORDS
 from manyhands.report.results.ranking import is_ranked
 from manyhands.report.results.rows import FALLS_WORDS, ONE_WORKER, Row
-from manyhands.report.results.series import CONDITION_KEYS, Series, written_options
+from manyhands.report.results.series import CONDITION_KEYS, Series, has_own_strategy, written_options
 from manyhands.report.results.settings import settings
 from manyhands.runs.reading import final
 from manyhands.trainer.specification import with_defaults
@@ -40,6 +40,7 @@ def first_table(answers: Answers, *, with_workers: bool) -> Table:
             group=group,
             rank=_rank(row, place, answers),
             colour=row.series.colour,
+            is_own=has_own_strategy(row.series.runs[0]),
             details=_details(row.series, usual, with_seeds=differ_in_seeds),
             footnote=_footnote(row) or (about_baselines if row.series.baseline_mark else ""),
         )

@@ -3,10 +3,11 @@
 from collections.abc import Sequence
 
 from manyhands.report import numbers
-from manyhands.report.charts.time import PURPOSES, memory_by_purpose
+from manyhands.report.charts.memory import KEPT_WORDS, PURPOSES, USUAL, memory_by_purpose
 from manyhands.report.document import Table
 from manyhands.report.findings.shared_cores import core_shares
 from manyhands.runs.files import BYTES
+from manyhands.runs.memory import memory_at_peak
 from manyhands.runs.reading import BANDWIDTH_WORDS, RunView, bandwidth
 from manyhands.utils.config.json_files import Json
 
@@ -29,12 +30,9 @@ TIME_WORDS = (
 )
 ACTING_WORDS = " Acting, the steps that a node takes in its environments, is part of its time too."
 CORE_WORDS = " Share of a core: how much of a physical core the process got while it was ready to run."
-MEMORY_WORDS = (
-    "The most that the training needs at a time for each purpose. Activations: what the forward pass keeps for the "
-    "backward pass."
-)
+MEMORY_WORDS = "What each node holds at its peak. Activations: what the forward pass keeps for the backward pass."
 PEAKS = {"process": "Measured peak", "gpu": "Measured on the GPU"}
-PEAK_WORDS = " These are computed. The measured peak is that of the whole process, with Python, torch and the data."
+PEAK_WORDS = " These are counted. The measured peak is that of the whole process, with Python, torch and the data."
 LINES = {"algorithmic": "algorithmic", "wire": "predicted on the wire", "measured": "measured by the kernel"}
 TRAFFIC_WORDS = (
     "Algorithmic: the bytes that the strategy sends. On the wire: payload + 66 bytes of headers for each segment of at "
@@ -89,14 +87,16 @@ def _times(run: RunView, nodes: Sequence[Json], key: str) -> Table:
 
 def _memory(run: RunView, nodes: Sequence[Json], key: str) -> Table:
     rows, measured = [], [where for where in PEAKS if all(where in node.get("peak_memory", {}) for node in nodes)]
-    for node in nodes[:MOST_NODES]:
-        sizes = memory_by_purpose(run, node.get("memory") or {})
-        total = sum(sizes.values()) if len(sizes) == len(PURPOSES) else None
+    held = [memory_by_purpose(run, memory_at_peak(node)) for node in nodes[:MOST_NODES]]
+    parts = [*USUAL, *(part for part in PURPOSES if part not in USUAL and any(part in sizes for sizes in held))]
+    for node, sizes in zip(nodes, held, strict=False):
+        total = sum(sizes.values()) if sizes.keys() >= set(USUAL) else None
         peaks = [node["peak_memory"][where] for where in measured]
-        cells = map(numbers.size, [*map(sizes.get, PURPOSES), total, *peaks])
+        cells = map(numbers.size, [*map(sizes.get, parts), total, *peaks])
         rows.append([str(node["rank"]), str(node["role"]), *cells])
-    header = ("Node", "Role", *(part.capitalize() for part in PURPOSES), "Total", *(PEAKS[one] for one in measured))
-    words = MEMORY_WORDS + (PEAK_WORDS if measured else "") + _shown(MOST_NODES, len(nodes))
+    header = ("Node", "Role", *(part.capitalize() for part in parts), "Total", *(PEAKS[one] for one in measured))
+    words = MEMORY_WORDS + (KEPT_WORDS if "kept" in parts else "")
+    words += (PEAK_WORDS if measured else "") + _shown(MOST_NODES, len(nodes))
     return Table(key=key, title="Ledger: memory", words=words, header=header, rows=rows)
 
 

@@ -13,7 +13,7 @@ from manyhands.report.results.differences import may_be_chance
 from manyhands.report.results.noise import judge
 from manyhands.report.results.quantities import BY_KEY, SCORE
 from manyhands.report.results.rows import Row
-from manyhands.report.results.series import Series, are_of_one_study, other_settings, unfair_settings
+from manyhands.report.results.series import Series, are_of_one_study, has_own_strategy, other_settings, unfair_settings
 from manyhands.report.results.target import FEW
 from manyhands.runs import reading
 from manyhands.runs.statistics import Estimate
@@ -39,6 +39,7 @@ def about_training(rows: Sequence[Row], every: Sequence[Row], at: str, *, with_s
         said.append(claim(_assumption(first.series, alone)))
     if with_scores:
         said.append(claim(_result(first, alone)))
+    said.append(_own_method(first, rivals, every))
     said += map(claim, [doubt_from_settings(first.series), doubt_from_last_batch(first.series)])
     said.append(remark(f"{_rates(first)} {_above_ideal(first)}".strip()))
     if with_scores:
@@ -47,6 +48,15 @@ def about_training(rows: Sequence[Row], every: Sequence[Row], at: str, *, with_s
     if first.series.workers > 1 and alone is None and not first.series.runs[0].pace:
         said.append(remark("A speedup needs a comparable run with one worker."))
     return said
+
+
+def _own_method(first: Row, rivals: Sequence[Row], every: Sequence[Row]) -> Sentence:
+    """The time of your own strategy, unless the first sentence is about it."""
+    own = [row for row in rivals if has_own_strategy(row.series.runs[0])]
+    if not own or first in own:
+        return claim("")
+    best = _fastest(own)[0]
+    return claim(_time(best, _baseline(best, every), is_winner=False), best)
 
 
 def _fastest(rows: Sequence[Row]) -> list[Row]:
@@ -228,7 +238,9 @@ def _rates(row: Row) -> str:
     if throughput := row.estimate("samples_per_second"):
         work = "steps" if series.runs[0].acts else "samples"
         parts.append(f"throughput is {numbers.plain(throughput.mean)}\u00a0{work}/s")
-    if row.estimate("in_communication") and series.workers > 1:
+    if series.runs[0].mesh[1] > 1 and (shares := reading.time_shares(series.runs[0])):  # its waiting is the bubble
+        parts.append(f"share of communication without waiting is {numbers.percent(shares.communication, 0)}")
+    elif row.estimate("in_communication") and series.workers > 1:
         parts.append(f"communication share is {BY_KEY['in_communication'].cell(series, None).brief}")
     if not parts:
         return ""

@@ -98,7 +98,11 @@ class _ShrinkingDocument:
                 marks[place].rank,
             )
 
-        kept = sorted(sorted(range(len(marks)), key=importance)[: self._most_rows])
+        own = [place for place in range(len(marks)) if marks[place].is_own]
+        others = sorted((place for place in range(len(marks)) if place not in own), key=importance)
+        kept = sorted([*own, *others[: max(1, self._most_rows - len(own))]])
+        if len(kept) == len(marks):
+            return compact_table(table)
         shorter = replace(table, rows=[table.rows[place] for place in kept], marks=[marks[place] for place in kept])
         return [*compact_table(shorter), f"… and {numbers.count(len(marks) - len(kept), 'more row')} in the report"]
 

@@ -25,6 +25,21 @@ def sampling_noise(series: Series, score: float) -> float | None:
     return Z_95 * sqrt(score * (1 - score) / samples)
 
 
+def is_level_after(series: Series, other: Series, rounds: float) -> bool:
+    """Whether, with one seed, two series have the same accuracy after so many ``rounds``, within the `sampling_noise`.
+
+    Rounding errors alone can then decide which of them crosses a target first.
+    """
+    if series.has_several_seeds or other.has_several_seeds:
+        return False
+    key = series.headline.key
+    ours, theirs = (
+        next((finite(row.get(key)) for row in one.runs[0].history if (row.get("round") or 0) >= rounds), None)
+        for one in (series, other)
+    )
+    return ours is not None and theirs is not None and abs(ours - theirs) <= (sampling_noise(other, theirs) or 0.0)
+
+
 def _test_samples(run: RunView) -> float | None:
     if run.evaluation:
         return finite(sum(map(sum, run.evaluation["confusion"])))

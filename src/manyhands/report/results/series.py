@@ -60,6 +60,8 @@ _RECIPE = (
     "pretrained", "test_samples",
 )  # fmt: skip
 """the beginnings of the options that change the time or the result, however many workers there are"""
+_ALWAYS_NAMED = {"zero": ("strategy.stage",), "pipeline": ("strategy.schedule",)}
+"""the options that make another method of a strategy, so that its bare name would stand for the default"""
 _STRAGGLERS = "cluster.slow"
 _TRANSPORT = "cluster.transport"
 CONDITION_KEYS = ("partition", "faults", _STRAGGLERS)
@@ -290,6 +292,7 @@ def collect_series(runs: Sequence[RunView]) -> list[Series]:
         apart = _differing(own, namesakes)
         if group[0].strategy == BASELINE:
             apart |= _as_computed(group[0], [other[0] for other in ordered if other[0].strategy == BASELINE], apart)
+        apart = {key: own[key] for key in _ALWAYS_NAMED.get(group[0].strategy, ()) if key in own} | apart
         if "mesh" in own:
             apart["mesh"] = own["mesh"]  # the strategy alone does not tell that several workers hold a model together
         clock = [apart.pop("clock")] if "clock" in apart else []
@@ -301,7 +304,8 @@ def collect_series(runs: Sequence[RunView]) -> list[Series]:
             if group[0].strategy != BASELINE and has_own_baselines:  # their names say that
                 del details[key]
         subject = [text for key, text in apart.items() if key not in CONDITION_KEYS]
-        in_task = {"mesh", *_differing(own, [other for other in namesakes if other["task"] == own["task"]])}
+        in_task = {"mesh", *_ALWAYS_NAMED.get(group[0].strategy, ())}
+        in_task |= {*_differing(own, [other for other in namesakes if other["task"] == own["task"]])}
         variant = [text for key, text in apart.items() if key in in_task and key not in (*CONDITION_KEYS, "workers")]
         label = Label(strategy, *apart.values(), *clock)
         named[label] += 1  # a strategy, task or model of the user may have changed between two runs
@@ -517,6 +521,11 @@ def _measured(planned: tuple[RunView, ...]) -> tuple[RunView, ...]:
     if any(run.status == "failed" for run in planned):
         return begun
     return tuple(run for run in planned if run.finished) or begun or planned
+
+
+def has_own_strategy(run: RunView) -> bool:
+    """Whether the strategy of a run is a class of your own."""
+    return "strategy" in run.record.get("source", {}).get("names", ())
 
 
 def factors_of(run: RunView) -> Json:
