@@ -83,7 +83,7 @@ def test_each_leaves_tables_pictures_and_a_page(
         assert table["title"] in page
         shown = {key for row in table["rows"] for key, cell in row.items() if cell is not None}
         for column in table["columns"]:
-            if column["key"] in shown:
+            if column["key"] in shown - {"base_batch"}:  # a grid has it in its corner
                 assert column["heading"].replace("'", "&#39;") in page
     with Path(f"new/tables/{sorted(tables)[0]}.csv").open() as file:
         rows = list(csv.DictReader(file))
@@ -188,9 +188,11 @@ def test_several_batch_sizes_share_one_table(tmp_path: Path, capsys: pytest.Capt
     assert sum("data-parallel" in line for line in printed.err.splitlines()) == 2  # a line for each finished run
     findings, shown = printed.out.split("\n\n")[:2]
     assert findings.startswith("Strong scaling with a total batch of 32")
-    title, _, header, *_ = shown.splitlines()
+    title, _, header, _, *lines, _ = shown.splitlines()
     assert title == "Strong scaling, simulated"
-    assert header.split() == ["strategy", "n", "batch", "epoch", "up", "ciency", "pute", "comm.", "width"]
+    assert header.split() == ["batch", "quantity", "1", "worker", "2", "workers"]
+    names = [f"{batch} · {strategy}" for strategy in ("all-reduce", "data-parallel") for batch in (32, 128)]
+    assert [line.partition("  ")[0] for line in lines if line[0] != " "] == names
     (table,) = json.loads((tmp_path / "result.json").read_text("utf-8"))["tables"]
     for batch, (single, ring, root) in ((32, table["rows"][:3]), (128, table["rows"][3:])):
         assert ring["bytes"] == 256 // batch * 4 * 7850  # each of two workers sends one gradient in a step
@@ -206,9 +208,9 @@ def test_weak_scaling_shows_that_its_epochs_differ_in_size(capsys: pytest.Captur
     assert main([*SCALING, "--parts", "weak", "--strategy", "parameter-server", "--out", "new"]) == 0
     printed = capsys.readouterr().out
     assert max(map(len, printed.splitlines())) <= 80
-    rows = [line.split() for line in printed.splitlines() if re.match(r"(single|parameter-server) +\d", line)]
-    assert [row[1:4] for row in rows] == [["1", "40", "100"], ["2", "40", "200"], ["4", "40", "400"]]
-    assert "scaled" in printed
+    assert re.search(r"^40 +Samples per epoch +100 +200 +400$", printed, re.MULTILINE)
+    for quantity in ("Time per epoch", "Scaled speedup", "Compute", "Communication", "Effective bandwidth"):
+        assert quantity in printed
     assert "trains on 4 times the samples of one worker" in " ".join(printed.split())
 
 

@@ -88,6 +88,8 @@ class Table:
     """for a view without room for the ``words``: the title, with what one must know to read the cells"""
     is_ranking: bool = False
     """whether it belongs to the headline above it, and so needs no heading"""
+    is_grid: bool = False
+    """whether several lines form a row, of which only the first has a name"""
     may_turn: bool = False
     """whether its rows may become columns, to fit on paper"""
 

@@ -1,5 +1,6 @@
 """The builder of a benchmark's sheet, from its ``result.json``."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -8,6 +9,7 @@ from manyhands.report.charts.bench import bench_figures
 from manyhands.report.document import Block, Figure, Figures, Formulas, Priority, Section, Table, TableColumn, each_as
 from manyhands.report.findings.run_section import machine
 from manyhands.report.numbers import cell_text, timing
+from manyhands.report.results.grid import GridPlace, grid
 from manyhands.report.results.settings import DEVICES
 from manyhands.runs import commands
 from manyhands.runs.folder import read_record
@@ -17,6 +19,9 @@ from manyhands.utils.errors import UserError
 
 RESULT = "result.json"
 PAGE = "report.html"
+_RESULTS = ("time", "speedup", "efficiency", "compute", "acting", "communication", "bandwidth")
+IN_GRID = {"strong": ("batch", *_RESULTS), "weak": ("samples", *_RESULTS)}
+"""by the key of a table of scaling: the columns of its first grid"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,7 +76,8 @@ def bench_sheet(folder: Path) -> Section:
         figures = by_table.get(table["key"], [])
         if view.timing and _has_times(table):
             figures = [_timed(figure, view.timing) for figure in figures]
-        blocks += [written_table(table), Figures(figures)]
+        first, *details = _grids(table) if table["key"] in IN_GRID else [written_table(table)]
+        blocks += [first, Figures(figures), *details]
     section = sheet(
         title=record["title"],
         kind=" · ".join(filter(None, ["Benchmark", record["kind"], record["conditions"].get("cluster")])),
@@ -103,7 +109,37 @@ def written_table(stored: Json) -> Table:
         ],
         rows=[[cell_text(row.get(column["key"]), column["unit"]) for column in columns] for row in rows],
         priority=Priority.SCREEN,
-        may_turn=len({row.get("base_batch") for row in rows}) <= 1,
+        may_turn=True,
+    )
+
+
+def _grids(stored: Json) -> list[Table]:
+    """A table of scaling as a grid of its results, and for the page as another one of their details."""
+    key, title = stored["key"], stored["title"]
+    columns = [column for column in stored["columns"] if column["key"] not in ("strategy", "workers", "base_batch")]
+    results = [column for column in columns if column["key"] in IN_GRID[key]]
+    details = [column for column in columns if column not in results]
+    return [
+        _grid(stored, results, Priority.SCREEN),
+        _grid(stored | {"key": f"{key}_details", "title": f"{title}, details", "words": ""}, details, Priority.DETAIL),
+    ]
+
+
+def _grid(stored: Json, columns: Sequence[Json], priority: Priority) -> Table:
+    cells = {}
+    for row in stored["rows"]:
+        strategy = row["strategy"] if row["workers"] > 1 else ""
+        place = GridPlace(strategy, row.get("base_batch") or stored["rows"][0]["batch"], row["workers"])
+        cells[place] = [cell_text(row.get(column["key"]), column["unit"]) for column in columns]
+    meanings = [f"{column['heading']}: {column['meaning']}" for column in columns if column.get("meaning")]
+    return grid(
+        cells,
+        [column["heading"] for column in columns],
+        corner="Total batch" if stored["key"].startswith("strong") else "Batch per worker",
+        key=stored["key"],
+        title=stored["title"],
+        words=" ".join([stored["words"], *meanings]).strip(),
+        priority=priority,
     )
 
 

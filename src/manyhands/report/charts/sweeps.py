@@ -26,12 +26,14 @@ from manyhands.report.charts.learning import (
 from manyhands.report.charts.time import WORKERS, speedup_figures, time_figures
 from manyhands.report.document import Figure, Priority, Table
 from manyhands.report.results.columns import RowColumn, baseline_column, column_of, table_of
+from manyhands.report.results.grid import GridPlace, grid
 from manyhands.report.results.quantities import BY_KEY, SCORE
 from manyhands.report.results.rows import Row
 from manyhands.report.results.series import Series, as_key, factors_of, styled, styles
 from manyhands.runs import reading
 from manyhands.runs.files import finite
 from manyhands.runs.reading import RunView
+from manyhands.runs.statistics import estimate
 from manyhands.utils.config.json_files import Json, flatten
 from manyhands.utils.config.units import bytes_per_second
 from manyhands.utils.errors import UserError
@@ -188,7 +190,30 @@ class Sweep:
             column_of(SCORE, self.rows, repeated),
         ]
         words = f"Times are {self.rows[0].series.timing}. {WORDS}"
-        return table_of(self.rows, columns, key="sweep", title=self.title, words=words)
+        return self._grid(columns[1:], words) or table_of(
+            self.rows, columns, key="sweep", title=self.title, words=words
+        )
+
+    def _grid(self, columns: Sequence[RowColumn], words: str) -> Table | None:
+        """The table with the batch sizes down and the workers across, if these tell the series of a strategy apart."""
+        if self.options.keys() - {"workers"} != {"batch_size"} or all(row.series.workers == 1 for row in self.rows):
+            return None
+        columns, cells = [*columns, RowColumn(EFFECTIVE.title, _bandwidth_text)], {}
+        for row in self.rows:
+            batch, workers = _value(row.series, "batch_size"), row.series.workers
+            place = GridPlace(row.series.strategy if workers > 1 else "", int(batch or 0), workers)
+            if batch is None or place in cells:
+                return None
+            cells[place] = [column.text(row) for column in columns]
+        return grid(
+            cells,
+            [column.heading for column in columns],
+            corner="Batch per worker",
+            key="sweep",
+            title=self.title,
+            words=f"{words} {EFFECTIVE.title}: {EFFECTIVE.about}",
+            priority=Priority.OVERVIEW,
+        )
 
 
 # ---- what is varied
@@ -276,6 +301,10 @@ def _axis(key: str, least: float) -> Axis:
 
 def _bandwidth(run: RunView) -> float | None:
     return reading.bandwidth(reading.worker_accounts(run))
+
+
+def _bandwidth_text(row: Row) -> str:
+    return EFFECTIVE.write(estimate(map(_bandwidth, row.series.runs)))
 
 
 def _differ(values: Sequence[float | None]) -> bool:

@@ -45,12 +45,20 @@ def _drawn(header: Sequence[str], rows: Iterable[Sequence[str]], left: int, gap:
 
 
 def whole_table(table: Table) -> Group:
-    """With all rows and columns. If they are too wide, intervals and then names take further lines."""
+    """With all rows and columns. If they are too wide, intervals and then names take further lines.
+
+    A grid is divided into tables that fit.
+    """
     columns = _columns(table)
     if _width(columns, gap=0) > COLUMNS:
         columns = [["\n".join(Cell.of(cell).lines) for cell in column] for column in columns]
+    names = _count_names(table)
+    if _width(columns, gap=0) > COLUMNS and table.is_grid and len(columns) > names + 2:
+        middle = (names + len(columns)) // 2
+        halves = range(middle), [*range(names), *range(middle, len(columns))]
+        return Group(*(whole_table(table.with_columns(places)) for places in halves))
     header, *rows = zip(*columns, strict=True)
-    drawn = for_terminal(header, rows, table.caption or table.title, left=_count_names(table), gap=_gap(columns))
+    drawn = for_terminal(header, rows, table.caption or table.title, left=names, gap=_gap(columns))
     return Group(drawn, *(Text(wrapped(note), style="dim") for note in table.footnotes))
 
 

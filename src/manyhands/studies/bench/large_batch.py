@@ -43,7 +43,9 @@ COLUMNS = (
         "At the last evaluation, never the best of several. Mean over seeds with its 95 % interval, "
         "t(0.975; n − 1) · s / √n for n seeds with standard deviation s."
     ),
-    ResultColumn("loss", "Test loss").means("Like the accuracy: mean and 95 % interval."),
+    ResultColumn("loss", "Test loss", short="test loss", spread=True).means(
+        "Like the accuracy: mean and 95 % interval."
+    ),
     ResultColumn("failed", "Diverged", short="diverged").means(
         "Seeds whose loss became infinite or NaN. Means skip them."
     ),

@@ -23,22 +23,20 @@ MEAN = "Mean seconds of a worker per epoch, from the ledger. "
 SCALING = (
     STRATEGY,
     WORKERS,
-    ResultColumn("base_batch", "Batch size", short="batch"),
+    ResultColumn("base_batch", "Batch size"),
     ResultColumn("batch", "Batch per worker").means("Samples that a worker computes on in a step."),
     ResultColumn("samples", "Samples per epoch").means("Of all workers together."),
-    ResultColumn("time", "Time per epoch", short="time/\nepoch", spread=True, unit="s").means(
-        "Tₙ, without evaluations. " + MEDIAN
-    ),
-    ResultColumn("speedup", "Speedup", short="speed-\nup", unit="×"),
-    ResultColumn("efficiency", "Scaling efficiency", short="effi-\nciency", unit="share"),
+    ResultColumn("time", "Time per epoch", unit="s").means("Tₙ, without evaluations. " + MEDIAN),
+    ResultColumn("speedup", "Speedup", unit="×"),
+    ResultColumn("efficiency", "Scaling efficiency", unit="share"),
     ResultColumn("rate", "Samples per second", unit="1/s").means("Samples of all workers in an epoch / Tₙ."),
-    ResultColumn("compute", "Compute", short="com-\npute", unit="s").means(
+    ResultColumn("compute", "Compute", unit="s").means(
         MEAN + "Compute + exposed communication + waiting + compression = time per epoch."
     ),
-    ResultColumn("acting", "Acting", short="act-\ning", unit="s").means(
+    ResultColumn("acting", "Acting", unit="s").means(
         MEAN + "The worker takes steps in its environments, which is part of the time per epoch too."
     ),
-    ResultColumn("communication", "Communication", short="comm.", unit="s").means(
+    ResultColumn("communication", "Communication", unit="s").means(
         "Exposed communication + waiting for others: the time per epoch in which a worker stands still."
     ),
     ResultColumn("exposed", "Exposed communication", unit="s").means(
@@ -57,9 +55,7 @@ SCALING = (
     ResultColumn("bytes", "Sent per worker", unit="B").means(
         "Mean bytes that a worker sends per epoch: algorithmic bytes."
     ),
-    ResultColumn("bandwidth", "Effective bandwidth", short="band-\nwidth", unit="B/s").means(
-        f"Of an average worker: {BANDWIDTH_WORDS}."
-    ),
+    ResultColumn("bandwidth", "Effective bandwidth", unit="B/s").means(f"Of an average worker: {BANDWIDTH_WORDS}."),
 )
 RATIO = "From the medians of the times, with the quartiles of the ratio in each repeat."
 SCALING_CHANGES: Mapping[str, Mapping[str, Mapping[str, Any]]] = {
@@ -70,14 +66,11 @@ SCALING_CHANGES: Mapping[str, Mapping[str, Mapping[str, Any]]] = {
     },
     "weak": {
         "base_batch": {"meaning": "Samples of each worker in a step."},
-        "samples": {"short": "samples/\nepoch"},
         "speedup": {
             "heading": "Scaled speedup",
-            "short": "scaled\nspeed-\nup",
             "meaning": "n · T₁ / Tₙ, because n workers train on n times as many samples. " + RATIO,
         },
         "efficiency": {"meaning": "T₁ / Tₙ; the ideal is 100 %."},
-        "bandwidth": {"short": ""},
     },
 }
 """by kind of scaling and by key: the fields of a column that differ from `SCALING`"""
