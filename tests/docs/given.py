@@ -30,6 +30,10 @@ BEFORE = {
     "privacy": {"--cluster sites": ["manyhands invite north --host localhost"]},
     "reports": {
         "runs/compare runs/reports": ["manyhands compare --out runs/compare"],
+        "project2.md": [
+            "manyhands examples",
+            "manyhands compare --task mnist-mini/mlp --strategy all-reduce --workers 2 --epochs 2 --out runs/project2",
+        ],
         "runs/bench": [
             "manyhands compare --task mnist-mini/logistic --strategy fedavg drift.py:Drift --out runs/study",
             "manyhands bench batch-size --task mnist-mini/logistic --out runs/bench",

@@ -36,7 +36,7 @@ def test_a_new_section_reaches_every_view_as_text(tmp_path):
         Command("run it", priority=Priority.SCREEN),
     ]
     document = Document(title="T", blocks=[Section(blocks=[*blocks, Sentence("Trivia.", "note", Priority.DETAIL)])])
-    (tmp_path / "a.pdf").write_bytes(render_pdf(document, AuthorText.of([], "")))
+    (tmp_path / "a.pdf").write_bytes(render_pdf(document, AuthorText.of([])))
     plain = [
         " ".join(render_lines(document, 24)),
         json.dumps(render_live(document)),

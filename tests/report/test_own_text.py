@@ -4,11 +4,15 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
+from markupsafe import escape
 from pypdf import PdfReader
 
 from manyhands.cli.main import main
+from manyhands.report.renderers.formulas import FormulaDrawer
 from manyhands.report.renderers.own_text import AuthorText, read_own_text
 from manyhands.utils.errors import UserError
+
+SVG = '<svg xmlns="http://www.w3.org/2000/svg" width="9" height="9">{}</svg>'
 
 
 def span(text: str, *styles: str) -> dict[str, object]:
@@ -54,17 +58,81 @@ def test_products_are_not_emphasis(tmp_path: Path) -> None:
     assert "".join(one["text"] for one in read_own_text(file)[0]["spans"]) == "So 32*32*3, a*b*c and 2**3**2"
 
 
-def test_images_and_broken_tables_get_a_warning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (file := tmp_path / "notes.md").write_text("![a plot](a.png)\n\n| a | b |\n| 1 | 2 |")
-    assert read_own_text(file)[0]["spans"] == [span("a plot")]
-    warned = capsys.readouterr().err
-    assert "line 1: the PDF shows only the description" in warned
-    assert "line 3 stays plain text" in warned
+def test_a_broken_table_gets_a_warning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (file := tmp_path / "notes.md").write_text("A plot\n\n| a | b |\n| 1 | 2 |")
+    read_own_text(file)
+    assert "line 3 stays plain text" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("text", "formulas"),
+    [
+        ("It costs $5 and $10, or $5-$10, or 5 $ and 10 $", []),
+        (r"`$x$`, \$y\$, $5 and `$HOME`, \[1\] Smith", []),
+        (r"$3 buys 2$\times$ or $\times$2", [r"\times", r"\times"]),
+        (r"$a*b*c$, \(x_1 + x_2\), $ \eta $ and $2^n$", ["a*b*c", "x_1 + x_2", r"\eta", "2^n"]),
+        ("So\n$$\na\n=\nb\n+ c\n$$\nand $$d$$, as", ["a\n=\nb\n+ c", "d"]),
+        ("$$a$$ or $$b$$\n\n\\[ c \\]\n\n```math\nd\n```", ["a", "b", "c", "d"]),
+    ],
+)
+@pytest.mark.slow
+def test_which_dollars_are_formulas(text, formulas, tmp_path):
+    (file := tmp_path / "notes.md").write_text(text)
+    parts = [part for block in read_own_text(file) for part in block.get("spans", [block])]
+    assert [part["text"] for part in parts if "formula" in part] == formulas
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("latex", "glyphs"),
+    [
+        (r"\sum_{i=1}^n \frac{a}{b}", 7),
+        (r"\begin{aligned} a &= b \\ c &= d \end{aligned}", 6),
+        (r"\begin{split} a &= b \end{split} \tag{1}", 6),
+        (r"\begin{cases} 1 & \text{if $x$} \\ 0 & \textbf{no} \end{cases}", 10),
+        (r"\begin{pmatrix} a & b \\ c & d \end{pmatrix}", 6),
+        (r"\mathbb{E} \mathcal{L} \operatorname{sgn} \left\| x \right\|", 8),
+        (r"\newcommand{\R}{xy} \R", 2),
+        ("50% x", 4),
+    ],
+)
+def test_a_formula_has_all_its_glyphs(latex, glyphs):
+    """A space is a glyph too, and so is the invisible end of cases."""
+    svg = FormulaDrawer().draw(latex, "", is_display=True)["svg"].decode()
+    assert svg.count("<use") == glyphs
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        (r"$\frca{a}{b}$", r"the formula is wrong. Unknown command .\\frca"),
+        (r"$\frac{a}{b$", "the formula is wrong"),
+        (r"$\input{notes.md}$", "the formula is wrong"),
+        (r"$\href{javascript:alert(1)}{a}$", "the formula is wrong"),
+        (r"$\text{名}$", "formulas cannot show 名"),
+        ("![](gone.png)", ".*gone.png is missing"),
+        ("![](notes.md)", ".*notes.md is no PNG, JPEG or SVG"),
+        ("![](cut.png)", ".*cut.png is damaged"),
+        ("![](linking.svg)", ".*linking.svg is damaged, or needs another file"),
+        ("![](https://example.org/a.png)", "an image must be a file"),
+        ("# ![](table:a)", "table:a cannot stand in a heading"),
+        ("[](figure:a)", "figure:a has no number"),
+        ("![](table:a) ![](table:a)", "table:a is placed twice"),
+    ],
+)
+def test_a_mistake_gets_its_line(text, error, tmp_path):
+    (tmp_path / "cut.png").write_bytes(b"\x89PNG\r\n")
+    (other := tmp_path / "other.svg").write_text(SVG.format(""))
+    (tmp_path / "linking.svg").write_text(SVG.format(f'<image width="9" height="9" href="{other.as_posix()}"/>'))
+    (file := tmp_path / "notes.md").write_text(f"# Title\n\nA line\n{text}", encoding="utf-8")
+    with pytest.raises(UserError, match=f"notes.md, line 4: {error}"):
+        read_own_text(file)
 
 
 @pytest.mark.slow
 def test_typst_code_stays_text_in_every_place(fake: ModuleType, tmp_path: Path) -> None:
-    code = '"]#panic($x$)@a<b>//'
+    code = '"]#panic(x)@a<b>//'
     places = ["# X", "X", "- X", "0. X", "> " * 11 + "X", "- " * 5 + "X", "`X`", "```typ\nX\n```", "|X|\n|-|\n|X|\n||"]
     text = "\n\n".join([*places, "#", "-", "---", "|a|\n|-|", "*" * 3000 + "a" + "*" * 3000])
     (file := tmp_path / "notes.md").write_text(text.replace("X", code))
@@ -72,6 +140,8 @@ def test_typst_code_stays_text_in_every_place(fake: ModuleType, tmp_path: Path) 
     assert main(["report", str(run), "--text", str(file), "--figures", "time_shares", "--format", "svg"]) == 0
     printed = "".join("".join(page.extract_text().split()) for page in PdfReader(run / "report.pdf").pages)
     assert printed.count(code) == text.count("X")
+    page = (run / "report.html").read_text(encoding="utf-8")
+    assert page.count(str(escape(code))) == text.count("X")
 
 
 @pytest.mark.parametrize(

@@ -230,7 +230,7 @@ def run(argv: Sequence[str]) -> int:
     name, *words = argv
     kind = KINDS[name]
     options = parse(kind.options, words, f"manyhands bench {name}", kind.description)
-    options.hand_in.check()
+    options.hand_in.check(options.output.out)
     return show_benchmark(kind.measure(options, words), options.output, options.hand_in)
 
 

@@ -192,7 +192,7 @@ def run(argv: Sequence[str]) -> int:
     if options.print:
         print(_job(options, argv), end="")
         return 0
-    options.hand_in.check()
+    options.hand_in.check(_folder(options))
     on_cpu = options.device == "cpu" and "device" not in options.lists
     if on_cpu and not any(".py" in word for word in argv):  # your own code may name a GPU
         hide_gpus()

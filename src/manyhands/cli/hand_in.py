@@ -1,16 +1,15 @@
 """The options with which ``compare`` and ``bench`` end in a PDF to hand in."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
-from functools import cached_property
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands.utils.config.json_files import Json
 from manyhands.utils.system import terminal
 
 if TYPE_CHECKING:
     from manyhands.report.contents import Contents
+    from manyhands.report.cover import Cover
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,31 +23,34 @@ class HandIn:
     author: str = ""
     """your name, which the report shows below its title"""
     text: Path | None = None
-    """a Markdown file with your own sections, lists and tables for the PDF; implies --pdf"""
+    """a Markdown file with your own text, formulas and images; implies --pdf"""
 
-    def check(self) -> None:
-        """Raise UserError if the file of ``--text`` cannot be used. Call this before the work begins."""
-        _ = self._own_text
+    def check(self, folder: Path | None) -> None:
+        """Raise UserError if the text of the report in this folder cannot be used. Call this before the work begins."""
+        text = self._cover(folder / "report.html").text if folder and self != HandIn() else self.text
+        if text:
+            from manyhands.report.renderers.own_text import read_own_text
 
-    @cached_property
-    def _own_text(self) -> list[Json]:
-        if self.text is None:
-            return []
-        from manyhands.report.renderers.own_text import read_own_text
+            read_own_text(text)
 
-        return read_own_text(self.text)
+    def _cover(self, page: Path) -> "Cover":
+        from manyhands.report.cover import Cover
+
+        return Cover(title=self.title, author=self.author, text=self.text).completed(page)
 
     def write(self, contents: "Contents", page: Path, command: Sequence[str] = ()) -> Path | None:
-        """Give the page its title and author. If a PDF is wanted, write it next to the page, and return it.
+        """Give the page its title, author and text. If a PDF is wanted, write it next to the page, and return it.
 
         ``command`` has the words that the user has just typed, for the appendix.
         """
-        from manyhands.report.views import write_page, write_pdf
+        from manyhands.report.views import with_cover, write_page, write_pdf
 
-        if self.title or self.author:
-            contents = replace(contents, own_title=self.title, author=self.author)
+        if self == HandIn():
+            return None
+        contents = with_cover(contents, self._cover(page), page)
+        if self.title or self.author or self.text:
             write_page(contents, page)
         if not (self.pdf or self.text):
             return None
         with terminal.bar("making the PDF", None, ""):
-            return write_pdf(contents, page.with_suffix(".pdf"), text=self._own_text, command=command)
+            return write_pdf(contents, page.with_suffix(".pdf"), command=command)

@@ -9,6 +9,7 @@ from typing import Literal
 
 from manyhands.cli.flags import AsJson, parse
 from manyhands.utils.bounds import Finite
+from manyhands.utils.system.terminal import printable
 
 DESCRIPTION = """Write one HTML page, and with --pdf one PDF, about any runs, studies, benchmarks and predictions.
 
@@ -23,7 +24,9 @@ drift_by_step after node.log(drift=...). "all" writes those of the page, and an 
 captions.txt says what each figure shows.
 
 --pdf writes one PDF to hand in: the results with their formulas and figures, and an appendix with the commands.
---text notes.md adds your own sections, such as an abstract. To add a figure to the PDF, write --figures usual timeline.
+To add a figure to the PDF, write --figures usual timeline. --text notes.md adds your own text, with formulas and
+images. In it, ![A caption](table:ranking) places a result, and [](table:ranking) gives its number; --names lists all
+names. A report remembers its title, author and text.
 
 --tables writes runs.csv, evaluations.csv and nodes.csv with a row for each of these, and the tables of results in
 tables.md and tables.tex. performance_comparison.csv has one row per strategy, with plain numbers and half of each 95 %
@@ -37,7 +40,7 @@ MOST_SKIPPED = 10
 class Report:
     """The options of ``manyhands report``."""
 
-    first = "--out --title --pdf --tables --figures --format --width --bands --target"
+    first = "--out --title --text --pdf --tables --figures --format --width --bands --target"
     examples = (
         "manyhands report runs/compare --pdf --title Results",
         "manyhands report runs/compare --tables",
@@ -63,7 +66,11 @@ class Report:
     pdf: bool = False
     """also write one PDF next to the page. It has the figures that you name after --figures, or else the usual ones"""
     text: Path | None = None
-    """a Markdown file with your own sections, lists and tables for the PDF; implies --pdf"""
+    """a Markdown file with your own text, formulas and images; implies --pdf"""
+    names: bool = False
+    """only list the tables and figures that your text can place"""
+    forget: bool = False
+    """forget the title, the author and the text that earlier commands gave this report"""
     tables: bool = False
     """also write a few tables as CSV, Markdown, LaTeX and JSON, into the folder tables next to the page"""
     all_tables: bool = False
@@ -80,33 +87,37 @@ def run(argv: Sequence[str]) -> int:
     options = parse(Report, argv, "manyhands report", DESCRIPTION)
 
     from manyhands.report.contents import Contents
+    from manyhands.report.cover import Cover
     from manyhands.report.export import texts_of
     from manyhands.report.files import write_texts
     from manyhands.report.findings.uncompared import about_skipped, why_not_ranked
     from manyhands.report.findings.worth import WORTH
     from manyhands.report.paper import captions, figures_of, write_charts
-    from manyhands.report.renderers.own_text import read_own_text
     from manyhands.report.renderers.pictures import read_width
     from manyhands.report.renderers.terminal_tables import for_terminal
-    from manyhands.report.views import write_page, write_pdf
+    from manyhands.report.views import with_cover, write_page, write_pdf
     from manyhands.utils.system import terminal
 
+    if options.names:
+        return _list_names(options)
     read_width(options.width)
-    own_text = read_own_text(options.text) if options.text else []
-    options = replace(options, pdf=options.pdf or bool(own_text))
+    options = replace(options, pdf=options.pdf or bool(options.text))
     given = options.format != Report.format or options.width != Report.width
     names = options.figures or (("coursework",) if given else ())
     only = options.runs[0] if len(options.runs) == 1 else None
     page = options.out or (only or Path()) / "report.html"
     if page.suffix.lower() == ".pdf":
         options, page = replace(options, pdf=True), page.with_suffix(".html")
+    cover = Cover(title=options.title, author=options.author, text=options.text)
+    cover = cover if options.forget else cover.completed(page)
+    if cover.text != options.text and not (options.json or options.quiet):
+        terminal.tell(f"the report has your text {cover.text}")
     with terminal.bar("making the page", None, "") as line:
-        contents = Contents.read(options.runs, options.target)
-        contents = replace(contents, own_title=options.title, author=options.author, bands=options.bands)
+        contents = with_cover(replace(Contents.read(options.runs, options.target), bands=options.bands), cover, page)
         figures = figures_of(contents, names) if names else []
         write_page(contents, page)
         chosen = [] if names == ("coursework",) or "all" in names else figures
-        pdf = [write_pdf(contents, page.with_suffix(".pdf"), chosen, own_text)] if options.pdf else []
+        pdf = [write_pdf(contents, page.with_suffix(".pdf"), chosen)] if options.pdf else []
         tables, wanted = page.parent / "tables", options.tables or options.all_tables
         texts = texts_of(contents, every=options.all_tables, folder=tables) if wanted else {}
         line.move(what="making figures and tables")
@@ -137,6 +148,18 @@ def run(argv: Sequence[str]) -> int:
     if options.tables and not options.all_tables and contents.runs:
         terminal.tell("--all-tables also writes a file for each table and figure")
     return _show(page, files, contents.skipped, options)
+
+
+def _list_names(options: Report) -> int:
+    from manyhands.report.contents import Contents
+    from manyhands.report.placing import placeable
+
+    results = placeable(Contents.read(options.runs, options.target))
+    titles = {address: result.title for address, result in results.items()}
+    width = max(map(len, titles), default=0)
+    lines = [f"{address:<{width}}  {printable(title)}" for address, title in titles.items()]
+    print(json.dumps(titles) if options.json else "\n".join(lines))
+    return 0
 
 
 def _show(page: Path, files: dict[str, list[Path]], skipped: Sequence[Path], options: Report) -> int:

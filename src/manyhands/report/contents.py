@@ -42,6 +42,8 @@ from manyhands.report.folders import (
     skipped_runs,
     studies_at,
 )
+from manyhands.report.renderers.own_text import AuthorText
+from manyhands.report.results.class_scores import class_tables
 from manyhands.report.results.joining import find_joinings
 from manyhands.report.results.labels import labelled
 from manyhands.report.results.rows import Row, by_condition, labels_of, summary_rows
@@ -110,6 +112,7 @@ class Contents:
     sheets: tuple[Section, ...] = ()
     own_title: str = ""
     author: str = ""
+    text: AuthorText | None = None
     bands: Bands = "range"
     labels: Mapping[str, str] | None = None
     """other names for series, see `labelled`"""
@@ -270,6 +273,10 @@ class Contents:
         tables = [replace(one, key=f"{name}crashes") for one, name in zip(tables, names, strict=True)]
         return [with_empty_rows(table, labels_of(self.rows)) for table in tables]
 
+    @cached_property
+    def class_scores(self) -> list[Table]:
+        return class_tables(self.rows)
+
     @property
     def solutions(self) -> list[SolutionRecord]:
         """The strategies that the study has checked as solutions of an exercise."""
@@ -428,7 +435,7 @@ class Contents:
     @property
     def tables(self) -> list[Table]:
         """All tables of the runs, including the numbers of the figures."""
-        tables = self.results + self.roles + self.sites + self.scripts
+        tables = self.results + self.class_scores + self.roles + self.sites + self.scripts
         for one in chain(self._compared, *self.of_runs):
             chart = one.chart
             tables.append(Table(key=one.key, title=one.title, words=one.caption, header=chart.header, rows=chart.rows))

@@ -11,11 +11,13 @@ from manyhands.report.builders.run import run_document
 from manyhands.report.builders.sheets import alone
 from manyhands.report.charts.learning import with_target
 from manyhands.report.contents import Contents
+from manyhands.report.cover import Cover
 from manyhands.report.document import Figure, Priority, Section, Sentence
 from manyhands.report.files import write_file
 from manyhands.report.pdf_figures import each_once, usual_figures
+from manyhands.report.placing import with_results, without_placed
 from manyhands.report.renderers.notebook import render_notebook
-from manyhands.report.renderers.own_text import AuthorText
+from manyhands.report.renderers.own_text import AuthorText, read_own_text
 from manyhands.report.renderers.page import render_page
 from manyhands.report.renderers.pdf import render_pdf
 from manyhands.report.renderers.terminal import print_document, render_lines
@@ -34,6 +36,7 @@ def write_report(
     *,
     title: str = "",
     author: str = "",
+    text: Path | str | None = None,
     bands: Bands = "range",
 ) -> Path:
     """Write one report into the file ``out``, about the runs, studies and benchmarks in or below the ``paths``.
@@ -43,11 +46,28 @@ def write_report(
     else an accuracy that many runs reached. ``bands`` sets how curves show the spread of several seeds: "interval"
     (95 %), "std", "range" or "none".
 
+    ``text`` is a Markdown file with your own sections. The report remembers it, the ``title`` and the ``author``.
+
     Raises UserError, and leaves ``out`` unchanged, if nothing can be read or ``out`` cannot be written.
     """
     folders = [Path(one) for one in ([paths] if isinstance(paths, Path | str) else paths)]
-    contents, out = replace(Contents.read(folders, target), own_title=title, author=author, bands=bands), Path(out)
+    out = Path(out)
+    cover = Cover(title=title, author=author, text=Path(text) if text else None).completed(out)
+    contents = with_cover(replace(Contents.read(folders, target), bands=bands), cover, out)
     return write_pdf(contents, out) if out.suffix.lower() == ".pdf" else write_page(contents, out)
+
+
+def with_cover(contents: Contents, cover: Cover, report: Path) -> Contents:
+    """Add the title, the author and the text, and let the page or the PDF ``report`` remember them.
+
+    Raises UserError if the text is wrong.
+    """
+    text = AuthorText.of(read_own_text(cover.text), cover.title) if cover.text else None
+    cover.remember(report)
+    if cover == Cover():
+        return contents  # a copy has no cached figures
+    contents = replace(contents, own_title=text.title if text else cover.title, author=cover.author)
+    return replace(contents, text=with_results(text, contents)) if text else contents
 
 
 def write_page(contents: Contents, out: Path) -> Path:
@@ -57,7 +77,7 @@ def write_page(contents: Contents, out: Path) -> Path:
 
 def render(contents: Contents) -> str:
     """The HTML of the page."""
-    return render_page(comparison(contents))
+    return render_page(without_placed(comparison(contents), contents.text), text=contents.text)
 
 
 def write_sheet(sheet: Section, out: Path) -> list[Figure]:
@@ -70,17 +90,15 @@ def write_pdf(
     contents: Contents,
     out: Path,
     figures: Sequence[Figure] = (),
-    text: Sequence[Json] = (),
     *,
     command: Sequence[str] = (),
 ) -> Path:
     """Write the report into the file ``out``, with these figures or the usual ones; returns the file.
 
-    ``text`` is the author's own, from `read_own_text`. ``command``: see `comparison`. Raises UserError if the file
-    cannot be written.
+    ``command``: see `comparison`. Raises UserError if the file cannot be written.
     """
     document = comparison(contents, Priority.PAPER, each_once(figures) or usual_figures(contents), command)
-    return write_file(out, render_pdf(document, AuthorText.of(text, contents.own_title)))
+    return write_file(out, render_pdf(without_placed(document, contents.text), contents.text or AuthorText.of([])))
 
 
 def screen(contents: Contents, height: int) -> list[str]:

@@ -8,13 +8,14 @@ from typing import TYPE_CHECKING, Unpack, overload
 
 from manyhands.report import numbers
 from manyhands.report.contents import Contents
+from manyhands.report.cover import Cover
 from manyhands.report.paper import Look, picture_of
 from manyhands.report.renderers.page import preload
 from manyhands.report.renderers.pictures import NOTEBOOK_WIDTH, WIDTH, Picture
 from manyhands.report.results import tidy
 from manyhands.report.results.series import Bands
 from manyhands.report.results_table import ResultsTable, results_table
-from manyhands.report.views import study_html, study_sentences, write_page
+from manyhands.report.views import study_html, study_sentences, with_cover, write_page
 from manyhands.runs import reading
 from manyhands.runs.folder import LEFT_OUT
 from manyhands.runs.format import TrialRecord
@@ -292,8 +293,17 @@ def run_and_report(
                 add_networks(reading.find_runs(out), networks, task=task, data_dir=data_dir)
     with terminal.bar("making the report", None, ""):
         contents = Contents.read([out])
-        report = write_page(contents, out / "report.html")
+        report = _write_page_as_before(contents, out / "report.html")
     return Study(folder=out, report=report, contents=contents)
+
+
+def _write_page_as_before(contents: Contents, page: Path) -> Path:
+    """Write the page with what it remembers. A mistake in the author's text must not cost the study its result."""
+    try:
+        contents = with_cover(contents, Cover().completed(page), page)
+    except UserError as error:
+        terminal.warn([f"the page lacks your text: {error}"])
+    return write_page(contents, page)
 
 
 def _shares_rate(study: StudyPlan) -> bool:

@@ -65,7 +65,7 @@ def comparison(
     document = Document(
         title=contents.title,
         author=contents.author,
-        shows_title=bool(contents.own_title or contents.author or has_several_parts),
+        shows_title=bool(contents.own_title or contents.author or contents.text or has_several_parts),
         blocks=builder.build(builder.parts()),
     )
     return _with_unique_keys(document).down_to(lowest)
@@ -113,6 +113,7 @@ class _ComparisonBuilder:
             (PAPER, self._formulas),
             (PAPER, self._sweeps),
             (OVERVIEW, self._chosen_figures),
+            (PAPER, self._class_scores),
             (PAPER, self._clients),
             (OVERVIEW, self._sheets),
             (DETAIL, self._play),
@@ -125,6 +126,7 @@ class _ComparisonBuilder:
             (PAPER, self._solutions),
             (DETAIL, self._times),
             (DETAIL, self._all_figures),
+            (DETAIL, self._folded_class_scores),
             (PAPER, self._settings),
             (DETAIL, self._strategies),
             (DETAIL, self._runs),
@@ -318,6 +320,13 @@ class _ComparisonBuilder:
     def _sweeps(self) -> Iterator[Block]:
         for sweep in self.contents.sweeps:
             yield Section(blocks=[sweep.table, self._draw(self._not_drawn(sweep.figures))])
+
+    def _class_scores(self) -> Iterator[Block]:
+        if self.lowest is PAPER:
+            yield Section(blocks=self.contents.class_scores)
+
+    def _folded_class_scores(self) -> Iterator[Block]:
+        yield _folded("classes", "Scores of each class", self.contents.class_scores, "precision, recall and F1")
 
     def _clients(self) -> Iterator[Block]:
         yield Section(key="sites", blocks=self.contents.sites)

@@ -10,6 +10,7 @@ from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import BarSegment, Line, Point, bars, layer, lines
 from manyhands.report.charts.heat_map import HeatMapAxis, heat_map
 from manyhands.report.document import Chart, Figure
+from manyhands.report.results.class_scores import class_scores
 from manyhands.report.results.series import Series, short
 from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import estimate
@@ -188,12 +189,13 @@ def accuracy_figures(run: RunView, key: str) -> list[Figure]:
         caption += f" The chart shows the {MOST_CLASSES} least accurate of {len(known)} classes."
     if not drawn:
         return []
+    confusion = run.evaluation["confusion"]
     chart = replace(
         bars([BarSegment(name=name, value=value) for name, value in drawn], ACCURACY, each="Class"),
         header=("Class", "Accuracy", "Precision", "Recall", "F1", "Samples"),
         rows=[
-            [name, ACCURACY.write(value), *scores]
-            for name, value, scores in zip(classes, accuracies, _scores(run.evaluation["confusion"]), strict=True)
+            [name, ACCURACY.write(value), *map(ACCURACY.write, scores), f"{sum(counts):,}"]
+            for name, value, scores, counts in zip(classes, accuracies, class_scores(confusion), confusion, strict=True)
         ],
     )
     return [Figure(key=f"{key}_per_class_accuracy", title="Accuracy of each class", caption=caption, chart=chart)]
@@ -213,13 +215,3 @@ def _accuracies(series: Series) -> list[float | None]:
     """For each class the mean over the seeds."""
     columns = zip(*(run.evaluation["per_class_accuracy"] for run in series.runs if run.evaluation), strict=True)
     return [numbers.mean(estimate(column)) for column in columns]
-
-
-def _scores(confusion: Sequence[Sequence[int]]) -> list[list[str]]:
-    """Precision, recall, F1 and support of each class, by place: a name can also be that of a mean in ``report``."""
-    rows = []
-    for place, (row, column) in enumerate(zip(confusion, zip(*confusion, strict=True), strict=True)):
-        right, support, predicted = row[place], sum(row), sum(column)
-        shares = right / max(predicted, 1), right / max(support, 1), 2 * right / max(predicted + support, 1)
-        rows.append([*(numbers.percent(share, 1) for share in shares), f"{support:,}"])
-    return rows

@@ -1,10 +1,12 @@
 """The report as one HTML page that works offline."""
 
+from base64 import b64encode
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from importlib import import_module
 from importlib.metadata import version
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from manyhands.report import numbers
@@ -12,6 +14,7 @@ from manyhands.report.cells import Label
 from manyhands.report.charts.figure import THEME
 from manyhands.report.document import Document, Play, Priority, Section
 from manyhands.report.files import write_file
+from manyhands.report.renderers.own_text import AuthorText
 from manyhands.report.renderers.spreadsheet import csv_address
 from manyhands.utils.errors import UserError
 from manyhands.utils.system.files import user_cache
@@ -20,15 +23,17 @@ if TYPE_CHECKING:
     from jinja2 import Environment
 
 
-def render_page(document: Document, pdf: str = "") -> str:
+def render_page(document: Document, pdf: str = "", text: AuthorText | None = None) -> str:
     """The HTML, with the charts and the scripts that draw them. It links to the file ``pdf`` in its folder."""
     from markupsafe import Markup
 
     document = document.down_to(Priority.DETAIL)
-    charts = {figure.key: figure.chart.spec for figure in document.figures}
+    figures = chain(document.figures, *(text.parts.values() if text else ()))
+    charts = {figure.key: figure.chart.spec for figure in figures}
     page = _templates().get_template("page.html.j2")
     return page.render(
         document=document,
+        text=text,
         pdf=pdf,
         has_details=any(section.style == "details" for section in document.find(Section)),
         can_play=any(play.names for play in document.find(Play)),
@@ -55,6 +60,7 @@ def _templates() -> "Environment":
     )
     environment.policies["json.dumps_kwargs"] = {"allow_nan": False, "separators": (",", ":")}
     environment.filters["whole"] = numbers.whole
+    environment.filters["base64"] = lambda content: b64encode(content).decode()
     environment.filters["csv"] = csv_address
     environment.filters["label"] = Label.of
     environment.filters["kind"] = lambda block: type(block).__name__

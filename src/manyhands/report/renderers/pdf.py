@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import replace
 from importlib.resources import files
-from itertools import pairwise
+from itertools import count, pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -37,20 +37,29 @@ def render_pdf(document: Document, outline: AuthorText) -> bytes:
     import typst
 
     document = document.down_to(Priority.PAPER)
+    has_own_figures = any(exhibit["kind"] == "figure" for exhibit in outline.exhibits)
     content = {
-        "title": outline.title or document.title,
+        "title": document.title,
         "author": document.author,
         "before": outline.before,
         "after": outline.after,
-        "has_heading": outline.has_results,
+        "placed": {
+            address: _table(one) | {"title": one.title} if isinstance(one, Table) else _figure(one)
+            for address, one in outline.placed.items()
+        },
+        "heading": outline.results_heading,
+        "figure_prefix": "R" if has_own_figures else "",
         "results": list(_items(document, level=2, heading=document.title)),
         "appendix": [item for section in _appendix(document) for item in _section(section, level=2, heading="")],
     }
     with TemporaryDirectory() as scratch:
-        for figure in document.figures:
-            width = read_width(TEXT_WIDTH if _is_broad(figure) else WIDTH)
-            write_file(Path(scratch, f"{figure.key}.pdf"), convert(draw(figure, width), "pdf"))
-        write_file(Path(scratch, "report.json"), json.dumps(content, ensure_ascii=False).encode(errors="replace"))
+        names = map(str, count())
+
+        def as_file(picture: bytes) -> str:
+            return write_file(Path(scratch, next(names)), picture).name
+
+        data = json.dumps(content, ensure_ascii=False, default=as_file)
+        write_file(Path(scratch, "report.json"), data)
         for name in ("report.typ", "own_text.typ"):
             write_file(
                 Path(scratch, name), files("manyhands.report.renderers").joinpath(f"templates/{name}").read_bytes()
@@ -103,8 +112,9 @@ def _items(section: Section, level: int, heading: str) -> Iterator[Json]:
 
 
 def _figure(figure: Figure) -> Json:
+    width = read_width(TEXT_WIDTH if _is_broad(figure) else WIDTH)
     return {
-        "file": f"{figure.key}.pdf",
+        "file": convert(draw(figure, width), "pdf"),
         "title": figure.title,
         "caption": figure.caption,
         "alt": figure.chart.alt,
@@ -131,7 +141,9 @@ def _table(whole: Table) -> Json:
     words = [f"{which}: {', '.join(texts)}." for which, texts in shared.items()] + [table.explanation]
     if table.is_ranking:
         words.insert(0, f"{table.title}.")
-    return {"kind": "table", "header": table.header, "rows": rows, "words": " ".join(words).strip()}
+    names = [column.has_names for _, column in table.headed_columns]
+    form = {"kind": "table", "header": table.header, "names": names, "is-grid": table.is_grid}
+    return form | {"rows": rows, "words": " ".join(words).strip()}
 
 
 def _shared_details(table: Table) -> dict[str, list[str]]:

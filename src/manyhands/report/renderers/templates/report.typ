@@ -1,5 +1,5 @@
 // The report as a PDF: its texts and tables are in report.json, its figures are files of their own.
-#import "own_text.typ": own-text
+#import "own_text.typ": own-text, spans
 #let report = json("report.json")
 #let grey = luma(90)
 // A name such as that of a graph can have many commas without spaces, where a line can end.
@@ -13,8 +13,6 @@
 #show heading.where(level: 1): set text(size: 13pt)
 #show heading.where(level: 2): set text(size: 11pt)
 #show heading: set block(above: 1.6em, below: 0.8em)
-#show figure.caption: set par(justify: false)
-#show figure.caption: it => block(width: 100%, align(left, text(size: 8.5pt)[*#it.supplement #context it.counter.display()*. #it.body]))
 #show raw.where(block: true): it => block(width: 100%, fill: luma(244), inset: 6pt, radius: 2pt, text(size: 8.5pt, it))
 
 #par(justify: false, text(size: 17pt, weight: "bold", hyphenate: false, report.title))
@@ -26,16 +24,25 @@
   if has-room and not one.broad { rows.last().push(one) } else { rows.push((one,)) }
   rows
 })
-#let pictures(figures) = for pair in paired(figures) { context {
-  let high = calc.max(..pair.map(one => measure(image(one.file)).height))
-  let level(one) = if pair.len() == 1 { image(one.file, alt: one.alt) } else {
-    box(height: high, align(bottom, image(one.file, alt: one.alt)))
-  }
-  block(breakable: false, above: 6mm, grid(
-    columns: if pair.first().broad { (1fr,) } else { (1fr, 1fr) }, column-gutter: 6mm,
-    ..pair.map(one => figure(level(one), caption: [*#one.title*. #one.caption])),
+#let captioned(label, body) = block(width: 100%, above: 0.8em, {
+  set par(justify: false)
+  text(size: 8.5pt)[*#label*. #body]
+})
+// Each has its `picture`, `label` and `caption`, and says whether it is `broad`.
+#let pictures(figures) = for pair in paired(figures) {
+  block(breakable: false, above: 6mm, below: 6mm, grid(
+    columns: (1fr,) * pair.len(), column-gutter: 6mm, row-gutter: 0.8em,
+    ..pair.map(one => align(center + bottom, one.picture)),
+    ..pair.map(one => captioned(one.label, one.caption)),
   ))
-} }
+}
+// The author's figures have plain numbers. If there are some, the others get a prefix.
+#let drawn(one) = (
+  picture: image(one.file, format: "pdf", alt: one.alt),
+  label: [#counter("figure").step()Figure #report.figure_prefix#context counter("figure").display()],
+  caption: [*#one.title*. #one.caption],
+  broad: one.broad,
+)
 #let small(body) = par(text(size: 8.5pt, fill: grey, hyphenate: false, body))
 
 // Each column is as wide as its cells and as the longest word of its heading, and they share the rest of the page.
@@ -51,26 +58,27 @@
   needed.map(width => calc.min(width, room / 4) / 1pt * 1fr)
 }
 
-// A row may begin a group, which has a heading.
-#let table-row(row) = {
+// A row may begin a group, which has a heading. In a grid, only the first of several lines has a name.
+#let table-row(row, is-grid) = {
   let (name, ..rest) = row.cells
+  if is-grid and name != "" { (table.hline(stroke: 0.5pt),) }
   if row.group != "" { (table.hline(stroke: 0.5pt), table.cell(colspan: row.cells.len(), text(fill: grey, row.group))) }
   let details = if row.details != "" { linebreak() + text(size: 7pt, fill: grey, row.details) }
   ([#breakable(name)#details], ..rest.map(cell => [#cell]))
 }
-#let ruled((header, rows, words)) = {
-  let is-long = rows.len() > 20
+#let ruled((header, names, is-grid, rows, words)) = {
+  let is-long = rows.len() > 25
   let measured = rows.map(row => (row.cells.first() + linebreak() + text(size: 7pt, row.details), ..row.cells.slice(1)))
   block(breakable: is-long, sticky: words != "" and not is-long, {
     set text(size: if header.len() > 9 { 7.5pt } else { 8.5pt })
     set par(justify: false)
     layout(page => table(
       columns: widths(header, measured, page.width),
-      align: (column, row) => (if column == 0 { left } else { right }) + (if row == 0 { bottom } else { top }),
+      align: (column, row) => (if column == 0 or names.at(column) { left } else { right }) + (if row == 0 { bottom } else { top }),
       table.hline(),
       table.header(..header.map(name => strong(name))),
       table.hline(stroke: 0.5pt),
-      ..rows.map(table-row).flatten(),
+      ..rows.map(row => table-row(row, is-grid)).flatten(),
       table.hline(),
     ))
   })
@@ -104,7 +112,7 @@
   problem: item => list.item(item.text),
   note: item => small(item.text),
   table: ruled,
-  figures: item => pictures(item.figures),
+  figures: item => pictures(item.figures.map(drawn)),
   command: item => {
     if item.words != "" { block(sticky: true, item.words) }
     raw(item.text, block: true)
@@ -116,13 +124,36 @@
 )
 #let items(all) = for item in all { kinds.at(item.kind)(item) }
 
-#own-text(report.before)
+// Without a width, an image keeps its size, as far as it fits into the text and into a third of a page.
+#let own-image(one) = layout(room => {
+  let sized(width) = image(one.image.content, format: one.image.format, width: width)
+  let (width, height) = measure(sized(auto))
+  let wanted = if one.width == none { calc.min(width, 9cm * (width / height)) } else { room.width * one.width / 100 }
+  sized(calc.min(wanted, room.width, 22cm * (width / height)))
+})
+#let own-figure(one) = {
+  let own = (label: one.label, caption: spans(one.caption), broad: false)
+  if "image" in one { return own + (picture: own-image(one)) }
+  let ours = drawn(report.placed.at(one.address))
+  let caption = if one.caption == () { ours.caption } else [#own.caption \ #text(fill: grey, ours.caption)]
+  ours + (label: one.label, caption: caption)
+}
+#let own-table(one) = {
+  let ours = report.placed.at(one.address)
+  let caption = if one.caption == () { strong(ours.title) } else { spans(one.caption) }
+  block(sticky: true, above: 6mm, below: 0.8em, captioned(one.label, caption))
+  ruled(ours)
+  v(2mm)
+}
+#let exhibits(all) = if all.first().kind == "table" { all.map(own-table).join() } else { pictures(all.map(own-figure)) }
 
-#if not report.has_heading [= Results]
+#own-text(report.before, exhibits)
+
+#if report.heading != "" { heading(report.heading) }
 
 #items(report.results)
 
-#own-text(report.after)
+#own-text(report.after, exhibits)
 
 = Appendix
 
