@@ -11,12 +11,14 @@ app = marimo.App(width="medium", app_title="3 · Train with torchrun")
 def _():
     import subprocess
     import sys
+    from inspect import cleandoc
+    from pathlib import Path
 
     import marimo as mo
 
     import manyhands as mh
 
-    return mh, mo, subprocess, sys
+    return Path, cleandoc, mh, mo, subprocess, sys
 
 
 @app.cell
@@ -133,6 +135,65 @@ def _(mo, run):
 @app.cell
 def _(mo):
     mo.md("""
+    ## Write the loop yourself
+
+    So far, manyhands has run the loop. In your own, a `DistributedSampler` gives each process its part of the data, and
+    `distribute` takes the place of DDP's wrapper. Each process also tests only its part. `run.log_classes` joins the
+    predictions, and records the confusion matrix and the scores of each class.
+    """)
+
+
+@app.cell
+def _(Path, cleandoc):
+    script = Path("my_loop.py")
+    loop = """
+    import os
+
+    import torch
+    from torch import nn
+    from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+    import manyhands as mh
+
+    digits = mh.load_task("mnist-mini/mlp")  # only for its data
+    train, test = (TensorDataset(part.inputs / 255, part.targets) for part in (digits.train, digits.test))
+    model = nn.Sequential(nn.Flatten(), nn.Linear(784, 64), nn.ReLU(), nn.Linear(64, 10))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    workers, rank = int(os.environ["WORLD_SIZE"]), int(os.environ["RANK"])
+    loader = DataLoader(train, 50, sampler=DistributedSampler(train, workers, rank))
+    test_loader = DataLoader(test, 100, sampler=DistributedSampler(test, workers, rank, shuffle=False))
+    run = mh.distribute(model, optimizer, "all-reduce", epochs=2, steps_per_epoch=len(loader), out="runs/my-loop")
+
+    for epoch in range(2):
+        loader.sampler.set_epoch(epoch)
+        for images, labels in loader:
+            optimizer.zero_grad()
+            run.backward(nn.functional.cross_entropy(run.model(images), labels))  # averages the gradients
+            optimizer.step()
+
+        with run.averaged(), torch.no_grad():
+            outputs, targets = zip(*((model(images), labels) for images, labels in test_loader))
+            scores = run.log_classes(outputs, targets, total=len(test))
+        if rank == 0:
+            print(f"epoch {epoch + 1}: macro F1 {scores['macro']['f1']:.1%}")
+    run.finish()
+    """
+    script.write_text(cleandoc(loop), encoding="utf-8")
+    return (script,)
+
+
+@app.cell
+def _(mh, script, subprocess, sys):
+    start = [sys.executable, "-m", "manyhands", "launch", "--hosts=1", "--per-host=2", str(script)]
+    ended = subprocess.run(start, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    print(ended.stdout)
+    assert ended.returncode == 0, "the script has failed: read the lines above"
+    mh.Study.read("runs/my-loop").figure("confusion_matrix")
+
+
+@app.cell
+def _(mo):
+    mo.md("""
     ## Questions and experiments
 
     1. The model has `run.record["model"]["parameters"]` weights of 4 bytes. How many bytes should a worker send in the
@@ -141,6 +202,7 @@ def _(mo):
     3. Why is the accuracy not exactly that of the baseline? Think of batch normalisation and of the order of the
        images.
     4. Try `--strategy=local-sgd:period=8` with another `--out`. What happens to the bytes and the accuracy?
+    5. Remove `set_epoch` from your loop. Which batches does the second epoch get then?
 
     Next: **4 · Test and compare**.
     """)

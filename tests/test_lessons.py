@@ -56,6 +56,7 @@ def test_the_course_ends_with_a_pdf_about_the_runs_of_its_lessons(kernel: Kernel
     assert "The same, to the last digit" in take(LESSONS[0], kernel)
     assert "single with 1 worker has a test accuracy" in take(LESSONS[1], kernel)
     assert "all-reduce with 2 workers has a test accuracy" in take(LESSONS[2], kernel)
+    assert (kernel.folder / "runs/my-loop/evaluation.json").is_file()
     trained = {file: file.read_bytes() for file in kernel.folder.rglob("history.jsonl")}
     take(LESSONS[3], kernel)
     assert trained == {file: file.read_bytes() for file in kernel.folder.rglob("history.jsonl")}

@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 from manyhands.own_loop import checks
 from manyhands.own_loop.checkpoints import checkpoint
 from manyhands.own_loop.checkpoints.checkpointer import Checkpointer
+from manyhands.own_loop.classes import Batches, evaluate_classes
 from manyhands.own_loop.job import watch_exit
 from manyhands.own_loop.run_logger import RunLogger
 from manyhands.own_loop.startup import RunOptions, start_run
@@ -173,6 +174,26 @@ class DistributedRun:
             self._worker.log(scores, numbers)
         elif self._logger:
             self._logger.amend(finite_only(scores), finite_only(numbers))
+
+    def log_classes(
+        self, outputs: Batches, targets: Batches, *, total: int, names: Sequence[object] | None = None
+    ) -> dict[str, dict[str, float]]:
+        """Record the confusion matrix, the scores of each class and ``test_accuracy``. All ranks must call this.
+
+        ``outputs`` are this rank's scores [samples, classes] or predicted classes [samples], and ``targets`` its true
+        classes. Both may be lists of batches, in the order of the loader. ``total`` is the size of the whole test set.
+        The ranks can test their own parts, or all of it; samples that ``DistributedSampler`` repeats count once.
+
+        Returns the ``precision``, ``recall``, ``f1`` and ``support`` by the ``names`` of the classes, and their means
+        ``macro`` and ``weighted``. Reports show the last call. Raises UserError if samples are missing.
+        """
+        job = self._unfinished("log_classes").job
+        with job.off_the_clock():
+            evaluation = evaluate_classes(job, outputs, targets, accept("`total`", int, total), names)
+            if self._logger:
+                self._logger.write_evaluation(evaluation.to_json())
+        self.log(test_accuracy=evaluation.accuracy)
+        return evaluation.report()
 
     @property
     def should_save(self) -> bool:

@@ -30,7 +30,7 @@ from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.measures import ACCURACY, LOSS
 
-FILES = (HISTORY, "ledger.json", "trace.json", "step.json", "run.json")
+FILES = (HISTORY, "ledger.json", "trace.json", "step.json", "evaluation.json", "run.json")
 
 
 def describe(node: ScriptNode, optimizer: Optimizer, number: int, habits: Json) -> Json:
@@ -146,6 +146,10 @@ class RunLogger:
     def write_step(self, record: StepRecord) -> None:
         with suppress(UserError, RunError):  # a full disk must not end the training here
             self._folder.write_json("step.json", record)
+
+    def write_evaluation(self, evaluation: Json) -> None:
+        self.begin()
+        self._folder.write_json("evaluation.json", evaluation)
 
     def begin(self) -> None:
         """Start a new run, unless one is under way. An earlier one moves to another folder."""
