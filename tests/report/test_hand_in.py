@@ -65,6 +65,7 @@ def test_placed_results_stand_once_in_the_text_of_the_pdf_and_the_page(runs, cap
     assert "Figure R1. Where" in printed
     assert 'alt="S = T_1 / T_n" src="data:image/svg+xml' in page
     assert 'alert("ring")' not in page
+    assert 'href="./report.pdf"' in page
 
     notes.write_text(TEXT.replace("table:ranking", "table:rank"))
     assert main(["report", str(runs), "--pdf"]) == 2

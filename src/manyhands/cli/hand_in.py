@@ -48,9 +48,9 @@ class HandIn:
         if self == HandIn():
             return None
         contents = with_cover(contents, self._cover(page), page)
-        if self.title or self.author or self.text:
-            write_page(contents, page)
-        if not (self.pdf or self.text):
-            return None
-        with terminal.bar("making the PDF", None, ""):
-            return write_pdf(contents, page.with_suffix(".pdf"), command=command)
+        pdf = None
+        if self.pdf or self.text:
+            with terminal.bar("making the PDF", None, ""):
+                pdf = write_pdf(contents, page.with_suffix(".pdf"), command=command)
+        write_page(contents, page)
+        return pdf

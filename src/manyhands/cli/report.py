@@ -115,9 +115,9 @@ def run(argv: Sequence[str]) -> int:
     with terminal.bar("making the page", None, "") as line:
         contents = with_cover(replace(Contents.read(options.runs, options.target), bands=options.bands), cover, page)
         figures = figures_of(contents, names) if names else []
-        write_page(contents, page)
         chosen = [] if names == ("coursework",) or "all" in names else figures
         pdf = [write_pdf(contents, page.with_suffix(".pdf"), chosen)] if options.pdf else []
+        write_page(contents, page)
         tables, wanted = page.parent / "tables", options.tables or options.all_tables
         texts = texts_of(contents, every=options.all_tables, folder=tables) if wanted else {}
         line.move(what="making figures and tables")

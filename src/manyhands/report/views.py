@@ -71,13 +71,14 @@ def with_cover(contents: Contents, cover: Cover, report: Path) -> Contents:
 
 
 def write_page(contents: Contents, out: Path) -> Path:
-    """Write the HTML page of what is already read."""
-    return write_file(out, render(contents))
+    """Write the HTML page of what is already read. It links to its PDF, if there is one."""
+    pdf = out.parent / f"{out.stem}.pdf"
+    return write_file(out, render(contents, pdf.name if pdf.is_file() else ""))
 
 
-def render(contents: Contents) -> str:
+def render(contents: Contents, pdf: str = "") -> str:
     """The HTML of the page."""
-    return render_page(without_placed(comparison(contents), contents.text), text=contents.text)
+    return render_page(without_placed(comparison(contents), contents.text), pdf, contents.text)
 
 
 def write_sheet(sheet: Section, out: Path) -> list[Figure]:
