@@ -64,10 +64,10 @@ INNER_PATHS = {
 }
 """what the pages of 0.6.0 import from inner modules. The release after it must keep these paths"""
 WITH_MEMBERS = (
-    *("Aggregation", "Asynchronous", "Environment", "Federated", "Metric", "Node", "Partition"),
-    *("Personal", "RunView", "StartingPoint", "Strategy", "Study", "Task"),
+    *("Aggregation", "Asynchronous", "Environment", "Federated", "Metric", "ModelPart", "Node", "Partition"),
+    *("PendingCollective", "Personal", "RunView", "StartingPoint", "Strategy", "Study", "Task"),
 )
-NOT_MADE_BY_USERS = ("Node", "RunView", "Study")
+NOT_MADE_BY_USERS = ("Layer", "ModelPart", "Node", "PendingCollective", "RunView", "Study")
 BENCHMARKS = ("communication", "batch-size", "scaling", "large-batch")
 
 Surface = dict[str, list[str]]

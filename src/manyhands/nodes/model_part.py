@@ -80,7 +80,7 @@ class ModelPart:
     """for each parameter, one over the number of workers that have it, float32 [T]; None: all 1"""
     stage: Stage = field(init=False)
     """what computes the layers"""
-    has_clipped: bool = False
+    _has_clipped: bool = False
     """whether `clip` was called since the last step"""
     _batch: Batch = field(init=False)
     _parts: Sequence[Batch] = ()
@@ -114,9 +114,9 @@ class ModelPart:
         """The number of this part's copy of the model."""
         return self.workers.index(self.rank)
 
-    def after_step(self) -> None:
+    def _after_step(self) -> None:
         """Free the gathered weights, which a step has made out of date."""
-        self.has_clipped = False
+        self._has_clipped = False
         for block in self.blocks:
             self.stage.free_weights(block)
 
@@ -298,7 +298,7 @@ class ModelPart:
         All workers call this once before each ``node.step``. In fp16, it also undoes the scale of the loss. Without
         clipping and fp16, it returns the gradient as it is.
         """
-        self.has_clipped = True
+        self._has_clipped = True
         if scaler := self.storage.scaler:
             gradient = gradient / scaler.scale
             gradient = scaler.checked(gradient, await self.add_up(gradient.sum()[None], "model"))

@@ -370,7 +370,7 @@ class Node(ClusterCalls):
         self.meter.vector_bytes += 3 * gradient.nbytes + 2 * state_bytes
         self.meter.matrix_flops += self.optimizer.flops(storage.layout.shapes)
         if self._model_part:
-            self._model_part.after_step()
+            self._model_part._after_step()
 
     async def learn(self, batch: Batch, scale: float = 1.0) -> None:
         """Compute the gradient on a ``batch``, and `step` with this ``scale``. A task's ``update`` replaces both."""

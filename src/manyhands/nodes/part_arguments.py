@@ -141,7 +141,7 @@ def check_step(model: ModelPart) -> None:
         raise WrongCall(f"comes before the backward pass of micro-batch {part} in {_name(model, module)}")
     for block in model._prefetched:
         raise WrongCall(f"changes the weights that prefetch_weights({block}) has sent: gather them before the step")
-    if not model.has_clipped and (model.optimizer.clip_norm or model.storage.scales_loss):
+    if not model._has_clipped and (model.optimizer.clip_norm or model.storage.scales_loss):
         raise WrongCall(
             "needs the norm of the whole model's gradient: write node.step(await model_part.clip(gradient))"
         )

@@ -45,7 +45,7 @@ class Attempt:
 
     @property
     def calls(self) -> set[str]:
-        """The methods of `Node` that the solution has called itself, such as "send"."""
+        """The methods of `Node` and `ModelPart` that the solution has called itself, such as "send"."""
         return self._backend.calls
 
     @property

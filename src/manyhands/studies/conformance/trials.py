@@ -41,7 +41,9 @@ def tiny_run(strategy: Strategy, other: Strategy | None, task: Task | str, optio
     is_alone = other is not None and other.name == "single"  # its batches are those of all workers together
     if other:
         strategy = traits_of(strategy).counting_in(other.unit)
-    defaults: dict[str, Any] = {"batch_size": 12, "device": "cpu", "kernels": "torch", "evaluate_every": "1steps"}
+    defaults: dict[str, Any] = {"device": "cpu", "kernels": "torch", "evaluate_every": "1steps"}
+    if "total_batch" not in options:
+        defaults["batch_size"] = 12
     if isinstance(task, str):
         defaults |= {"task": task, "test_samples": 100}
     if isinstance(task, str) or not getattr(task, "clients", ()):

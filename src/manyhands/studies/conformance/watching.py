@@ -4,7 +4,7 @@ import hashlib
 import pickle
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 from inspect import getattr_static, getmembers, isfunction
 from math import inf
@@ -13,6 +13,7 @@ from typing import Any
 from manyhands.clusters.simulated.backend import SimulatedBackend
 from manyhands.clusters.simulated.simulation import Simulation
 from manyhands.nodes import collectives
+from manyhands.nodes.model_part import ModelPart
 from manyhands.nodes.node import Node
 from manyhands.report import numbers
 from manyhands.strategies.base import Strategy
@@ -23,6 +24,7 @@ from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.errors import RunError
 
 CALLS = tuple(name for name, _ in getmembers(Node, isfunction) if not name.startswith("_"))
+_PART_CALLS = tuple(name for name, _ in getmembers(ModelPart, isfunction) if not name.startswith("_"))
 COLLECTIVES = tuple(filter(re.compile("all_gather|all_reduce|reduce_scatter|mean|outer_update").search, CALLS))
 """the calls of `Node` in which all workers take part"""
 _BELOW_STRATEGIES = tuple(f"manyhands.{layer}." for layer in ("clusters", "nodes", "learner", "updates"))
@@ -46,7 +48,7 @@ class WatchingBackend(SimulatedBackend):
         self.most_bytes = inf
         self._indirect: set[str] = set()
         self.calls: set[str] = set()
-        """the methods of the node that the strategy itself has called"""
+        """the methods of the node and of its part of the model that the strategy itself has called"""
         self.borrowed: set[str] = set()
         """the modules of the built-in strategies whose code has called them"""
         self.changed: set[str] = set()
@@ -66,11 +68,16 @@ class WatchingBackend(SimulatedBackend):
             self.changed |= {name for name, _ in before.items() ^ _attributes(simulation.strategy).items()}
 
     def _watch(self, node: Node) -> None:
-        kind = type(node)
-        calls = {name: property(partial(self._look_up, kind, name)) for name in CALLS}
-        node.__class__ = type(kind.__name__, (kind,), {"__module__": __name__, **calls})
+        self._watch_calls(node, node, CALLS)
+        if node.setup.groups:
+            self._watch_calls(node, node.model_part, _PART_CALLS)
 
-    def _look_up(self, kind: type[Node], name: str, node: Node) -> Any:
+    def _watch_calls(self, node: Node, callee: object, names: Sequence[str]) -> None:
+        kind = type(callee)
+        calls = {name: property(partial(self._look_up, node, kind, name)) for name in names}
+        callee.__class__ = type(kind.__name__, (kind,), {"__module__": __name__, **calls})
+
+    def _look_up(self, node: Node, kind: type, name: str, callee: object) -> Any:
         """Note who asks for a method. It is not wrapped, so that it still sees the strategy as its caller."""
         caller = str(sys._getframe(1).f_globals.get("__name__"))
         if not caller.startswith(_BELOW_STRATEGIES):
@@ -84,7 +91,7 @@ class WatchingBackend(SimulatedBackend):
         if node.account.ledger.bytes_sent > self.most_bytes:
             limit = numbers.size(self.most_bytes)
             raise RunError(f"{node.role} {node.rank} has sent more than {limit}: does a loop never end?")
-        return getattr(kind, name).__get__(node)
+        return getattr(kind, name).__get__(callee)
 
 
 class _TrialSimulation(Simulation):
