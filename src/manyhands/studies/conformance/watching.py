@@ -23,7 +23,8 @@ from manyhands.trainer.writer import Run
 from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.errors import RunError
 
-CALLS = tuple(name for name, _ in getmembers(Node, isfunction) if not name.startswith("_"))
+CALLS = tuple(name for name, method in getmembers(Node, isfunction) if name[0] != "_" and method.__name__ != "<lambda>")
+"""the public methods of `Node`, without the callbacks that a cluster sets"""
 _PART_CALLS = tuple(name for name, _ in getmembers(ModelPart, isfunction) if not name.startswith("_"))
 COLLECTIVES = tuple(filter(re.compile("all_gather|all_reduce|reduce_scatter|mean|outer_update").search, CALLS))
 """the calls of `Node` in which all workers take part"""
