@@ -115,7 +115,7 @@ def test_a_report_keeps_a_failure_only_with_its_code(tmp_path, monkeypatch):
     Path("lazy.py").write_text("from manyhands.strategies import AllReduce\nclass Lazy(AllReduce): pass  # <b>")
     command = "compare --strategy lazy.py:Lazy --task mnist-mini/logistic --samples 64 --workers 2 --epochs 1 --jobs 1"
     page = Path("runs/compare/report.html")
-    assert main(shlex.split(f"{command} --exercise ring")) == 0
+    assert main(shlex.split(f"{command} --exercise ring --no-answer")) == 0
 
     del sys.modules["lazy"]  # as for a teacher who has only received the folder
     assert main(["report", "runs/compare"]) == 0
@@ -123,6 +123,8 @@ def test_a_report_keeps_a_failure_only_with_its_code(tmp_path, monkeypatch):
     assert "lazy FAILS the check “own code”" in text
     assert "pass  # &lt;b&gt;" in text
     assert "Read lazy.py first" in text
+    assert QUESTIONS["ring"][0] in text
+    assert "times the model" not in text
     assert not re.search(r"--from \S+ --trust", text)
 
     assert main(shlex.split(command)) == 0

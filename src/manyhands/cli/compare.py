@@ -26,7 +26,6 @@ from manyhands.learner.lora import Lora
 from manyhands.learner.mesh import Mesh
 from manyhands.nodes.faults import Crash
 from manyhands.plugins.ray.connection import why_no_ray
-from manyhands.runs.format import ExerciseName
 from manyhands.strategies import STRATEGIES, Single
 from manyhands.studies.grid import (
     FIRST,
@@ -170,8 +169,11 @@ class Compare(Training, Compared):
     """share the runs among the machines of a Ray cluster; all of them must see this folder and --out"""
     export: tuple[Format, ...] = ()
     """also write the runs for these tools, or their models as .pth files; see manyhands export"""
-    exercise: ExerciseName | None = None
-    """check your strategy as the solution of this exercise. The report gets the answer, the checks and your code"""
+    exercise: str | None = None
+    """check your strategy as the solution of this exercise, such as ring or FILE.py. The report gets the answer, the
+    checks and your code"""
+    answer: bool = True
+    """with --exercise: let the report answer the exercise's question"""
     hand_in: HandIn = field(default_factory=HandIn, metadata=FLAT)
     output: Output = field(default_factory=Output, metadata=FLAT)
     lists: Lists = field(default_factory=dict, metadata={"lists": LISTED})
@@ -213,7 +215,7 @@ def run(argv: Sequence[str]) -> int:
     if options.exercise:
         from manyhands.studies.conformance.solutions import with_solutions
 
-        plan = with_solutions(plan, options.exercise)
+        plan = with_solutions(plan, options.exercise, with_answer=options.answer)
     repeating = [word for word in argv if word != "--unchanged"]  # that would also hide later edits
     train_and_show(plan, options, shlex.join(["manyhands", "compare", *repeating]))
     return 0

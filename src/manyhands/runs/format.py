@@ -484,9 +484,6 @@ class SeriesRecord(TypedDict):
     metrics: NotRequired[list[MetricRecord]]
 
 
-ExerciseName = Literal["ring", "central", "decentral", "averaging"]
-
-
 class CheckRecord(TypedDict):
     """The result of one check of a strategy."""
 
@@ -503,6 +500,8 @@ class SolutionRecord(TypedDict):
     checks: list[CheckRecord]
     code: dict[str, str]
     """the text of each of its files, by name"""
+    with_answer: NotRequired[bool]
+    """whether the report answers the exercise's question; default: it does"""
 
 
 class StudyRecord(Formatted):

@@ -21,9 +21,11 @@ def answer_section(solution: SolutionRecord, rows: Sequence[Row]) -> Section:
     verdict = f"{name} passes all {len(solution['checks'])} checks of the exercise “{solution['exercise']}”."
     if failed:
         verdict = f"{name} FAILS the check {numbers.listed(failed)}, so these numbers may be wrong."
-    if solution["exercise"] not in QUESTIONS:  # a later release has written it
+    if solution["exercise"] not in QUESTIONS:  # it has no question
         return Section(blocks=[Sentence(verdict)])
     question, answer = QUESTIONS[solution["exercise"]]
+    if not solution.get("with_answer", True):
+        return Section(title=question, blocks=[Sentence(verdict)])
     finished = [row for row in rows if row.series.strategy == name and row.series.finished]
     finished.sort(key=lambda row: row.series.workers)
     points = list(answer(finished)) or ["No finished run answers this question."]

@@ -56,12 +56,13 @@ def check_strategy(
 
     The same seed must give the same weights: in a second run, with fewer evaluations, after a resume, and on real
     processes. Each inherited option must have an effect, or be refused. With ``same_as``, such as ``"all-reduce"``, the
-    weights must equal those of that strategy, except for rounding. An ``exercise``, such as ``"ring"``, also demands
-    single messages with the right peers and bytes.
+    weights must equal those of that strategy, except for rounding. An ``exercise`` has its own runs and criteria.
+    It is an `Exercise`, the name of its file, or that of a built-in one, such as ``"ring"``.
 
     By default, 4 workers with unequal shares of 192 digits train for 3 epochs or rounds. The check then also tries 3
     and 8 workers. To change that, give a ``task``, or ``options`` of a `Specification`, such as ``workers=8``.
-    ``processes=False`` leaves out the slowest check. The result has the ``verdicts`` by name. No files are left behind.
+    ``processes=False`` leaves out the slowest check. The result has the ``verdicts`` by name, and the ``points`` of an
+    exercise. No files are left behind.
     """
     __tracebackhide__ = True  # pytest then shows the caller's line
     strategy = as_strategy(strategy)

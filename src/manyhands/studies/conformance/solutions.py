@@ -60,7 +60,7 @@ def _load(text: str) -> Strategy:
     return strategy
 
 
-def with_solutions(study: StudyPlan, exercise_name: str) -> StudyPlan:
+def with_solutions(study: StudyPlan, exercise_name: str, *, with_answer: bool) -> StudyPlan:
     """Check the strategies of a study that are in your files, and add their code and verdicts for the report."""
     exercise, name = load_exercise(exercise_name), Path(exercise_name).stem
     solutions: list[SolutionRecord] = []
@@ -73,6 +73,7 @@ def with_solutions(study: StudyPlan, exercise_name: str) -> StudyPlan:
         failures = checked.having("failed").items()
         terminal.warn([f"{strategy} fails the check '{check}': {verdict.detail}" for check, verdict in failures])
         solutions.append({"exercise": name, "strategy": strategy.name, "checks": checked.records, "code": code})
+        solutions[-1]["with_answer"] = with_answer
     if not solutions:
         raise UserError(f"--exercise needs your solution: add --strategy FILE.py:{exercise.solution}")
     return replace(study, solutions=tuple(solutions))
