@@ -3,8 +3,8 @@
     subprocess.run([*forked.python(), "-m", "manyhands", "train"], cwd=folder, capture_output=True)
 
 The program runs in a copy of a server that has imported both. The process that you start stands in for it: it hands
-over its arguments, folder, environment, standard streams and network, passes on signals, and ends as the program ends.
-If you kill it, the program is killed too. To look at the program's own process, or to suspend it, call `program_of`.
+over its arguments, folder, environment, open files, network and mounts. It passes on signals, and ends as the program
+ends. If you kill it, the program is killed too. To look at the program's process, or to suspend it, call `program_of`.
 
 What the program starts with ``sys.executable``, such as the ranks of torchrun or ``manyhands launch``, is a copy too.
 Set ``PYTHON_EXEC`` to name another interpreter for that.
@@ -19,6 +19,7 @@ import os
 import signal
 import socket
 import sys
+from contextlib import suppress
 from functools import cache
 
 STREAMS = ("stdin", "stdout", "stderr")
@@ -37,13 +38,15 @@ def python(*imported: str) -> tuple[str, ...]:
 
     ``imported``: further modules that the server imports. Each choice has its own server.
     """
-    return _start_server(python(), imported) if imported else _start_server(python_without_manyhands(), ["manyhands"])
+    if imported:
+        return start_server(python(), imported)
+    return start_server(python_without_manyhands(), ["manyhands", "pytest", "torch.distributed.run", "unittest.mock"])
 
 
 @cache
 def python_without_manyhands() -> tuple[str, ...]:
     """The same with a server that has imported only torch."""
-    return _start_server([sys.executable], ["torch._dynamo"])  # optimizers import it, which takes as long as torch
+    return start_server([sys.executable], ["torch._dynamo"])  # optimizers import it, which takes as long as torch
 
 
 def program_of(process):
@@ -68,7 +71,8 @@ def family_of(process):
         return []
 
 
-def _start_server(interpreter, imported) -> tuple[str, ...]:
+def start_server(interpreter, imported, **variables: str) -> tuple[str, ...]:
+    """Like `python`, with a server that has imported only these modules, under these variables."""
     import atexit
     import shlex
     import subprocess
@@ -79,7 +83,7 @@ def _start_server(interpreter, imported) -> tuple[str, ...]:
     folder = tempfile.TemporaryDirectory()
     command = [*interpreter, __file__, "serve", folder.name, *imported]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.DEVNULL}
-    server = subprocess.Popen(command, cwd=folder.name, env=ENVIRONMENT, **pipes)
+    server = subprocess.Popen(command, cwd=folder.name, env=ENVIRONMENT | variables, **pipes)
     assert server.wait() == 0  # a copy of it serves
     atexit.register(folder.cleanup)
     atexit.register(server.stdin.close)  # that ends the copy
@@ -96,17 +100,23 @@ def _start_server(interpreter, imported) -> tuple[str, ...]:
 
 def ask(folder: str, arguments: list[str]) -> None:
     """Let the server run a program with the streams of this process, and end as it ends."""
-    if arguments[0].startswith("-") and arguments[0] not in ("-c", "-m", "-u"):  # only a new interpreter can do that
+    if arguments[0].startswith("-") and arguments[0] not in ("-c", "-m", "-u", "-P"):  # it needs a new interpreter
         os.execv(sys.executable, [sys.executable, *arguments])
     numbers = [getattr(signal, name).value for name in PASSED_ON]
     ignored = [number for number in numbers if signal.getsignal(number) is signal.SIG_IGN]
     request = {"arguments": arguments, "folder": os.getcwd(), "environment": dict(os.environ), "ignored": ignored}
+    files = [int(name) for name in os.listdir("/proc/self/fd") if os.path.lexists(f"/proc/self/fd/{name}")]
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(os.path.join(folder, "socket"))
-        socket.send_fds(connection, [b"\n"], range(len(STREAMS)))
-        connection.sendall(marshal.dumps(request | {"pid": os.getpid()}))
+        socket.send_fds(connection, [b"\n"], files)
+        connection.sendall(marshal.dumps(request | {"pid": os.getpid(), "files": files}))
+
+        def pass_on(number: int, _: object) -> None:
+            with suppress(OSError):  # the program has just ended
+                connection.send(bytes([number]))
+
         for number in numbers:
-            signal.signal(number, lambda number, _: connection.send(bytes([number])))
+            signal.signal(number, pass_on)
         _exit(int(connection.recv(10)))
 
 
@@ -150,7 +160,6 @@ def serve(folder: str, imported: list[str]) -> None:
 
 
 def _import_all(package) -> None:
-    from contextlib import suppress
     from importlib import import_module
     from pkgutil import iter_modules
 
@@ -166,7 +175,7 @@ def _answer(connection: socket.socket, folder: str) -> None:
     """Run the program in one more copy, so that this one can report how it ends."""
     import threading
 
-    _, streams, _, _ = socket.recv_fds(connection, 1, len(STREAMS))
+    _, files, _, _ = socket.recv_fds(connection, 1, 100)
     received = connection.makefile("rb")
     try:
         request = marshal.load(received)
@@ -177,8 +186,8 @@ def _answer(connection: socket.socket, folder: str) -> None:
         signal.signal(number, signal.SIG_IGN if number in request["ignored"] else usual)
     if program := os.fork():
         try:
-            for stream in streams:
-                os.close(stream)
+            for file in files:
+                os.close(file)
             os.symlink(str(program), link := os.path.join(folder, str(request["pid"])))
             threading.Thread(target=_pass_on_signals, args=(received, program), daemon=True).start()
             status = os.waitstatus_to_exitcode(os.waitpid(program, 0)[1])
@@ -189,8 +198,9 @@ def _answer(connection: socket.socket, folder: str) -> None:
 
     received.close()
     connection.close()
-    _take(streams)
-    _enter_network_of(request["pid"])
+    _take(files, request["files"])
+    _enter_host_of(request["pid"])
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # on busy cores, Gloo's threads would spin for locks
     os.chdir(request["folder"])
     os.environ.clear()
     os.environ.update(request["environment"])
@@ -200,8 +210,6 @@ def _answer(connection: socket.socket, folder: str) -> None:
 
 
 def _pass_on_signals(received, program: int) -> None:
-    from contextlib import suppress
-
     with suppress(OSError):
         while number := received.read(1):
             os.kill(program, number[0])
@@ -212,11 +220,17 @@ def _pass_on_signals(received, program: int) -> None:
 # ---- in the program
 
 
-def _take(streams: list[int]) -> None:
-    """Make these the standard streams. Python's objects are made anew, because they know the kind of their files."""
+def _take(files: list[int], numbers: list[int]) -> None:
+    """Give the files these numbers. The standard streams are made anew, because they know the kind of their files."""
+    import fcntl
+
+    copies = [fcntl.fcntl(file, fcntl.F_DUPFD, max(numbers) + 1) for file in files]
+    for file in files:
+        os.close(file)
+    for copy, number in zip(copies, numbers, strict=True):
+        os.dup2(copy, number)
+        os.close(copy)
     for number, name in enumerate(STREAMS):
-        os.dup2(streams[number], number)
-        os.close(streams[number])
         old = getattr(sys, name)
         new = open(number, old.mode, encoding=old.encoding, errors=old.errors, closefd=False)  # noqa: SIM115
         new.reconfigure(line_buffering=old.line_buffering)
@@ -224,14 +238,14 @@ def _take(streams: list[int]) -> None:
         setattr(sys, f"__{name}__", new)
 
 
-def _enter_network_of(pid: int) -> None:
+def _enter_host_of(pid: int) -> None:
     """For programs on emulated hosts."""
     import ctypes
 
-    if not os.path.samefile(network := f"/proc/{pid}/ns/net", "/proc/self/ns/net"):
-        with open(network) as file:
-            assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0
-        os.sched_setscheduler(0, os.sched_getscheduler(pid), os.sched_getparam(pid))
+    for kind in ("net", "mnt"):
+        if not os.path.samefile(namespace := f"/proc/{pid}/ns/{kind}", f"/proc/self/ns/{kind}"):
+            with open(namespace) as file:
+                assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0
 
 
 def _begin_anew() -> None:
@@ -272,7 +286,6 @@ def _end(status: int) -> None:
     import gc
     import io
     import threading
-    from contextlib import suppress
 
     threading._shutdown()
     atexit._run_exitfuncs()
@@ -291,15 +304,16 @@ def _run(arguments: list[str]) -> None:
     import runpy
     from types import ModuleType
 
-    if arguments[0] == "-u":
-        arguments = arguments[1:]
+    flag = arguments.pop(0) if arguments[0] in ("-u", "-P") else ""
+    if flag == "-u" or os.environ.get("PYTHONUNBUFFERED"):
         sys.stdout.reconfigure(line_buffering=True)  # nearly the same, and the lines of two ranks cannot get mixed
     first, *others = arguments
     sys.path[:1] = folders = list(filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep)))
     if any(os.path.exists(os.path.join(folder, "sitecustomize.py")) for folder in folders):
         sys.modules.pop("sitecustomize", None)
         __import__("sitecustomize")
-    sys.path.insert(0, {"-c": "", "-m": os.getcwd()}.get(first, os.path.dirname(os.path.abspath(first))))
+    if flag != "-P":
+        sys.path.insert(0, {"-c": "", "-m": os.getcwd()}.get(first, os.path.dirname(os.path.abspath(first))))
     sys.modules["__main__"] = main = ModuleType("__main__")
     if first == "-m":
         sys.argv = others

@@ -91,15 +91,15 @@ Start = Callable[..., Terminal]
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
     with terminals_in(tmp_path) as start:
-        yield lambda command, script=WAITING: start(command, script)
+        yield lambda command, script=WAITING, **options: start(command, script, **options)
 
 
 @pytest.mark.slow
 @pytest.mark.linux
 def test_two_hosts_meet_at_one_address_and_save_before_they_end(start: Start) -> None:
-    first = start(f"{FIRST} --hosts 2 train.py --quiet --hosts 'a b' -h")
+    first = start(f"{FIRST} --hosts 2 train.py --quiet --hosts 'a b' -h", is_fresh=True)
     first.shows("waiting for 1 more of 2 hosts; here so far: 127.0.0.1")
-    second = start(first.join)
+    second = start(first.join, is_fresh=True)
     for host in (first, second):
         host.shows(re.escape("one of 2 with ['--quiet', '--hosts', 'a b', '-h']"))
         host.shows("use a trusted network")
@@ -137,7 +137,7 @@ def a_failure_ends_a_fixed_job(start: Start) -> None:
 
 
 def a_second_ctrl_c_kills_the_script(start: Start) -> None:
-    host = start(f"{FIRST} --hosts 1 --grace 9999 train.py")
+    host = start(f"{FIRST} --hosts 1 --grace 9999 train.py", is_fresh=True)
     host.shows("one of 1")
     (script,) = host.process.children()
     host.process.send_signal(signal.SIGINT)
@@ -212,11 +212,11 @@ def a_joiner_with_another_model_stays_out(start: Start) -> None:
 
 
 def a_silent_store_ends_the_script(start: Start) -> None:
-    keeper = start(f"{FIRST} --hosts 1:2 --store-only --timeout 30")
-    host = start(keeper.join)
+    keeper = start(f"{FIRST} --hosts 1:2 --store-only --timeout 5")
+    host = start(keeper.join, is_fresh=True)  # it must keep torch from printing pages about the store
     host.allow("saved")
     host.shows("one of 1")
-    keeper.process.suspend()
+    keeper.launcher.suspend()
     host.ends(2, "is lost")
     host.shows("has saved")
 
@@ -228,7 +228,7 @@ def only_a_host_with_the_key_takes_a_seat(start: Start) -> None:
     second = start(f"env MANYHANDS_KEY={key[1]} {first.join.replace(key[0], '')}")
     for host in (first, second):
         host.shows("one of 2")
-    assert "MANYHANDS_KEY" not in second.process.children()[0].environ()
+    assert "MANYHANDS_KEY" not in second.launcher.children()[0].environ()
 
 
 def an_open_store_is_at_the_address_of_rank_0(start: Start) -> None:

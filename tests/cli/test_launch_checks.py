@@ -20,8 +20,6 @@ print("sum", ones[0].item())
 """
 LATE_CLOCK = """
 import datetime, runpy
-from manyhands.cli.launch import _import_torch_quietly
-_import_torch_quietly()  # as launch would, before the next lines import it
 from torch.distributed.elastic.rendezvous import dynamic_rendezvous
 from manyhands.clusters.launch import store
 class Clock:

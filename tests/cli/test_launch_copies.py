@@ -58,10 +58,10 @@ class Lab:
     def write_script(self, habits=""):
         (self.job / "train.py").write_text(STEPPING.replace("HABITS", habits))
 
-    def launch(self, words):
+    def launch(self, words, **options):
         variables = f"TOP={self.top} HOME={self.top}/me OMP_NUM_THREADS=1"
         with_ssh = "sh -c 'PATH=$TOP:$PATH exec \"$@\"' - manyhands launch --address 127.0.0.1 --copy --wait 9999"
-        return self._start(f"env --chdir={self.job} {variables} {with_ssh} {words}", "")
+        return self._start(f"env --chdir={self.job} {variables} {with_ssh} {words}", "", **options)
 
     def processes(self, machine=""):
         found = []
@@ -189,7 +189,7 @@ if not is_first:
     sys.exit("an accident")
 """
     lab.write_script(habits)
-    lab.launch("--ssh lab1 --not-here --per-host 2 --grace 9999 train.py").ends(2, "an accident")
+    lab.launch("--ssh lab1 --not-here --per-host 2 --grace 9999 train.py", is_fresh=True).ends(2, "an accident")
     assert (lab.job / "out" / "last.pkl").stat().st_size
 
 

@@ -18,6 +18,7 @@ def work(i, n):
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
     model(torch.tensor([float(torch.distributed.get_rank())])).backward()
     print(f"{{type(model).__module__.partition('.')[0]}} has the mean {{model.module.weight.grad.item():.1f}}")
+    globals()["kept"] = model  # if it freed the group, it would hold the GIL and wait for a thread that needs it
     torch.distributed.destroy_process_group()
 
 if __name__ == "__main__":
@@ -40,6 +41,7 @@ def tutorial(start):
 
 def test_the_tutorial_runs_once_on_a_host_with_two_gpus(start):
     launch = "import runpy; from manyhands.utils.system import device; device.gpu_count = lambda: 2"
+    launch += "; device.gpu_names = lambda: ['L4'] * 2"
     command = f"python -c \"{launch}; runpy.run_module('manyhands', run_name='__main__')\""
     host = start(f"{command} launch --hosts 1 --strategy all-reduce train.py", tutorial(SPAWN))
     host.ends(0)

@@ -65,7 +65,7 @@ def room(emulation, tmp_path):
 @pytest.fixture
 def start(room):
     with terminals_in(room.work) as start:
-        yield lambda words, script=STUBBORN, variables="": start(room.command(words, variables), script)
+        yield lambda words, script=STUBBORN, variables="", **how: start(room.command(words, variables), script, **how)
 
 
 def test_unequal_hosts_of_a_file_train_in_its_order(room, start):
@@ -171,6 +171,7 @@ def test_no_process_stays(ending, room, start):
     job = start(
         f"--ssh lab1 {PATIENT} --grace 9999 train.py {'--stay' if ending == 'two ctrl-c' else ''}",
         variables=f"TMPDIR={room.folder}",
+        is_fresh=True,
     )
     job.shows("running", times=2)
     if ending == "failure":
@@ -193,7 +194,7 @@ def test_no_process_stays(ending, room, start):
 
 def test_a_script_ends_with_a_killed_keeper(room, start):
     script = "import time\nprint('running')\ntime.sleep(9999)"
-    job = start(f"--ssh lab1 {PATIENT} train.py", script, f"TMPDIR={room.folder}")
+    job = start(f"--ssh lab1 {PATIENT} train.py", script, f"TMPDIR={room.folder}", is_fresh=True)
     job.shows("running", times=2)
     keepers = [process for process in room.processes() if keeper.MODULE in process.cmdline()]
     assert len(keepers) == 2
@@ -205,8 +206,8 @@ def test_a_script_ends_with_a_killed_keeper(room, start):
 
 
 def test_the_end_of_one_job_spares_another_and_a_job_outlives_a_stopped_host(room, start):
-    spared = start(f"--ssh lab1,lab2 --hosts 2:3 {PATIENT} train.py")
-    ended = start(f"--ssh lab1 {PATIENT} train.py")
+    spared = start(f"--ssh lab1,lab2 --hosts 2:3 {PATIENT} train.py", is_fresh=True)
+    ended = start(f"--ssh lab1 {PATIENT} train.py", is_fresh=True)
     ended.shows("running", times=2)
     spared.shows(r"\[lab2\] running")
     spared.shows(r"\[lab1\] running")

@@ -19,8 +19,6 @@ from manyhands.utils.system.call_stack import StackCall
 LAUNCHER = """
 import math, os, sys
 from manyhands.cli.main import main
-from manyhands.cli.launch import _import_torch_quietly
-_import_torch_quietly()  # as launch would, before the next lines import it
 from manyhands.clusters.launch.stalls import judge, watch
 
 def look(self, states, seconds, usual=judge.StallJudge.look):
@@ -28,6 +26,7 @@ def look(self, states, seconds, usual=judge.StallJudge.look):
     return usual(self, states, 60 if sorted(places) == sorted(os.environ["AWAITED"].split(";")) else 0)
 
 judge.StallJudge.look, judge.SILENCE, watch.SILENCE = look, math.inf, math.inf
+sys.executable = os.environ["RANKS_PYTHON"]
 sys.exit(main(sys.argv[1:]))
 """
 TRAINING = """\
@@ -228,7 +227,8 @@ def start(tmp_path, monkeypatch):
 
         def start(command, awaited, *, hang="pause()", main=OWN_RANK):
             monkeypatch.setenv("AWAITED", awaited)
-            command = command.replace("manyhands", shlex.join([sys.executable, "-c", LAUNCHER]), 1)
+            monkeypatch.setenv("RANKS_PYTHON", sys.executable)  # a copy would have lines of its server in its stack
+            command = command.replace("manyhands", shlex.join(["python", "-c", LAUNCHER]), 1)
             return start_terminal(command, TRAINING.replace("HANG", hang).replace("START", main))
 
         yield start

@@ -48,9 +48,9 @@ class Terminals(contextlib.ExitStack):
         self.folder = folder
         self._running: list[Program] = []
         self._scratch = Path(self.enter_context(tempfile.TemporaryDirectory()))
-        python = self._scratch / "python"  # for the workers of torchrun, whose first argument is -u
+        python = self._scratch / "python"  # for the workers of torchrun
         with_parent = "setpriv --pdeathsig KILL" if shutil.which("setpriv") else ""  # they end if torchrun is killed
-        python.write_text(f'#!/bin/sh\nshift\nexec {with_parent} {shlex.join(forked.python())} "$@"\n')
+        python.write_text(f'#!/bin/sh\nexec {with_parent} {shlex.join(forked.python())} "$@"\n')
         python.chmod(0o755)
         paths = os.pathsep.join(filter(None, [str(ROOT / "src"), os.environ.get("PYTHONPATH")]))
         self._environment = os.environ | {"PYTHONPATH": paths, "PYTHON_EXEC": str(python)}

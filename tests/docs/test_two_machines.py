@@ -4,7 +4,6 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -14,6 +13,7 @@ import torch
 import torch.nn.functional as F
 from pages import ROOT, blocks
 
+from launches import forking_commands
 from manyhands import RunView, load_task
 from manyhands.clusters.emulated_hosts.hosts import Hosts
 from waiting import until
@@ -58,7 +58,7 @@ class Machine:
 
     def start(self, commands: str) -> None:
         commands = commands.replace("--local-addr 10.0.0.1", f"--local-addr 10.0.0.{self._number + 1}")
-        variables = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "OMP_NUM_THREADS": "1"}
+        variables = {"PATH": f"{forking_commands()}:{os.environ['PATH']}", "OMP_NUM_THREADS": "1"}
         variables["MANYHANDS_KEY"] = re.search(r"--key (\w+)", SECOND)[1]  # so that the first host prints this one
         self._hosts.power_on(self._number)
         with self.log.open("a") as log:
@@ -146,7 +146,7 @@ def test_both_machines_end_with_the_trained_model(
 @pytest.mark.usefixtures("emulation")
 def test_a_ddp_script_trains_on_the_hosts_that_the_page_emulates(tmp_path: Path) -> None:
     *launch, script = ON_ONE_MACHINE.split()
-    command = [sys.executable, "-m", *launch, "--out", "run", ROOT / script, "--epochs", "1"]
+    command = [forking_commands() / "python", "-m", *launch, "--out", "run", ROOT / script, "--epochs", "1"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert "manyhands report hosts/0/run" in done.stderr.splitlines()[-1]
     assert (done.stdout + done.stderr).count("DDP would have sent 59.6 MB") == 2, done.stdout + done.stderr

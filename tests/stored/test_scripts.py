@@ -8,11 +8,12 @@ import pytest
 import torch
 
 import forked
+from hosts import LIBRARIES
 from manyhands import DistributedDataParallel, RunView
 from ports import free_port
 from stored.scripts import ARCHIVES, RANKS, SAVED_AT, SCRIPTS, STEPS, train
 
-pytestmark = [pytest.mark.slow, pytest.mark.unix, pytest.mark.needs("accelerate", "lightning", "transformers")]
+pytestmark = [pytest.mark.slow, pytest.mark.unix, pytest.mark.needs("accelerate", "lightning", "peft")]
 
 
 @pytest.mark.parametrize("archive", sorted(ARCHIVES.glob("*.tar.xz")), ids=lambda file: file.name)
@@ -23,7 +24,7 @@ def test_scripts_end_as_they_would_have(archive: Path, tmp_path: Path) -> None:
         tar.extractall(resumed, filter="data")
     scripts = [script for script in SCRIPTS if (stored / script).exists()]
     assert scripts
-    train(resumed, scripts, free_port(), forked.python())
+    train(resumed, scripts, free_port(), forked.python(*LIBRARIES))
     for script in scripts:
         run = RunView.read(resumed / "runs" / script)
         assert (run.status, [warning for warning in run.warnings if '"auto"' not in warning]) == ("finished", [])

@@ -6,11 +6,13 @@ from pathlib import Path
 
 import pytest
 
+import forked
+
 pytestmark = pytest.mark.slow
 
 DEFINITIONS = """\
 from __future__ import annotations
-import functools, threading
+import functools, multiprocessing, sys, threading
 from dataclasses import dataclass
 import torch
 from safetensors.torch import load_file
@@ -20,6 +22,7 @@ from manyhands.utils.errors import UserError
 from manyhands.updates.compression import COMPRESSIONS, Uncompressed
 
 open("imports", "a").write("x")
+multiprocessing.set_executable(sys.executable)  # in a forked program, the workers are copies too
 
 @functools.cache
 def scale():
@@ -55,7 +58,8 @@ COMPARE = 'torch.testing.assert_close(run("real", Processes(threads=1)), run("si
 
 
 def python(folder: Path, *arguments: str, typed: str = "") -> str:
-    done = subprocess.run([sys.executable, *arguments], input=typed, cwd=folder, capture_output=True, text=True)
+    interpreter = forked.python() if arguments else [sys.executable]  # a copy cannot read a program from its input
+    done = subprocess.run([*interpreter, *arguments], input=typed, cwd=folder, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert "Traceback" not in done.stderr
     return done.stdout

@@ -17,7 +17,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
+import forked
 import manyhands as mh
+from manyhands.cli.main import main
 from manyhands.clusters.processes import exchanges
 from manyhands.clusters.processes.connections import Connections
 from manyhands.clusters.processes.memory import ReusedVectors
@@ -333,8 +335,18 @@ def test_the_summary_and_the_report_name_the_transport(pool, tmp_path, transport
     cluster = mh.Processes(threads=1, transport=transport)
     run = mh.train(specify(strategy="all-reduce", cluster=cluster), out=tmp_path / "run", pool=pool, quiet=True)
     assert [line.text for line in lines_of(mh.RunView.read(run).record) if line.topic == "transport"] == [name]
-    subprocess.run([sys.executable, "-m", "manyhands", "report", run], check=True)
+    assert main(["report", str(run)]) == 0
     assert name in (tmp_path / "run/report.html").read_text("utf-8")
+
+
+COMMAND = """
+import multiprocessing, sys
+from manyhands.cli.main import main
+
+if __name__ == "__main__":
+    multiprocessing.set_executable(sys.executable)  # so the workers are forked too
+    sys.exit(main())
+"""
 
 
 @pytest.mark.linux
@@ -342,15 +354,17 @@ def test_the_summary_and_the_report_name_the_transport(pool, tmp_path, transport
 def test_a_container_with_little_shared_memory_trains_the_same_weights(pool, tmp_path, size, transport):
     if not shutil.which("unshare") or subprocess.run(["unshare", "--mount", "true"], capture_output=True).returncode:
         pytest.skip("mounting needs root")
-    paths = tmp_path, Path(sys.executable), Path(mh.__file__), Path(__file__)
+    (python,) = forked.python()
+    paths = tmp_path, Path(python), Path(sys.executable), Path(mh.__file__), Path(__file__)
     in_use = {path.relative_to("/dev/shm").parts[0] for path in paths if path.is_relative_to("/dev/shm")}
     steps = [f"mount -t tmpfs -o size={size} tmpfs /mnt"]  # becomes /dev/shm, with the folders that the test has there
     steps += [f"mkdir /mnt/{name} && mount --bind /dev/shm/{name} /mnt/{name}" for name in in_use]
     steps += ["mount --rbind /mnt /dev/shm", f"cd {tmp_path}"]
     options = {"task": "mnist-mini/mlp", "strategy": "gossip", "cluster": OPTIONS}
     usual = mh.train(specify(**options), out=tmp_path / "usual", pool=pool, quiet=True)
-    train = "-m manyhands train --task mnist-mini/mlp --strategy gossip --cluster processes --cluster.threads 1"
+    (tmp_path / "command.py").write_text(COMMAND)
+    train = "command.py train --task mnist-mini/mlp --strategy gossip --cluster processes --cluster.threads 1"
     train += " --samples 256 --test-samples 50 --epochs 1 --workers 2 --out small"
-    subprocess.run(["unshare", "--mount", "sh", "-c", " && ".join([*steps, f"{sys.executable} {train}"])], check=True)
+    subprocess.run(["unshare", "--mount", "sh", "-c", " && ".join([*steps, f"{python} {train}"])], check=True)
     assert mh.RunView.read(tmp_path / "small").record["transport"] == transport
     assert (tmp_path / "small/model.safetensors").read_bytes() == (usual / "model.safetensors").read_bytes()

@@ -2,7 +2,6 @@
 
 import json
 import os
-import signal
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -11,9 +10,10 @@ from pathlib import Path
 from subprocess import PIPE
 from uuid import uuid4
 
+import psutil
 import pytest
 import torch
-from proc import TWO_WORKERS, descendants
+from proc import TWO_WORKERS
 from safetensors.torch import load_file
 
 import forked
@@ -27,7 +27,7 @@ from waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
-TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
+TORCHRUN = ["-m", "torch.distributed.run"]
 TRAIN = [
     "-m",
     "manyhands",
@@ -48,7 +48,8 @@ def assert_trained(folder: Path, scratch: Path) -> None:
 
 
 def test_torchrun_on_one_host(tmp_path: Path) -> None:
-    command = [*TORCHRUN, "--standalone", "--nproc-per-node", "2", *TRAIN, "--epochs", "1", "--out", tmp_path / "run"]
+    torchrun = [sys.executable, *TORCHRUN, "--standalone", "--nproc-per-node", "2"]
+    command = [*torchrun, *TRAIN, "--epochs", "1", "--out", tmp_path / "run"]
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert done.stdout == f"{tmp_path / 'run'}\n"
@@ -127,10 +128,10 @@ sys.exit(main())
 def test_a_process_that_falls_silent_is_named_by_its_peer(tmp_path: Path) -> None:
     """Its connections stay open, as if its host had lost power."""
     run, lost = RunFolder(tmp_path / "run"), "node 1 at 127.0.0.1 is lost: no heartbeat for 1 s (--cluster.timeout)"
-    program = sys.executable, "-c", PATIENT_UNTIL.format(file=str(tmp_path / "stopped"))
+    program = *forked.python(), "-c", PATIENT_UNTIL.format(file=str(tmp_path / "stopped"))
     with launched(program, "--epochs", "10000", "--cluster.timeout", "1", "--out", run.path) as (lead, other):
         assert until(lambda: len(run.read_history()) > 2 or lead.poll() is not None)
-        other.send_signal(signal.SIGSTOP)
+        forked.program_of(other).suspend()
         (tmp_path / "stopped").touch()
         assert lead.communicate()[1].endswith(f"manyhands: error: {lost}\n")
         assert lead.returncode == 2
@@ -154,7 +155,7 @@ sys.exit(main())
 
 def test_a_second_sigterm_does_not_end_the_grace_under_a_launcher(tmp_path: Path) -> None:
     """Slurm can signal all processes, and torchrun passes its own signal on."""
-    command = [sys.executable, "-c", TOLD_TWICE, *TRAIN[2:], "--grace", "300", "--out", tmp_path / "run"]
+    command = [*forked.python(), "-c", TOLD_TWICE, *TRAIN[2:], "--grace", "300", "--out", tmp_path / "run"]
     assert subprocess.run(command, env=ENVIRONMENT | {"RANK": "0", "WORLD_SIZE": "2"}).returncode == 7
 
 
@@ -197,7 +198,8 @@ class Agents:
         for number, host in enumerate(hosts):
             launch = f"--nnodes 2 --nproc-per-node 1 --node-rank {number} --master-addr 10.77.0.1 --master-port 29400"
             flags = f"--cluster.interface veth0 --out {scratch / str(number)}"
-            command = ["ip", "netns", "exec", host, *TORCHRUN, *launch.split(), *program, *flags.split()]
+            command = ["ip", "netns", "exec", host, *forked.python(), *TORCHRUN, *launch.split()]
+            command += [*program, *flags.split()]
             pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
             self.processes.append(subprocess.Popen(command, env=ENVIRONMENT, text=True, **pipes))
 
@@ -206,9 +208,9 @@ class Agents:
 
     def __exit__(self, *_: object) -> None:
         for process in self.processes:
-            for pid in {process.pid, *descendants(process.pid)}:
-                with suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
+            for member in forked.family_of(process):
+                with suppress(psutil.NoSuchProcess):
+                    member.kill()
             process.communicate()
 
     def end(self) -> tuple[list[int], list[str], list[str]]:
@@ -232,8 +234,8 @@ def test_a_node_that_dies_on_another_host_is_named(hosts: tuple[str, str], tmp_p
     run = RunFolder(tmp_path / "0")
     with Agents(hosts, tmp_path, [*TRAIN, "--epochs", "10000"]) as agents:
         assert until(lambda: len(run.read_history()) > 2)
-        (node,) = descendants(agents.processes[1].pid)
-        os.kill(node, signal.SIGKILL)
+        (node,) = forked.program_of(agents.processes[1]).children()
+        forked.program_of(node).kill()
         statuses, _, complaints = agents.end()
     assert 0 not in statuses
     assert "manyhands: error: node 1 died; the run was stopped\n" in complaints[0]
@@ -278,9 +280,9 @@ sys.exit(main())
 def test_torchrun_restarts_a_run_whose_node_was_killed(tmp_path: Path) -> None:
     """The run goes on from its checkpoint; once it is finished, the same command has nothing to do."""
     (tmp_path / "killed_once.py").write_text(KILLED_ONCE)
-    flags = ["--standalone", "--nproc-per-node", "2", "--max-restarts", "1", "--no-python"]
-    program = [*forked.python(), "killed_once.py", *TRAIN[2:], "--epochs", "20", "--out", "run"]
-    command = [*forked.python(), *TORCHRUN[1:], *flags, *program]
+    flags = ["--standalone", "--nproc-per-node", "2", "--max-restarts", "1"]
+    program = ["killed_once.py", *TRAIN[2:], "--epochs", "20", "--out", "run"]
+    command = [*forked.python(), *TORCHRUN, *flags, *program]
     for _ in range(2):
         done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, cwd=tmp_path)
         assert done.returncode == 0, done.stderr
