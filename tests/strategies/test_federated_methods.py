@@ -246,3 +246,16 @@ def test_a_parameter_server_has_new_buckets_in_each_step(servers: int, tmp_path:
 def test_impossible_buckets_are_refused(strategy: str, problem: str) -> None:
     with pytest.raises(UserError, match=problem):
         parse_strategy(strategy).check(8)
+
+
+def test_a_private_variate_does_not_show_how_many_clients_have_replied(tmp_path: Path) -> None:
+    """Each client takes part with a probability, so rounds have different numbers."""
+    shares = []
+
+    class Noting(Scaffold):
+        def weight_share(self, node, clients):
+            shares.append(super().weight_share(node, clients))
+            return shares[-1]
+
+    trained(specify(Noting(fraction=0.5, privacy="dp:1,1"), rounds=12), tmp_path / "run")
+    assert set(shares) == {0.5}

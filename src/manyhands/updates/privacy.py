@@ -32,7 +32,7 @@ class Privacy(Value):
     private: ClassVar[bool] = True
     """whether it does anything; all clients then have equal weights"""
     enforced: ClassVar[bool] = False
-    """whether it protects real data: the server then clips replies itself, and hides how many clients replied"""
+    """whether the clients are not trusted to clip their replies: the server then clips them itself"""
 
     def check(self) -> None:
         """Raise UserError if it cannot work here."""
