@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 from pathlib import Path
 
 import numpy as np
@@ -86,21 +85,29 @@ def test_each_listed_name_can_be_placed(runs, capsys):
     assert len(set(plots)) == len(plots)
 
 
-def test_a_report_remembers_until_it_is_told_to_forget(runs, tmp_path, capsys):
+def test_a_report_remembers_until_it_is_told_to_forget(runs, capsys):
     (notes := runs.parent / "notes.md").write_text("First draft")
     write_report(runs, runs / "report.html", title="Lab 2", author="Team 7", text=notes)
-    copy = shutil.copytree(runs.parent, tmp_path / "copy")
-    (copy / "notes.md").write_text("Second draft")
-    moved = runs.rename(tmp_path / "moved")
-    for folder, draft in ((copy / "runs", "Second draft"), (moved, "First draft")):
-        assert main(["report", str(folder), "--author", "Team 8"]) == 0
-        assert all(words in page_of(folder) for words in ("<h1>Lab 2", "Team 8", draft))
+    notes.write_text("Second draft")
+    assert main(["report", str(runs), "--author", "Team 8"]) == 0
+    assert all(words in page_of(runs) for words in ("<h1>Lab 2", "Team 8", "Second draft"))
     notes.unlink()
-    assert main(["report", str(moved)]) == 2
+    assert main(["report", str(runs)]) == 2
     assert "--forget" in capsys.readouterr().err
-    assert main(["report", str(moved), "--forget"]) == 0
-    assert "Team 8" not in page_of(moved)
-    assert Cover().completed(moved / "report.pdf") == Cover()
+    assert main(["report", str(runs), "--forget"]) == 0
+    assert "Team 8" not in page_of(runs)
+    assert Cover().completed(runs / "report.pdf") == Cover()
+
+
+def test_the_cover_of_a_stranger_puts_no_file_into_the_report(runs, tmp_path, capsys):
+    (private := tmp_path / "solution.md").write_text("Private")
+    Cover(text=private).remember(tmp_path / "another report.html")
+    for text in (str(private.resolve()), "../../solution.md", "\0"):
+        (runs / "report.cover.json").write_text(json.dumps({"title": "Lab 2", "text": text}))
+        assert main(["report", str(runs)]) == 2
+        assert "which you have not chosen" in " ".join(capsys.readouterr().err.split())
+    assert not (runs / "report.html").exists()
+    assert Cover(text=private).completed(runs / "report.html") == Cover(title="Lab 2", text=private)
 
 
 def test_a_study_that_is_continued_keeps_its_title_and_text(tmp_path):
