@@ -58,6 +58,34 @@ def test_products_are_not_emphasis(tmp_path: Path) -> None:
     assert "".join(one["text"] for one in read_own_text(file)[0]["spans"]) == "So 32*32*3, a*b*c and 2**3**2"
 
 
+def test_what_an_editor_hides_is_skipped(tmp_path: Path) -> None:
+    lines = [
+        "---",
+        "tags:",
+        "  - lab",
+        "---",
+        "a<!-- 1 -->b",
+        "<!-- 2",
+        "",
+        "# 3 -->",
+        "`<!-- c -->`",
+        "",
+        "    <!-- d -->",
+    ]
+    (file := tmp_path / "notes.md").write_text("\n".join([*lines, "", "---", "e: f", "", "---"]))
+    blocks = read_own_text(file)
+    texts = ["".join(part.get("text", "") for part in block.get("spans", [block])) for block in blocks]
+    assert texts == ["ab", "<!-- c -->", "<!-- d -->", "", "e: f", ""]
+
+
+@pytest.mark.slow
+def test_each_spelling_of_an_image_gives_its_number(tmp_path: Path) -> None:
+    (tmp_path / "my plot.svg").write_text(SVG.format(""))
+    (file := tmp_path / "notes.md").write_text("![[my plot.svg|300]]\n\n[](./my%20plot.svg)")
+    image, reference = read_own_text(file)
+    assert (image["exhibits"][0]["label"], reference["spans"]) == ("Figure 1", [span("Figure\u00a01")])
+
+
 def test_a_broken_table_gets_a_warning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (file := tmp_path / "notes.md").write_text("A plot\n\n| a | b |\n| 1 | 2 |")
     read_own_text(file)
@@ -68,6 +96,11 @@ def test_a_broken_table_gets_a_warning(tmp_path: Path, capsys: pytest.CaptureFix
     ("text", "formulas"),
     [
         ("It costs $5 and $10, or $5-$10, or 5 $ and 10 $", []),
+        (r"$HOME/$USER for $5 ($x$)", ["x"]),
+        (
+            "\\newcommand{\\w}{v}\n$$\\w \\tag{2} \\label{a}$$\nin \\eqref{a}",
+            [r"\w \tag{2} \label{a}", r"\eqref{a}"],
+        ),
         (r"`$x$`, \$y\$, $5 and `$HOME`, \[1\] Smith", []),
         (r"$3 buys 2$\times$ or $\times$2", [r"\times", r"\times"]),
         (r"$a*b*c$, \(x_1 + x_2\), $ \eta $ and $2^n$", ["a*b*c", "x_1 + x_2", r"\eta", "2^n"]),
@@ -94,6 +127,9 @@ def test_which_dollars_are_formulas(text, formulas, tmp_path):
         (r"\mathbb{E} \mathcal{L} \operatorname{sgn} \left\| x \right\|", 8),
         (r"\newcommand{\R}{xy} \R", 2),
         ("50% x", 4),
+        (r"\sum_{\substack{i \\ j}} x", 4),
+        (r"\DeclareMathOperator*{\best}{top} \best_x", 6),
+        (r"w \log x", 5),
     ],
 )
 def test_a_formula_has_all_its_glyphs(latex, glyphs):
@@ -117,6 +153,9 @@ def test_a_formula_has_all_its_glyphs(latex, glyphs):
         ("![](linking.svg)", ".*linking.svg is damaged, or needs another file"),
         ("![](https://example.org/a.png)", "an image must be a file"),
         ("# ![](table:a)", "table:a cannot stand in a heading"),
+        (r"$\eqref{later}$", r"\\eqref needs the \\label of an earlier equation"),
+        ("![[gone.png|300]]", ".*gone.png is missing"),
+        ("[](a.png)", "a.png has no number"),
         ("[](figure:a)", "figure:a has no number"),
         ("![](table:a) ![](table:a)", "table:a is placed twice"),
     ],

@@ -3,6 +3,7 @@
 math-core reads a formula strictly and gives MathML, and ziamath draws that. Neither reads files or runs code.
 """
 
+import html
 import re
 import unicodedata
 from xml.etree import ElementTree
@@ -12,20 +13,17 @@ from manyhands.utils.errors import UserError
 
 SIZE, MARGIN = 20, 0.5
 """of the font and around a drawing, in its units"""
-_NOTHING = {
-    "svg": b'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 1 1"/>',
-    "width": 0.01,
-    "height": 0.01,
-    "depth": 0,
-}
 _AS_PEOPLE_WRITE = {
     r"(\\(?:begin|end))\{split\}": r"\1{aligned}",
     r"\\mbox\b": r"\\text",
     r"(\\text\{[^{}$]*)\$([^$]+)\$": r"\1}\2\\text{",
+    r"\\DeclareMathOperator(\*?)(\{\\\w+\})(\{(?:[^{}]|\{[^{}]*\})*\})": r"\\newcommand\2{\\operatorname\1\3}",
     r"\\newcommand(\{\\\w+\})": r"\\providecommand\1{}\\renewcommand\1",  # math-core has its own \R and \N
     r"(?<!\\)%": r"\\%",  # as a comment, it would hide the rest of the line
 }
 """patterns that math-core does not read as they are meant, and their replacements"""
+_MACROS = {"substack": r"\begin{subarray}{c}#1\end{subarray}"}
+_HTML_ENTITY = re.compile(r"&(?!lt;|gt;|amp;|quot;)\w+;")
 _VARIANTS = {"b": "bold", "i": "italic", "code": "monospace"}
 _BESIDE = {"munder": "msub", "munderover": "msubsup"}
 _VARIATION_SELECTORS = re.compile("[\ufe00\ufe01]")
@@ -37,12 +35,14 @@ class FormulaDrawer:
     def __init__(self) -> None:
         from math_core import LatexToMathML
 
-        self._parser = LatexToMathML(fancy_error=False, global_group=True, allow_unreliable_rendering=True)
+        self._parser = LatexToMathML(
+            macros=_MACROS, fancy_error=False, global_group=True, allow_unreliable_rendering=True
+        )
 
-    def draw(self, latex: str, where: str, *, is_display: bool) -> Json:
+    def draw(self, latex: str, where: str, *, is_display: bool) -> Json | None:
         """Return the ``svg`` with its ``width``, ``height`` and ``depth`` below the baseline, in ems.
 
-        Raises UserError, which begins with ``where``, if the formula is wrong.
+        Returns None if it only defines macros. Raises UserError, which begins with ``where``, if it is wrong.
         """
         from math_core import LatexError
         from ziamath.zmath import Math
@@ -58,8 +58,10 @@ class FormulaDrawer:
             raise UserError(f"{where}: the formula is wrong. {str(error).partition(': ')[2]}") from None
         tree = _for_ziamath(mathml)
         characters = "".join(tree.itertext())
-        if not characters.strip():  # such as the definition of a macro
-            return _NOTHING
+        if ">(??)</a>" in mathml:
+            raise UserError(f"{where}: \\eqref needs the \\label of an earlier equation that has a number")
+        if not characters.strip():
+            return None
         try:
             formula = Math(tree, size=SIZE, margin=MARGIN)
             svg = formula.svgxml()
@@ -73,6 +75,7 @@ class FormulaDrawer:
 
 def _for_ziamath(mathml: str) -> ElementTree.Element:
     """Turn what math-core says to browsers, with CSS and HTML, into the attributes of MathML."""
+    mathml = _HTML_ENTITY.sub(lambda entity: html.unescape(entity[0]), mathml)  # \log x has one, XML does not
     tree = ElementTree.fromstring(_VARIATION_SELECTORS.sub("", mathml))
     tree.attrib.setdefault("display", "inline")
     for limits in tree.iter() if tree.get("display") == "inline" else ():

@@ -1,4 +1,7 @@
-"""The author's Markdown as tokens: CommonMark with GitHub's tables, and with formulas. HTML stays text."""
+"""The author's Markdown as tokens: CommonMark with GitHub's tables, and with formulas.
+
+Comments and front matter are skipped, as in the previews of editors. Other HTML stays text.
+"""
 
 import re
 
@@ -11,14 +14,24 @@ from markdown_it.token import Token
 _IN_LINE = re.compile(
     r"""\$\$ (?P<display>[^`]+?) \$\$
     | \\\( ([^`]+?) \\\)
-    | (?!\$[\d.][^$]*\$[\d.\\]) \$ (?!\s) ((?:\\.|[^\\$`])+) (?<!\s) \$  # but not the prices $5-$10, or $5 and $10
+    | (?!\$[\d.][^$]*\$[\d.\\]) \$ (?!\s) ((?:\\.|[^\\$`])+) (?<![\s(/]) \$  # but not $5-$10, $5 and $10, or $A/$B
+    | (\\eqref\{[^{}]+\})
     | \$\ ([^$`\\^]*[\\^][^$`]*) \ \$  # with spaces only if it looks like LaTeX
     """,
     re.VERBOSE,
 )
 _ON_OWN_LINES = re.compile(
-    r"(?:\$\$((?:(?!\$\$).)+)\$\$|\\\[((?:(?!\\\]).)+)\\\]|(\\begin\{([a-z]+\*?)\}.*\\end\{\4\}))", re.DOTALL
+    r"""\$\$ ((?:(?!\$\$).)+) \$\$
+    | \\\[ ((?:(?!\\\]).)+) \\\]
+    | (\\begin\{([a-z]+\*?)\} .* \\end\{\4\})
+    | (\\(?:newcommand|DeclareMathOperator) [^\n]*)
+    """,
+    re.DOTALL | re.VERBOSE,
 )
+_COMMENT = re.compile(r"<!--(?:(?!-->).)*-->", re.DOTALL)
+_HIDDEN_LINES = re.compile(rf"(?:{_COMMENT.pattern}|\A---\n[\w-]+:(?:(?!\n\n).)*?\n---) *(?=\n|\Z)", re.DOTALL)
+"""a comment, or the front matter"""
+_AS_IN_OBSIDIAN = re.compile(r"!\[\[([^\[\]|\n]+)(?:\|[^\[\]\n]*)?\]\]")
 _CODE_OR_IMAGE_NAME = re.compile(
     r"""(`+).*?\1|(?<=\]\()((?:[^<>"()\n]|\([^()\n]*\))+\.(?:png|jpe?g|svg))(?=\))""", re.IGNORECASE | re.DOTALL
 )
@@ -40,7 +53,34 @@ def parse(text: str) -> list[Token]:
     parser.core.ruler.before("inline", "image names", _allow_spaces_in_image_names)
     parser.block.ruler.before("fence", "display", _formula_on_own_lines, {"alt": ["paragraph", "blockquote", "list"]})
     parser.inline.ruler.before("escape", "math", _formula_in_line)
+    parser.block.ruler.before("table", "hidden", _skip_hidden_lines, {"alt": ["paragraph"]})
+    parser.inline.ruler.before("autolink", "comment", _skip_comment)
+    parser.inline.ruler.before("image", "embedded", _image_as_in_obsidian)
     return parser.parse(text)
+
+
+def _skip_hidden_lines(state: StateBlock, start: int, end: int, silent: bool) -> bool:
+    match = _HIDDEN_LINES.match(state.src, state.bMarks[start] + state.tShift[start])
+    if not match or state.is_code_block(start):
+        return False
+    if not silent:
+        state.line = min(end, start + match[0].count("\n") + 1)
+    return True
+
+
+def _skip_comment(state: StateInline, silent: bool) -> bool:
+    if match := _COMMENT.match(state.src, state.pos, state.posMax):
+        state.pos = match.end()
+    return bool(match)
+
+
+def _image_as_in_obsidian(state: StateInline, silent: bool) -> bool:
+    if not (match := _AS_IN_OBSIDIAN.match(state.src, state.pos, state.posMax)):
+        return False
+    if not silent:
+        state.push("image", "img", 0).attrs["src"] = match[1]
+    state.pos = match.end()
+    return True
 
 
 def _allow_spaces_in_image_names(state: StateCore) -> None:
@@ -60,7 +100,9 @@ def _formula_in_line(state: StateInline, silent: bool) -> bool:
 
 def _formula_on_own_lines(state: StateBlock, start: int, end: int, silent: bool) -> bool:
     """Take its lines before other rules do, which would find a list in ``+ b``, and a heading above ``=``."""
-    if not state.src.startswith(("$$", "\\[", "\\begin{"), state.bMarks[start] + state.tShift[start]):
+    if not state.src.startswith(
+        ("$$", "\\[", "\\begin{", "\\newcommand", "\\Declare"), state.bMarks[start] + state.tShift[start]
+    ):
         return False
     for after in range(start + 1, end + 1):
         if match := _ON_OWN_LINES.fullmatch(state.getLines(start, after, state.blkIndent, False).strip()):

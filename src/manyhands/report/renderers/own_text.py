@@ -3,12 +3,14 @@
 The result is plain data. The templates set its strings as text, so they cannot become Typst code, HTML or JavaScript.
 """
 
+import posixpath
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import groupby
 from pathlib import Path
+from urllib.parse import unquote
 
 from markdown_it.token import Token
 from markdown_it.tree import SyntaxTreeNode
@@ -125,7 +127,7 @@ def read_own_text(file: Path) -> list[Json]:
     reader = _InlineReader(file, tokens)
     for before, token in zip([None, *tokens], tokens, strict=False):  # emphasis can be nested too deeply for a tree
         if token.type == "fence" and token.info.strip() == "math":
-            token.meta["formula"] = reader.formula(token.content, reader.where(token), is_display=True)
+            token.meta["spans"] = [reader.formula(token.content, reader.where(token), is_display=True)]
         elif token.children is not None:
             is_paragraph = before is not None and before.type == "paragraph_open"
             token.meta["spans"], token.children = list(reader.spans(token, token.children, is_paragraph)), None
@@ -165,7 +167,8 @@ def _check(file: Path, tokens: Sequence[Token], lines: Sequence[str]) -> None:
 def _blocks(parent: SyntaxTreeNode) -> list[Json]:
     blocks: list[Json] = []
     for node in parent.children:
-        blocks += _divided(_content(node)) if node.type == "paragraph" else [_block(node)]
+        spans = _content(node) if node.type == "paragraph" else node.meta.get("spans")
+        blocks += [_block(node)] if spans is None else _divided(spans)
     return blocks
 
 
@@ -201,12 +204,16 @@ def _block(node: SyntaxTreeNode) -> Json:
         case "hr":
             return {"kind": "rule"}
         case _:
-            code = {"kind": "code", "text": node.content.removesuffix("\n"), "language": node.info.strip() or None}
-            return dict(node.meta.get("formula", code))
+            return {"kind": "code", "text": node.content.removesuffix("\n"), "language": node.info.strip() or None}
 
 
 def _content(node: SyntaxTreeNode) -> list[Json]:
     return list(node.children[0].meta["spans"])
+
+
+def _normalized(address: str) -> str:
+    """Return one spelling for all addresses of a file. Editors write ``./my%20plot.png`` for ``my plot.png``."""
+    return posixpath.normpath(unquote(address).replace("\\", "/"))
 
 
 class _InlineReader:
@@ -221,12 +228,12 @@ class _InlineReader:
         self._labels: dict[str, str] = {}
         for token in tokens:
             for address in (str(child.attrs["src"]) for child in token.children or () if child.type == "image"):
-                if address in self._labels and address.startswith(_PLACED):
+                if _normalized(address) in self._labels and address.startswith(_PLACED):
                     advice = f"to refer to it, write []({address})"
                     raise UserError(f"{self.where(token, address)}: {address} is placed twice; {advice}")
                 noun = "Table" if address.startswith("table:") else "Figure"
                 number = 1 + sum(label.startswith(noun) for label in self._labels.values())
-                self._labels.setdefault(address, f"{noun} {number}")
+                self._labels.setdefault(_normalized(address), f"{noun} {number}")
 
     @cached_property
     def _drawer(self) -> FormulaDrawer:
@@ -240,6 +247,8 @@ class _InlineReader:
 
     def formula(self, latex: str, where: str, *, is_display: bool) -> Json:
         drawn = self._drawer.draw(latex, where, is_display=is_display)
+        if drawn is None:
+            return {"text": "", "styles": []}
         return {"kind": "formula" if is_display else "paragraph", "text": latex.strip(), "formula": drawn}
 
     def spans(self, block: Token, tokens: Sequence[Token], is_paragraph: bool = False) -> Iterator[Json]:
@@ -264,12 +273,14 @@ class _InlineReader:
     def _after_link(self, block: Token, link: Token, *, is_empty: bool) -> str:
         """The number of an exhibit, or else the address, as on paper."""
         address = str(link.attrs["href"])
-        if address.startswith(_PLACED) and address not in self._labels:
+        label = self._labels.get(_normalized(address), "").replace(" ", "\u00a0")
+        is_reference = address.startswith(_PLACED) or (is_empty and address and "://" not in address)
+        if is_reference and not label:
             advice = f"write ![]({address}) where it belongs"
             raise UserError(f"{self.where(block, address)}: {address} has no number, as it is not placed; {advice}")
         if not address or link.markup == "autolink":
             return ""
-        shown = self._labels[address].replace(" ", "\u00a0") if address in self._labels else address
+        shown = label or address
         return shown if is_empty else f" ({shown})"
 
     def _exhibit(self, block: Token, image: Token, following: Token | None, is_paragraph: bool) -> Json:
@@ -281,7 +292,7 @@ class _InlineReader:
             "kind": "table" if is_table else "figure",
             "address": address,
             "where": where,
-            "label": self._labels[address],
+            "label": self._labels[_normalized(address)],
             "caption": list(self.spans(block, image.children or ())),
             "width": None,
         }
