@@ -1,7 +1,9 @@
 """A study that chooses the settings of its methods before it compares them."""
 
 import json
+import socket
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -9,8 +11,10 @@ from manyhands import Specification
 from manyhands import compare as compare_runs
 from manyhands.cli.main import main
 from manyhands.report.contents import Contents
+from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedAvg, FedProx, LocalSGD
 from manyhands.studies.search import search
+from manyhands.studies.tuning import _results
 from manyhands.utils.errors import UserError
 
 STUDY = """\
@@ -219,3 +223,14 @@ def test_a_method_can_have_its_own_grid(tmp_path):
     assert [trial["settings"] for trial in study.trials] == ["lr 0.01", "lr 0.1", "mu 0.01", "mu 0.1", "mu 1"]
     with pytest.raises(UserError, match="a grid for fedprox, but the methods are fedavg"):
         tuned(tmp_path, ["fedavg"], grid)
+
+
+def test_a_trial_that_was_killed_in_another_command_is_trained_again(tmp_path):
+    statuses = ["running", "finished"]
+
+    def run(trials, out):
+        record = {"status": statuses.pop(0), "host": socket.gethostname(), "specification": Specification().to_json()}
+        RunFolder(out).fill({"run.json": record})
+
+    (trial,) = _results(SimpleNamespace(specifications=[Specification()]), tmp_path, run).values()
+    assert trial.finished

@@ -123,22 +123,23 @@ def retime(
     kept = {key: value for key, value in record.items() if key not in ("network", "networks")}  # of the old network
     folder = RunFolder.create(path, {"run.json": kept | changes | {"status": "running"}})
     try:
-        with disk_errors(path):
-            for name in _COPIED:
-                if (original.path / name).exists():
-                    shutil.copyfile(original.path / name, path / name)
-            if (original.path / CLIENT_MODELS).is_dir():
-                shutil.copytree(original.path / CLIENT_MODELS, path / CLIENT_MODELS)
-        copy_pretrained(original.path, folder)
-        for row in history:
-            folder.append_row(HISTORY, row | {"seconds": seconds[row["completed"]]})
-        for row in early:
-            if row["step"] in result.steps:  # a run that has stopped may have gone beyond its last epoch
-                folder.append_row(EARLY, row | {"seconds": result.steps[row["step"]]})
-        write_ledger(folder, result.ledgers, "simulated", there.size, result.seconds)
-        write_trace(folder, result.traces, "simulated", there.size)
-        write_operations(folder, experiment, model)
-        folder.update_run(status="finished")
+        with folder.locked():  # without an owner, it would count as killed
+            with disk_errors(path):
+                for name in _COPIED:
+                    if (original.path / name).exists():
+                        shutil.copyfile(original.path / name, path / name)
+                if (original.path / CLIENT_MODELS).is_dir():
+                    shutil.copytree(original.path / CLIENT_MODELS, path / CLIENT_MODELS)
+            copy_pretrained(original.path, folder)
+            for row in history:
+                folder.append_row(HISTORY, row | {"seconds": seconds[row["completed"]]})
+            for row in early:
+                if row["step"] in result.steps:  # a run that has stopped may have gone beyond its last epoch
+                    folder.append_row(EARLY, row | {"seconds": result.steps[row["step"]]})
+            write_ledger(folder, result.ledgers, "simulated", there.size, result.seconds)
+            write_trace(folder, result.traces, "simulated", there.size)
+            write_operations(folder, experiment, model)
+            folder.update_run(status="finished")
     except BaseException:
         folder.discard()
         raise

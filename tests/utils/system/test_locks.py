@@ -142,3 +142,19 @@ def test_the_files_of_earlier_releases_lock_nothing(tmp_path: Path) -> None:
     assert not locks.is_locked(tmp_path)
     with locks.locked(tmp_path):
         assert list(map(locks.is_claim, os.listdir(tmp_path))) == [True] * 3
+
+
+def test_a_suspended_owner_lives_even_if_it_is_another_user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def hidden(_: psutil.Process) -> None:
+        raise psutil.AccessDenied
+
+    monkeypatch.setattr(locks, "RENEWAL", 1e-6)  # no renewal is recent enough
+    with owner(tmp_path) as process:
+        try:
+            psutil.Process(process.pid).suspend()
+            assert locks.has_living_owner(tmp_path)
+            monkeypatch.setattr(psutil.Process, "open_files", hidden)
+            assert locks.has_living_owner(tmp_path)
+        finally:
+            process.kill()
+    assert not locks.has_living_owner(tmp_path)

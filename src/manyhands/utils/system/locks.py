@@ -8,7 +8,7 @@ folder of a killed owner is free at once. Another host takes the folder when it 
 import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -64,7 +64,8 @@ def has_living_owner(folder: Path) -> bool:
         renewed_at = _renewed_at(folder)
     except OSError:  # the lease of another user
         return True
-    return renewed_at > 0 and (abs(time.time() - renewed_at) < 3 * RENEWAL or _is_held_here(_lease(folder)))
+    is_fresh = abs(time.time() - renewed_at) < 3 * RENEWAL
+    return renewed_at > 0 and (is_fresh or _is_held_here(_lease(folder), if_hidden=True))
 
 
 @contextmanager
@@ -116,11 +117,16 @@ def _renewed_at(folder: Path) -> float:
         return 0
 
 
-def _is_held_here(lease: "SoftFileLease") -> bool:
-    """Whether the owner runs on this host. It then keeps the folder even if it renews nothing, as after Ctrl-Z."""
+def _is_held_here(lease: "SoftFileLease", *, if_hidden: bool = False) -> bool:
+    """Whether the owner runs on this host. It then keeps the folder even if it renews nothing, as after Ctrl-Z.
+
+    ``if_hidden`` is the answer if the system does not show the files of that process, which another user has started.
+    """
     import psutil
 
     if owner := lease.owner:
-        with suppress(psutil.Error, OSError):
+        try:
             return os.path.realpath(lease.lock_file) in [file.path for file in psutil.Process(owner.pid).open_files()]
+        except (psutil.Error, OSError) as error:
+            return if_hidden and isinstance(error, psutil.AccessDenied)
     return False
