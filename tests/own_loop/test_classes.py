@@ -21,7 +21,7 @@ def evaluate(parts, total=23):
     """Make the call at each rank, with the positions of its samples, and return what rank 0 gets."""
     told = []
 
-    def gather(call, value, may_take_long):
+    def gather(call, value):  # without may_take_long, a rank that calls alone says that it waits
         told.append(value)
         if len(told) < len(parts):
             raise InterruptedError
@@ -58,6 +58,20 @@ def test_each_sample_counts_once(parts):
 def test_missing_samples_are_an_error():
     with pytest.raises(UserError, match=r"got 11 \+ 11 samples from the ranks, but `total` is 23"):
         evaluate([list(DistributedSampler(range(23), 2, rank, drop_last=True)) for rank in range(2)])
+
+
+@pytest.mark.parametrize("total", [11, 21])
+def test_a_wrong_total_drops_no_samples(total):
+    with pytest.raises(UserError, match="size of the whole test set"):
+        evaluate([list(range(11, 22)), list(range(11))], total)
+
+
+def test_a_binary_task_has_one_column():
+    job = SimpleNamespace(gather=lambda call, value: [value], explaining=nullcontext)
+    logits, targets = torch.tensor([[2.5], [-1.5], [0.5]]), torch.tensor([[1.0], [0.0], [0.0]])
+    assert evaluate_classes(job, logits > 0, targets, 3, None).confusion.tolist() == [[1, 1], [0, 1]]
+    with pytest.raises(UserError, match="outputs > 0"):
+        evaluate_classes(job, logits, targets, 3, None)
 
 
 def test_the_report_of_a_script_has_its_classes(tmp_path):

@@ -21,15 +21,15 @@ def evaluate_classes(
 ) -> Evaluation:
     """Return the evaluation of the whole test set, which has ``total`` samples. All ranks must call this."""
     scores, true = _joined(outputs), _joined(targets)
-    predicted = scores.argmax(1) if scores.ndim == 2 and scores.shape[1] > 1 else scores
+    predicted = scores.argmax(1) if scores.ndim == 2 else scores
     if true.ndim != 1 or predicted.shape != true.shape or _has_fractions(predicted) or _has_fractions(true):
         raise UserError(
             f"{CALL} needs outputs [samples, classes] or predicted classes [samples], and true classes [samples], "
-            f"but got {list(scores.shape)} and {list(true.shape)}"
+            f"but got {list(scores.shape)} and {list(true.shape)}. If the model has one logit, pass `outputs > 0`"
         )
     width = scores.shape[1] if scores.ndim == 2 else 0
     with job.explaining():
-        told = job.gather(CALL, (torch.stack([true.long(), predicted.long()]), width), may_take_long=True)
+        told = job.gather(CALL, (torch.stack([true.long(), predicted.long()]), width))
     labels = _each_once([part.numpy() for part, _ in told], total)
     size = len(names) if names is not None else max(width for _, width in told) or int(labels.max()) + 1
     if labels.min() < 0 or labels.max() >= size:
@@ -46,7 +46,8 @@ def _joined(batches: Batches) -> Tensor:
     parts = [batches] if isinstance(batches, Tensor | np.ndarray) else batches
     tensors = [torch.as_tensor(part, dtype=None, device="cpu").detach() for part in parts]
     tensors = [tensor if tensor.ndim else tensor[None] for tensor in tensors]  # a list may have single classes
-    return torch.cat(tensors) if tensors else torch.empty(0, dtype=torch.int64, device="cpu")
+    joined = torch.cat(tensors) if tensors else torch.empty(0, dtype=torch.int64, device="cpu")
+    return joined[:, 0] if joined.shape[1:] == (1,) else joined  # as binary tasks have them
 
 
 def _has_fractions(classes: Tensor) -> bool:
@@ -58,11 +59,13 @@ def _each_once(parts: Sequence[np.ndarray], total: int) -> np.ndarray:
     counts = [part.shape[1] for part in parts]
     if total > 0 and sum(counts) == total:
         return np.concatenate(parts, axis=1)
-    if total > 0 and set(counts) == {total}:
+    if total > 0 and set(counts) == {total} and len({np.sort(part[0]).tobytes() for part in parts}) == 1:
         return parts[0]
-    if total > 0 and set(counts) == {ceil(total / len(parts))}:  # DistributedSampler deals in turn, and pads the end
-        return np.stack(parts, axis=2).reshape(2, -1)[:, :total]
+    if total > 0 and set(counts) == {ceil(total / len(parts))}:
+        dealt = np.stack(parts, axis=2).reshape(2, -1)  # DistributedSampler deals in turn, and pads with its beginning
+        if np.array_equal(dealt[0], np.resize(dealt[0, :total], sum(counts))):
+            return dealt[:, :total]
     raise UserError(
-        f"{CALL} got {' + '.join(map(str, counts))} samples from the ranks, but `total` is {total}: let each rank "
-        "test its own part or all samples, without drop_last"
+        f"{CALL} got {' + '.join(map(str, counts))} samples from the ranks, but `total` is {total}: it must be "
+        "the size of the whole test set, and each rank must test its own part or all samples, without drop_last"
     )
