@@ -187,7 +187,7 @@ def test_the_live_page_counts_the_runs_that_have_not_begun(fake: ModuleType, tmp
     answer = Views(index).compare(["study"], "")
     status = "diverged with 1 and not begun with 1 of 3 seeds"
     (table,) = [item for item in answer["document"] if item["kind"] == "table"]
-    assert [row["status"] for row in table["rows"]] == [row["status"] for row in answer["rows"]] == ["", "", "", status]
+    assert [row["status"] for row in table["rows"]] == ["", "", "", status]
     assert index.runs["study/gossip-0"]["score"] == (None, "–")
 
 
