@@ -200,11 +200,6 @@ class RunView:
         return str(self.record.get("status", "unknown"))
 
     @property
-    def was_killed(self) -> bool:
-        """Whether the run counts as failed only because its process has died."""
-        return self.record.get("error") == KILLED
-
-    @property
     def finished(self) -> bool:
         return self.status == "finished"
 

@@ -212,8 +212,8 @@ def _results(trials: StudyPlan, out: Path, run: RunStudy) -> dict[Specification,
         while any(RunFolder(folder).is_busy() for folder in folders):
             time.sleep(1)
         runs = [RunView.read(folder) for folder in folders]
-        has_verdicts = all(one.status in ("finished", "failed") and not one.was_killed for one in runs)
-        if has_verdicts:  # otherwise another command was stopped or killed
+        was_killed = any(one.record.get("error") == reading.KILLED for one in runs)
+        if not was_killed and all(one.status in ("finished", "failed") for one in runs):  # or a command was stopped
             return dict(zip(trials.specifications, runs, strict=True))
 
 
