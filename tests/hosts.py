@@ -20,6 +20,8 @@ from unittest.mock import patch
 import torch
 
 import forked
+from manyhands.clusters.emulated_hosts import cgroups
+from manyhands.clusters.emulated_hosts.hosts import Hosts
 from manyhands.utils.system.network import loopback_interface
 from ports import free_port
 
@@ -135,6 +137,13 @@ def _write_call(folder, function, arguments):
 def _answer(files):
     file, name, arguments = torch.load(files / "call.pt", weights_only=False)
     torch.save(runpy.run_path(file)[name](*arguments), files / f"{own_rank()}.pt")
+
+
+@contextmanager
+def emulated_hosts(count, bytes_per_second):
+    """Hosts with their own networks, for tests that time nothing: no process spins to keep the cores awake."""
+    with patch.object(cgroups, "keep_awake", return_value=[]), Hosts(count, bytes_per_second, cpus=1) as hosts:
+        yield hosts
 
 
 def own_rank():

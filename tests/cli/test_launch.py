@@ -241,7 +241,7 @@ def an_open_store_is_at_the_address_of_rank_0(start: Start) -> None:
 
 def a_module_gets_its_strategy_on_both_hosts(start: Start) -> None:
     first = start(f"{FIRST} --hosts 2 --strategy all-reduce --out run -m train --out mine", PLAIN_DDP)
-    second = start(first.join, PLAIN_DDP)
+    second = start(first.join, PLAIN_DDP, is_fresh=True)  # its rank gets the patches while it imports torch
     for host in (first, second):
         host.shows(re.escape("DDP of manyhands with ['--out', 'mine']"))
         host.ends(0)

@@ -8,8 +8,8 @@ import subprocess
 import pytest
 import torch
 
+from hosts import emulated_hosts
 from launches import terminals_in
-from manyhands.clusters.emulated_hosts.hosts import Hosts
 from ssh_room import SSHD, Room
 from waiting import until
 
@@ -40,7 +40,7 @@ while not os.path.exists(DONE):
 
 @pytest.fixture
 def room(emulation, tmp_path):
-    with Hosts(4, 1e9 / 8, cpus=1) as hosts:
+    with emulated_hosts(4, 1e9 / 8) as hosts:
         room = Room(hosts, tmp_path)
         yield room
         room.close()

@@ -10,7 +10,7 @@ from ports import free_port
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 SCRIPT = """
-import os, torch
+import os, sys, torch
 
 def work(i, n):
     {variables}
@@ -24,7 +24,8 @@ def work(i, n):
 if __name__ == "__main__":
     {start}
 """
-SPAWN = "torch.multiprocessing.spawn(work, [2], 2)"
+SPAWN = "torch.multiprocessing.set_executable(sys.executable); torch.multiprocessing.spawn(work, [2], 2)"
+"""With this executable, the processes are copies too."""
 FORK = "torch.multiprocessing.start_processes(work, [2], 2, start_method='fork')"
 
 

@@ -10,8 +10,8 @@ import sys
 
 import pytest
 
+from hosts import emulated_hosts
 from launches import terminals_in
-from manyhands.clusters.emulated_hosts.hosts import Hosts
 from manyhands.clusters.launch.ssh import keeper
 from ssh_room import SSHD, Room
 from waiting import until
@@ -56,7 +56,7 @@ while not os.path.exists("done"):
 
 @pytest.fixture
 def room(emulation, tmp_path):
-    with Hosts(4, 1e9 / 8, cpus=1) as hosts:
+    with emulated_hosts(4, 1e9 / 8) as hosts:
         room = Room(hosts, tmp_path)
         yield room
         room.close()

@@ -26,11 +26,11 @@ def look(self, states, seconds, usual=judge.StallJudge.look):
     return usual(self, states, 60 if sorted(places) == sorted(os.environ["AWAITED"].split(";")) else 0)
 
 judge.StallJudge.look, judge.SILENCE, watch.SILENCE = look, math.inf, math.inf
-sys.executable = os.environ["RANKS_PYTHON"]
+sys.executable = os.environ.get("RANKS_PYTHON", sys.executable)
 sys.exit(main(sys.argv[1:]))
 """
 TRAINING = """\
-import os, signal, threading, time, torch, torch.distributed as dist
+import os, signal, sys, threading, time, torch, torch.distributed as dist
 
 def pause():
     while not os.path.exists("go"): time.sleep(0.05)
@@ -49,7 +49,8 @@ def train(rank):
 if __name__ == "__main__":
     START
 """
-OWN_RANK, SPAWN = 'train(int(os.environ["RANK"]))', "torch.multiprocessing.spawn(train, nprocs=2)"
+OWN_RANK = 'train(int(os.environ["RANK"]))'
+SPAWN = "torch.multiprocessing.set_executable(sys.executable); torch.multiprocessing.spawn(train, nprocs=2)"
 
 
 def rank(number, line=10, *, world=2, **fields):
@@ -227,7 +228,6 @@ def start(tmp_path, monkeypatch):
 
         def start(command, awaited, *, hang="pause()", main=OWN_RANK):
             monkeypatch.setenv("AWAITED", awaited)
-            monkeypatch.setenv("RANKS_PYTHON", sys.executable)  # a copy would have lines of its server in its stack
             command = command.replace("manyhands", shlex.join(["python", "-c", LAUNCHER]), 1)
             return start_terminal(command, TRAINING.replace("HANG", hang).replace("START", main))
 
@@ -236,7 +236,8 @@ def start(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_both_hosts_name_the_rank_and_the_job_goes_on(start):
+def test_both_hosts_name_the_rank_and_the_job_goes_on(start, monkeypatch):
+    monkeypatch.setenv("RANKS_PYTHON", sys.executable)  # a copy would have lines of its server in its stack
     awaited = "in backward();train.py:4, called from train.py:12, called from train.py:18"
     first = start(f"{FIRST} --hosts 2 train.py", awaited)
     hosts = [first, start(first.join, awaited)]

@@ -13,6 +13,7 @@ import torch
 import torch.nn.functional as F
 from pages import ROOT, blocks
 
+from hosts import emulated_hosts
 from launches import forking_commands
 from manyhands import RunView, load_task
 from manyhands.clusters.emulated_hosts.hosts import Hosts
@@ -90,7 +91,7 @@ class Machine:
 
 @pytest.fixture
 def machines(emulation: None, tmp_path: Path) -> Iterator[list[Machine]]:
-    with Hosts(3, 100e6 / 8, cpus=1) as hosts:
+    with emulated_hosts(3, 100e6 / 8) as hosts:
         machines = [Machine(hosts, number, tmp_path) for number in range(3)]
         yield machines
         for machine in machines:

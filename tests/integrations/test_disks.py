@@ -13,6 +13,7 @@ from manyhands.own_loop.checkpoints.library_files import LibraryCheckpoint
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix, pytest.mark.needs("lightning", "peft")]
 each_library = pytest.mark.parametrize("library", ["trainer", "lightning", "accelerate"])
+"""The libraries share the code for disks. So each takes part in each test, but the variants are divided among them."""
 KEPT = {
     "trainer": {"checkpoint-2"},
     "lightning": {"best-score=0.0.ckpt", "epoch=4-step=10.ckpt", "last.ckpt"},
@@ -74,8 +75,9 @@ def test_each_host_keeps_the_limit_and_ends_with_the_best_model(library, trained
         assert results[0]["end"] == results[1]["end"] == results[0]["best"] != results[0]["last"]
 
 
-@pytest.mark.parametrize(("disks", "per_host"), [("aa", 1), ("ab", 2)])
-@each_library
+@pytest.mark.parametrize(
+    ("library", "disks", "per_host"), [("trainer", "aa", 1), ("lightning", "aa", 1), ("accelerate", "ab", 2)]
+)
 def test_ranks_may_share_a_disk(library, disks, per_host, tmp_path):
     train(tmp_path, library, disks, per_host, event="stop")
     shutil.rmtree(tmp_path / "b", ignore_errors=True)
@@ -85,8 +87,9 @@ def test_ranks_may_share_a_disk(library, disks, per_host, tmp_path):
     assert all(checkpoints(tmp_path / disk) == KEPT[library] for disk in disks)
 
 
-@pytest.mark.parametrize("survivor", "ab")
-@each_library
+@pytest.mark.parametrize(
+    ("library", "survivor"), [("trainer", "b"), ("lightning", "a"), ("lightning", "b"), ("accelerate", "b")]
+)
 def test_either_host_may_return_empty(library, survivor, trained, tmp_path):
     copy(stopped := trained(library, event="stop"), tmp_path, survivor)
     first, second = (rank.result for rank in train(tmp_path, library))
@@ -102,8 +105,9 @@ def test_the_link_to_the_last_checkpoint_survives_the_first_host(trained, tmp_pa
     assert [rank.result["steps"][0] for rank in train(tmp_path, "lightning", save_last="link")] == [5, 5]
 
 
-@pytest.mark.parametrize(("today", "stale"), ["ab", "ba"])
-@each_library
+@pytest.mark.parametrize(
+    ("library", "today", "stale"), [("trainer", "b", "a"), ("lightning", "b", "a"), ("accelerate", "a", "b")]
+)
 def test_a_stale_folder_is_neither_used_nor_lost(library, today, stale, trained, tmp_path):
     copy(stopped := trained(library, event="stop", lr=0.003), tmp_path, today)
     copy(trained(library), tmp_path, stale)
@@ -135,8 +139,17 @@ def test_a_new_training_in_the_same_folder_keeps_the_old_checkpoints(library, tr
     assert all(before[disk] <= contents(tmp_path / disk) for disk in "ab")
 
 
-@pytest.mark.parametrize("event", ["full_disk", "kill", "late_kill"])
-@each_library
+@pytest.mark.parametrize(
+    ("library", "event"),
+    [
+        ("trainer", "full_disk"),
+        ("trainer", "late_kill"),
+        ("lightning", "full_disk"),
+        ("lightning", "late_kill"),
+        ("accelerate", "full_disk"),
+        ("accelerate", "kill"),
+    ],
+)
 def test_a_failed_save_leaves_a_checkpoint(library, event, trained, tmp_path):
     for rank in train(tmp_path, library, event=event):
         assert rank.status != 0

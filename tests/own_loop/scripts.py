@@ -195,10 +195,17 @@ def as_simulated(folder):
     return results
 
 
+def ranks_to_resume(name):
+    """Four if the workers choose partners, or their number changes how they exchange. Otherwise two are enough."""
+    return 4 if name == "gossip" or any(word in name for word in ("push-sum", "noloco", "slices", "ring")) else 2
+
+
 def resumed(folder):
     """All ranks load the checkpoint of rank 0."""
     results = {}
     for name, strategy in CASES.items():
+        if ranks_to_resume(name) != int(os.environ["WORLD_SIZE"]):
+            continue
         train = partial(
             loop, strategy, overflow=name != "own-steps", out=folder / "resumed" if name == "gossip" else None
         )

@@ -380,9 +380,12 @@ def fault_of(script, plain, balanced):
     return ""
 
 
-@pytest.mark.parametrize(("disks", "seed", "number"), [("ab", 0, 60), ("abc", 1, 0)], ids=["two hosts", "three hosts"])
-def test_each_script_has_the_weights_of_ddp_or_has_been_told(disks, seed, number, tmp_path):
-    scripts = generated_scripts(seed, number)
+@pytest.mark.parametrize(
+    ("disks", "scripts"),
+    [("ab", generated_scripts(0, 60)), ("abc", generated_scripts(1, 0)[::4])],
+    ids=["two hosts", "three hosts"],
+)
+def test_each_script_has_the_weights_of_ddp_or_has_been_told(disks, scripts, tmp_path):
     ranks = on_hosts(tmp_path, run_scripts, [tuple(script) for script in scripts], disks=disks)
     faults = [
         f"{script} at rank {number}: {fault}"

@@ -9,8 +9,8 @@ import torch
 from torch.testing import assert_close
 
 import forked
+from hosts import emulated_hosts
 from manyhands import RunView
-from manyhands.clusters.emulated_hosts.hosts import Hosts
 from manyhands.own_loop.grid_checks import _ranks_per_host
 from manyhands.utils.errors import UserError
 from ports import free_port
@@ -166,7 +166,7 @@ def test_hosts_that_cannot_be_workers(places, words):
 def test_the_kernel_counts_one_copy_on_the_link(tmp_path):
     """Nobody names the network, and on the first host, MASTER_ADDR stands for loopback, as with Debian's host names."""
     ways = [f"traffic {inside} {strategy}" for inside in INSIDE for strategy in ("diloco:period=1", "all-reduce")]
-    with Hosts(2, 1e9 / 8, cpus=1) as hosts:
+    with emulated_hosts(2, 1e9 / 8) as hosts:
         (tmp_path / "hosts.pickle").write_bytes(pickle.dumps([hosts.host(0), hosts.host(1)]))
         masters = ["127.0.1.1", "127.0.1.1", hosts.address(0), hosts.address(0)]
         ranks = launch(tmp_path, [*ways, "traffic none all-reduce"], lambda rank: {"MASTER_ADDR": masters[rank]})

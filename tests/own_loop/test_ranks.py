@@ -2,7 +2,6 @@
 
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -27,9 +26,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.unix]
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": loopback_interface()}
 
 
-def launch(ranks, *arguments, script=scripts.__file__, python=(sys.executable,)):
+def launch(ranks, *arguments, script=scripts.__file__):
     options = f"--nproc-per-node={ranks}", "--master-addr=127.0.0.1", f"--master-port={free_port()}"
-    command = [*forked.python(), "-m", "torch.distributed.run", *options, "--no-python", *python, script, *arguments]
+    command = [*forked.python(), "-m", "torch.distributed.run", *options, script, *arguments]
     return subprocess.run(command, env=os.environ | ENVIRONMENT, capture_output=True, text=True)
 
 
@@ -37,7 +36,7 @@ def torchrun(ranks, folder, *names, script=scripts.__file__):
     """The results of each rank."""
 
     def run():
-        done = launch(ranks, folder, *names, script=script, python=forked.python())
+        done = launch(ranks, folder, *names, script=script)
         assert done.returncode == 0, done.stderr
 
     once(folder, "-".join(names), run)
@@ -80,8 +79,10 @@ def resumed_folder(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def resumed(resumed_folder):
-    return torchrun(4, resumed_folder, "resumed")
+def resumed(resumed_folder, tmp_path_factory):
+    """The results of each rank, by the number of ranks."""
+    folders = {2: shared_folder(tmp_path_factory, "resumed-by-two"), 4: resumed_folder}
+    return {ranks: torchrun(ranks, folder, "resumed") for ranks, folder in folders.items()}
 
 
 @pytest.fixture(scope="module")
@@ -117,7 +118,7 @@ def test_a_strategy_equals_its_simulation(name, four, folder, task, tmp_path):
 
 @pytest.mark.parametrize("name", CASES)
 def test_a_resumed_script_ends_with_the_same_bits(name, resumed):
-    for rank in resumed:
+    for rank in resumed[scripts.ranks_to_resume(name)]:
         assert_close(*rank["resumed"][name], atol=0, rtol=0)
 
 

@@ -14,7 +14,7 @@ from torch.testing import assert_close
 
 import manyhands
 from ddp_scripts import listening
-from hosts import LivingHosts, on_hosts, own_rank
+from hosts import LIBRARIES, LivingHosts, on_hosts, own_rank
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
 EDEN, STEPS = "all-reduce:compression=eden:4", 13
@@ -180,9 +180,9 @@ def train_with_accelerate():
     return nn.utils.parameters_to_vector(model.parameters()).detach(), expected, lines
 
 
-@pytest.mark.needs("accelerate")
+@pytest.mark.needs("lightning", "peft")
 def test_so_does_weight_noise_with_accelerate(tmp_path):
-    for rank in on_hosts(tmp_path, train_with_accelerate, imported=["manyhands.integrations.accelerate"]):
+    for rank in on_hosts(tmp_path, train_with_accelerate, imported=LIBRARIES):
         weights, expected, said = rank.result
         assert not [words for words in ALARMS if words in said], said
         assert_close(weights, expected, rtol=0, atol=1e-6)

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from proc import TWO_WORKERS, alive, descendants
 
+import forked
 from manyhands import Processes, lab
 from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.runs.folder import RunFolder
@@ -113,7 +114,7 @@ def test_a_run_that_a_scheduler_ends_still_reaches_its_next_checkpoint(grace: fl
     (tmp_path / "mine.py").write_text(DAWDLING)
     argv = ["train", "--task", "mine.py:task", "--strategy", "single", "--epochs", "1000", "--batch-size", "1"]
     command = subprocess.Popen(
-        [sys.executable, "-m", "manyhands", *argv, "--out", run.path, "--grace", str(grace)],
+        [*forked.python(), "-m", "manyhands", *argv, "--out", run.path, "--grace", str(grace)],
         cwd=tmp_path,
         stderr=subprocess.DEVNULL,
     )

@@ -2,7 +2,6 @@
 
 import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
@@ -15,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
+import forked
 from manyhands.clusters.processes.exchanges import PeerLost
 from manyhands.clusters.processes.wire import SMALL, Kind, Wire, _decode, _describe, _encode
 from manyhands.utils.system.network import loopback_interface
@@ -57,7 +57,7 @@ def wires() -> Iterator[dict[bool, Wire]]:
     """
     os.environ["GLOO_SOCKET_IFNAME"] = loopback_interface()
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False, timeout=LIMIT, use_libuv=False)
-    echo = subprocess.Popen([sys.executable, "-c", ECHO, str(store.port)])
+    echo = subprocess.Popen([*forked.python(), "-c", ECHO, str(store.port)])
     try:
         dist.init_process_group("gloo", store=store, rank=0, world_size=2, timeout=LIMIT)
         ends = {}
