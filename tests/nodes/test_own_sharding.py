@@ -303,21 +303,43 @@ class PullAndPush(mh.Strategy):
         return node.incoming()
 
 
-def test_a_server_that_only_answers_trains_as_a_plain_loop(tmp_path: Path) -> None:
-    _, weights = train(PullAndPush(), tmp_path, total_batch=None, batch_size=12)
+class Endless(PullAndPush):
+    async def requests(self, node: Any) -> Any:
+        while True:
+            yield await node.receive_any()
+
+
+class InTurn(PullAndPush):
+    async def answer(self, node: Any) -> None:
+        await node.gather(node.workers)
+        await node.broadcast(node.workers, node.weights)
+        node.step(node.average([gradient for (gradient,) in await node.gather(node.workers)]))
+
+    async def server(self, node: Any) -> None:
+        while True:
+            await self.answer(node)
+
+
+class AllLoop(InTurn):
+    """The server receives before its own loop, which must not start one for it."""
+
+    async def worker(self, node: Any) -> None:
+        await node.send(node.server)
+        await super().worker(node)
+
+    async def server(self, node: Any) -> None:
+        for _ in node.workers:
+            await node.receive_any()
+        async for _ in node.steps():
+            await self.answer(node)
+
+
+@pytest.mark.parametrize("kind", [PullAndPush, Endless, InTurn, AllLoop])
+def test_a_server_that_only_answers_trains_as_a_plain_loop(kind: type[PullAndPush], tmp_path: Path) -> None:
+    _, weights = train(kind(), tmp_path, total_batch=None, batch_size=12)
     torch.testing.assert_close(weights, plain_loop(dense_layers()))
 
 
 def test_a_server_that_only_answers_resumes_and_runs_on_processes() -> None:
-    checked = mh.check_strategy(PullAndPush, same_as="all-reduce", task="mnist-mini/logistic", workers=2, quiet=True)
+    checked = mh.check_strategy(Endless, same_as="all-reduce", task="mnist-mini/logistic", workers=2, quiet=True)
     assert {checked.verdicts[name].status for name in ("resumed", "real processes")} == {"passed"}
-
-
-def test_a_server_without_any_loop_is_told_which_it_needs(tmp_path: Path) -> None:
-    class Endless(PullAndPush):
-        async def requests(self, node: Any) -> Any:
-            while True:
-                yield await node.receive_any()
-
-    with pytest.raises(mh.RunError, match=r"only answers requests loops over node.incoming\(\)"):
-        train(Endless(), tmp_path, total_batch=None, batch_size=12)

@@ -46,7 +46,7 @@ from manyhands.nodes.model_part import ModelPart
 from manyhands.nodes.node_setup import NodeSetup
 from manyhands.nodes.pending import PendingCollective
 from manyhands.nodes.pending_all_reduce import PendingAllReduce
-from manyhands.nodes.requests import ServedEpochs, requests_of_epoch
+from manyhands.nodes.requests import BEGIN, ServedEpochs, ServingEnded, ServingEpochs
 from manyhands.nodes.shortcut import Shortcut, copied_to_parts
 from manyhands.nodes.storage import EVERYTHING, StateRole, Storage
 from manyhands.nodes.timeline import Timeline
@@ -199,6 +199,8 @@ class Node(ClusterCalls):
         """Yield the number of each remaining epoch. The loop ends early if the run has reached its target."""
         timeline, duties = self.timeline, self.setup.duties
         self.account.ledger.hold("weights", self.storage.model_bytes)
+        if self.setup.has_own_code and self.rank not in self.coordinators and not self._is_looping:
+            await self._tell_servers_of_loop()
         self._is_looping = True
         if not timeline.restored:
             await self._end_round()  # evaluates the untrained model
@@ -226,12 +228,8 @@ class Node(ClusterCalls):
 
         A server that only answers requests omits the ``source``. It gets the messages of all workers, which loop over
         `batches` themselves. When all of them have ended an epoch, the run evaluates and saves the server's weights.
+        Such a server may also call `receive_any` or `gather` in an endless loop. It then ends with the training.
         """
-        if source is None and self.role == "server" and self.rank in self.coordinators and not self._is_looping:
-            async for _ in self.epochs():
-                async for request in requests_of_epoch(self, set(self.workers)):
-                    yield request
-            return
         while (message := await self._await_message(source)) is not None:
             yield message
             del message  # thousands of clients wait here, and none should keep its last message in memory
@@ -503,6 +501,8 @@ class Node(ClusterCalls):
     async def receive(self, source: int | None) -> Message:
         """Wait for the next message from the node ``source``, or from any node if that is None."""
         message = await self._await_message(source)
+        if self._serving.has_ended:
+            raise ServingEnded
         if message is None:
             raise RunError(f"node {self.rank} waits for a message that will not come: the coordinators have finished")
         return message
@@ -741,6 +741,7 @@ class Node(ClusterCalls):
     _last_batch: Batch | None = field(default=None, init=False)
     _is_looping: bool = field(default=False, init=False)
     _served: ServedEpochs = field(default_factory=ServedEpochs, init=False)
+    _serving: ServingEpochs = field(default_factory=ServingEpochs, init=False)
 
     @property
     def model_part(self) -> ModelPart:
@@ -900,7 +901,13 @@ class Node(ClusterCalls):
         if (duties := self.setup.duties) and self.rank not in self.coordinators:
             duties.check(self.account)
             duties.begin(self.account)
-        return self._served.next_message(self, source) if self.setup.has_own_code else self._next_message(source)
+        if not self.setup.has_own_code:
+            return self._next_message(source)
+        return (self._serving if self.role == "server" else self._served).next_message(self, source)
+
+    async def _tell_servers_of_loop(self) -> None:
+        for server in self.servers:
+            await self.send(server, tag=BEGIN)
 
     def _pending(self, call: str, tensor: Tensor, finish: Started[T]) -> PendingCollective[T]:
         pending = PendingCollective(f"node.start_{call}", tensor.nbytes, finish, self.storage.started)
