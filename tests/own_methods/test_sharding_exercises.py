@@ -113,3 +113,33 @@ def test_the_passes_of_a_built_in_method_earn_nothing(judge_of, tmp_path):
     )
     checked = first_run(judge_of("split"), strategy_in(file, "split"))
     assert (checked.points, checked.verdicts["own code"].status) == (0, "failed")
+
+
+def test_the_order_of_a_built_in_schedule_earns_nothing(judge_of, tmp_path):
+    code = (SOLUTIONS / "pipeline.py").read_text(encoding="utf-8")
+    borrowed = "[move.kind for move in OneForwardOneBackward().moves(node.rank, len(stages), 8)].index('B') - 1"
+    (file := tmp_path / "lazy.py").write_text(
+        "from manyhands.strategies.pipeline_schedules import OneForwardOneBackward\n"
+        + code.replace("stages[-1] - node.rank", borrowed)
+    )
+    checked = first_run(judge_of("pipeline"), strategy_in(file, "pipeline"))
+    assert (checked.points, checked.verdicts["own code"].status) == (0, "failed")
+
+
+def test_every_batch_of_the_pipeline_has_the_8_micro_batches_that_the_task_promises():
+    exercise = load_exercise("pipeline")
+    for changes in [{}, *exercise.variants.values(), *exercise.hidden]:
+        run = {"samples": 512, **exercise.run, **changes}
+        assert run["samples"] % run["total_batch"] == 0
+
+
+def test_thirds_of_criteria_add_up_to_whole_points(judge_of, tmp_path):
+    code = (SOLUTIONS / "pipeline.py").read_text(encoding="utf-8")
+    fails_with_two = code.replace("        async for", "        assert len(stages) > 2\n        async for")
+    (file := tmp_path / "partly.py").write_text(fails_with_two)
+    judge = judge_of("pipeline")
+    checked = Judge(judge.exercise, judge.folder, processes=False, shared=judge.shared).check(
+        strategy_in(file, "pipeline")
+    )
+    assert checked.points == 6
+    assert "bytes (0.67 of 1)" in str(checked)

@@ -63,7 +63,7 @@ exercise = Exercise(
         "cluster": "simulated:bandwidth=10Gbit/s,latency=10us",
     },
     variants={"3 workers": {"workers": 3, "epochs": 1}},
-    hidden=[{"workers": 2, "total_batch": 510, "epochs": 1, "seed": 5}],
+    hidden=[{"workers": 2, "total_batch": 510, "samples": 510, "epochs": 1, "seed": 5}],
     criteria={
         "weights": SameWeights(points=3, mistakes=[divides_again, mixes_micro_batches]),
         "memory": WithinBudget(

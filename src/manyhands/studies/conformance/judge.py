@@ -4,7 +4,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
-from math import floor
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any, NamedTuple, Self
@@ -238,4 +237,4 @@ def _with_points(findings: list[_Finding], runs: int, most: float) -> Verdict:
     if verdict.status == "passed":
         reason = _NEEDS_WEIGHTS if len(findings) == runs else "it earns nothing in the runs that fail another check"
         verdict = Verdict("skipped", f"{verdict.detail}; but {reason}" if verdict.detail else reason)
-    return replace(verdict, points=floor(round(100 * most * share, 6)) / 100, most=most)
+    return replace(verdict, points=most * share, most=most)

@@ -15,6 +15,7 @@ class Verdict:
     detail: str = ""
     """what differs and its likely cause, why the check does not apply, or what it has measured"""
     points: float = 0
+    """not rounded, so that thirds add up to whole points"""
     most: float = 0
     """the points that a criterion of an exercise can earn"""
 
@@ -27,7 +28,7 @@ class Verdict:
 
     def line(self, check: str) -> str:
         status = "FAILED" if self.status == "failed" else self.status
-        earned = f" ({self.points:g} of {self.most:g})" if self.most else ""
+        earned = f" ({round(self.points, 2):g} of {self.most:g})" if self.most else ""
         text = f"{status:8} {check}{earned}: {self.detail}".removesuffix(": ")
         return textwrap.fill(text, 100, subsequent_indent=" " * 9, break_long_words=False, break_on_hyphens=False)
 
@@ -66,7 +67,7 @@ class Checked:
     def to_json(self) -> dict[str, object]:
         """Return the points and the verdicts, as ``--json`` prints them."""
         checks = [
-            {**record, "points": verdict.points, "most": verdict.most}
+            {**record, "points": round(verdict.points, 2), "most": verdict.most}
             for record, verdict in zip(self.records, self.verdicts.values(), strict=True)
         ]
         return {"passed": not self.having("failed"), "points": self.points, "most": self.most, "checks": checks}

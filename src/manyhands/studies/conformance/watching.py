@@ -4,8 +4,9 @@ import hashlib
 import pickle
 import re
 import sys
-from collections.abc import Callable, Sequence
-from functools import cached_property, partial
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cached_property, partial, partialmethod
 from inspect import getattr_static, getmembers, isfunction
 from math import inf
 from typing import Any
@@ -17,6 +18,7 @@ from manyhands.nodes.model_part import ModelPart
 from manyhands.nodes.node import Node
 from manyhands.report import numbers
 from manyhands.strategies.base import Strategy
+from manyhands.strategies.pipeline_schedules import PIPELINE_SCHEDULES, Move, PipelineSchedule
 from manyhands.trainer.checkpoint import Checkpoint
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.writer import Run
@@ -51,7 +53,7 @@ class WatchingBackend(SimulatedBackend):
         self.calls: set[str] = set()
         """the methods of the node and of its part of the model that the strategy itself has called"""
         self.borrowed: set[str] = set()
-        """the modules of the built-in strategies whose code has called them"""
+        """the modules of the built-in strategies whose code has called them, or has given their order"""
         self.changed: set[str] = set()
         """the attributes of the strategy that a run has changed"""
 
@@ -64,9 +66,27 @@ class WatchingBackend(SimulatedBackend):
         simulation = _TrialSimulation(runtime, run, self._watch)
         before = _attributes(simulation.strategy)
         try:
-            simulation.run()
+            with self._watching_schedules():
+                simulation.run()
         finally:
             self.changed |= {name for name, _ in before.items() ^ _attributes(simulation.strategy).items()}
+
+    @contextmanager
+    def _watching_schedules(self) -> Iterator[None]:
+        """A built-in pipeline schedule calls no node, but is borrowed code all the same."""
+
+        def noted_moves(schedule: PipelineSchedule, moves: Any, *args: int, **kwargs: int) -> Iterator[Move]:
+            self.borrowed.add(moves.__module__)
+            yield from moves(schedule, *args, **kwargs)
+
+        originals: dict[Any, Any] = {kind: kind.moves for kind in PIPELINE_SCHEDULES.values() if is_of_package(kind)}
+        for kind, moves in originals.items():
+            kind.moves = partialmethod(noted_moves, moves)
+        try:
+            yield
+        finally:
+            for kind, moves in originals.items():
+                kind.moves = moves
 
     def _watch(self, node: Node) -> None:
         self._watch_calls(node, node, CALLS)

@@ -41,4 +41,4 @@ def _row(grade: Grade, exercise: Exercise) -> list[object]:
     points = [checked.points, checked.most, *(checked.verdicts[name].points for name in exercise.criteria)]
     failures = (f"{check['name']}: {check['detail']}" for check in checked.records if check["status"] == "failed")
     remarks = grade.graded, grade.note, next(failures, ""), "; ".join(checked.failed_hidden)
-    return [grade.submission.student, grade.submission.id, *(f"{amount:g}" for amount in points), *remarks]
+    return [grade.submission.student, grade.submission.id, *(f"{round(amount, 2):g}" for amount in points), *remarks]
