@@ -11,6 +11,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 import manyhands as mh
+from manyhands.learner.parallel.share_trial import try_own_shares
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import DividedModel
@@ -77,9 +78,44 @@ class Prefetching(DividedModel):
             node.step(await model.clip(torch.cat([await pending.wait() for pending in started])))
 
 
+class ByHand(DividedModel):
+    """Changes its shards without ``node.step``, which would free the gathered weights."""
+
+    shards_weights = True
+
+    async def worker(self, node: Any) -> None:
+        model = node.model_part
+        async for batch in node.batches():
+            values, targets = await model.load(batch)
+            for block in model.blocks:
+                await model.gather_weights(block)
+                values = await model.forward(block, batch, values)
+            gradient = model.loss_gradient(batch, values, targets)
+            for block in reversed(model.blocks):
+                gradient = await model.backward(block, batch, gradient)
+            shards = [await node.reduce_scatter(await model.take_gradient(block)) for block in model.blocks]
+            node.parameters.sub_(await model.clip(torch.cat(shards)), alpha=node.lr)
+            node.applied("optimizer")
+
+
+class ChangingResults(mh.Strategy):
+    """Changes in place what each collective operation returns, as it may on real processes."""
+
+    async def worker(self, node: Any) -> None:
+        async for batch in node.batches():
+            one, started = torch.ones(1), await node.start_all_gather(torch.ones(1))
+            results = [await node.all_reduce(one), await node.mean(one), (await node.all_gather(one)).pop()]
+            results += [(await started.wait()).pop(), await (await node.start_all_reduce(one)).wait()]
+            assert [float(result.mul_(2)) for result in results] == [2] * 5
+            assert not any(map(len, await node.all_gather(one[:0])))
+            node.step((await node.mean_gradient(batch)).mul_(2) / 2)
+
+
 @pytest.mark.parametrize(
     ("strategy", "options"),
     [
+        (ByHand(), {}),
+        (ChangingResults(), {}),
         (Buckets(bucket_bytes=300), {"workers": 3}),
         (Zero1(), {"workers": 3}),
         (Zero3(), {"workers": 3}),
@@ -253,10 +289,38 @@ class Pair(nn.Module):
         return part
 
 
+def only_first(bias: Tensor, place: int, ways: int) -> Tensor | None:
+    return None if place else bias
+
+
 def test_a_right_share_trains_as_a_plain_loop(tmp_path: Path) -> None:
-    model = nn.Sequential(Pair(lambda bias, place, ways: None if place else bias))
+    model = nn.Sequential(Pair(only_first))
     _, weights = train("tensor-parallel", tmp_path, model, workers=3)
     torch.testing.assert_close(weights, plain_loop(model))
+
+
+class Unusual(nn.Module):
+    """It has no biases, and its parts have a layer that they never use. ``always``: dropout also in evaluations."""
+
+    def __init__(self, always: bool) -> None:
+        super().__init__()
+        self.up, self.down, self.always = nn.Linear(5, 8, bias=False), nn.Linear(8, 3, bias=False), always
+        self.unused = nn.Linear(2, 2)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return self.down(F.dropout(self.up(inputs).relu(), 0.5, self.always or self.training))
+
+    def share(self, place: int, ways: int) -> nn.Module:
+        part = Unusual(self.always)
+        part.up.weight = nn.Parameter(self.up.weight.tensor_split(ways)[place])
+        part.down.weight = nn.Parameter(self.down.weight.tensor_split(ways, 1)[place])
+        return part
+
+
+@pytest.mark.parametrize("always", [False, True])
+def test_an_unusual_share_is_not_refused(always: bool) -> None:
+    model = nn.Sequential(Unusual(always))
+    try_own_shares(mh.Task(model=model, train=(INPUTS, TARGETS), test=(INPUTS, TARGETS)), model, 3)
 
 
 @pytest.mark.parametrize(

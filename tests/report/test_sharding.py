@@ -57,6 +57,7 @@ def test_the_values_agree_with_their_formulas(folder: Path) -> None:
     assert sharding.peak_memory(plain) == sharding.predicted_memory(plain).value
     assert sharding.bytes_per_step(plain) == sharding.predicted_bytes(plain).value == MODEL_BYTES
     assert sharding.bytes_per_step(zero) == sharding.predicted_bytes(zero).value == 1.5 * MODEL_BYTES
+    assert sharding.predicted_bytes(pipe) == ("X", sharding.bytes_per_step(pipe)) == ("X", 4 * 16 * WIDTH)
     assert sharding.predicted_bubble(pipe) == ("(p − 1)/m", 0.25)
     assert sharding.bubble(pipe) >= 0.25
     assert all(sharding.distance(run, single) < 1e-5 for run in (plain, zero, pipe))

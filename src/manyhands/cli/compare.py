@@ -170,8 +170,8 @@ class Compare(Training, Compared):
     export: tuple[Format, ...] = ()
     """also write the runs for these tools, or their models as .pth files; see manyhands export"""
     exercise: str | None = None
-    """check your strategy as the solution of this exercise, such as ring or FILE.py. The report gets the answer, the
-    checks and your code"""
+    """check your strategy as the solution of this exercise: central, decentral, averaging, ring, buckets, zero1, zero3,
+    pipeline, split, combined or FILE.py. The report gets the answer, the checks and your code"""
     answer: bool = True
     """with --exercise: let the report answer the exercise's question"""
     hand_in: HandIn = field(default_factory=HandIn, metadata=FLAT)

@@ -37,7 +37,8 @@ class Strategies:
     check: str | None = None
     """check this strategy, such as FILE.py:NAME"""
     exercise: str | None = None
-    """with --check: give points by the criteria of this exercise, such as ring or FILE.py"""
+    """with --check: give points by the criteria of this exercise: central, decentral, averaging, ring, buckets, zero1,
+    zero3, pipeline, split, combined or FILE.py"""
     json: AsJson = False
     quiet: bool = False
     """print only the names, or the last line of a check"""

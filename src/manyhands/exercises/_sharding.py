@@ -7,6 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.exercises import Attempt
+from manyhands.tasks.sources import Samples
 from manyhands.tasks.task import Task
 
 FEATURES, CLASSES = 16, 4
@@ -19,7 +20,7 @@ def dense_task(widths: list[int], samples: int) -> Task:
     numbers = torch.arange((samples + 16) * FEATURES, dtype=torch.float64, device="cpu")
     inputs = numbers.square().sin().float().view(-1, FEATURES)
     targets = inputs[:, :CLASSES].argmax(1)
-    train, test = (inputs[:samples], targets[:samples]), (inputs[samples:], targets[samples:])
+    train, test = Samples(inputs[:samples], targets[:samples]), Samples(inputs[samples:], targets[samples:])
     return Task(model=partial(_dense_layers, [FEATURES, *widths, CLASSES]), train=train, test=test)
 
 

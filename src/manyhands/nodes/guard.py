@@ -34,8 +34,6 @@ from manyhands.utils.errors import RunError
 _WAITS = ("_await_message", "_end_round")
 """where the loops of a node wait. A message that was never sent would be a deadlock there"""
 _STARTS = ("start_all_reduce", "start_reduce_scatter", "start_all_gather")
-_SHARED_RESULTS = ("add_up", "gather_positions")
-"""the calls from which simulated workers get one and the same tensor, which a strategy might then change"""
 
 
 def guard(node: Node) -> None:
@@ -104,8 +102,6 @@ def _checked(kind: type, name: str, *, is_awaited: bool) -> Any:
         start = partial(getattr(kind, name), node, *arguments, **options)
         if name in _STARTS:
             start = partial(_start_with_copies, start, what)
-        elif name in _SHARED_RESULTS:
-            start = partial(_copy_of_result, start)
         return node._unstarted.add(f"{owner}.{name}", what, start) if is_awaited else start()
 
     return call
@@ -121,10 +117,6 @@ async def _start_with_copies(start: "partial[Any]", what: str) -> Any:
     pending = await start.func(*map(copied, start.args), **options)
     pending.name = what
     return pending
-
-
-async def _copy_of_result(start: Callable[[], Any]) -> Any:
-    return (await start()).clone()
 
 
 def _place(name: str, caller: FrameType) -> str:

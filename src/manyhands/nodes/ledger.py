@@ -52,6 +52,9 @@ class Ledger:
     activations are what a forward pass keeps for the backward pass, and ``kept`` is what else the strategy holds"""
     memory_in_step: list[dict[str, Any]] = field(default_factory=list)
     """what the node held at each call of its fullest step; see `runs.format.MemoryPoint`"""
+    passed: dict[str, int] = field(default_factory=dict)
+    """the bytes for one sample that the node's first block passes on in a ``pipeline``, and that all its shares of
+    split layers return (``tensor``)"""
     peak_memory: dict[str, int] = field(default_factory=dict)
     """of a real process, as measured: the most bytes that the ``process`` had in memory, and in tensors on a ``gpu``"""
     processor: dict[str, float] = field(default_factory=dict)
@@ -161,6 +164,7 @@ class Ledger:
             },
             "memory": dict(sorted(self.memory.items())),
             **({"memory_in_step": self.memory_in_step} if self.memory_in_step else {}),
+            **({"passed": self.passed} if self.passed else {}),
             **({"peak_memory": self.peak_memory} if self.peak_memory else {}),
             **({"processor": self.processor} if self.processor else {}),
             "bytes_sent": self.bytes_sent,
@@ -182,6 +186,8 @@ class Ledger:
         state = vars(self) | {"to": dict(sorted(self.to.items())), "staleness": dict(sorted(self.staleness.items()))}
         if not self.processor:
             del state["processor"]
+        if not self.passed:
+            del state["passed"]
         if points := state.pop("memory_in_step"):
             state["memory_in_step"] = list(points)
         if overheads := state.pop("overheads"):

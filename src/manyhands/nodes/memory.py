@@ -28,6 +28,10 @@ FIRST_STEPS, FIRST_OWN_STEPS = 2, 8
 """the steps that are counted for a built-in strategy, whose steps are alike, and for one of your own"""
 MOST_POINTS = 200
 """of a step in the ledger"""
+MOST_OBJECTS = 5000
+"""that are looked at for a call, on average. If a strategy refers to more, some of its calls are not counted"""
+LONG = 1000
+"""the length from which a container that exists before the training, such as a dataset, is looked at only once"""
 
 _GRADIENT_CALLS = ("gradient", "mean_gradient", "prepare_step", "learn", "train")
 """the calls of `Node` that take a forward and a backward pass"""
@@ -45,8 +49,42 @@ _ALSO_COUNTED = ("step", "loss_gradient", "flat_gradient", "no_gradient", "hold_
 _WAITS = ("_await_message", "_end_round")
 """where the loops of a node wait, and so let other simulated nodes run"""
 
+_CONTAINERS = list, tuple, dict
+_EVERYBODY, _NOBODY = -1, -2
+
 Sizes = Counter[str]
 """bytes by kind"""
+
+
+class GlobalMemory:
+    """The memory in the strategy's object, its class and its globals, which the nodes of a simulation share.
+
+    What is there before the training counts for every node, because each real process would have it. What comes later
+    belongs to the node whose code has just run, or to nobody if that is not known.
+    """
+
+    def __init__(self, strategy: object) -> None:
+        self.strategy, walk = strategy, ReferenceWalk()
+        self._owners: Any = WeakIdKeyDictionary()
+        """the rank that has put each piece of memory there"""
+        for block in walk.blocks([strategy]):
+            self._owner_of(block, _EVERYBODY)
+        containers: dict[int, Any] = walk.visited
+        self.long = {key: one for key, one in containers.items() if type(one) in _CONTAINERS and len(one) >= LONG}
+        self.long_bytes = sum({id(owner): size for owner, size in ReferenceWalk().blocks(self.long.values())}.values())
+        self.has_gap = self.has_unfollowed_nodes = False
+        """whether code has run uncounted since the last `claim`, and whether it always does"""
+
+    def claim(self, rank: int, walk: ReferenceWalk) -> list[MemoryBlock]:
+        """Return the memory of a node whose code has just run."""
+        newcomer = _NOBODY if self.has_gap or self.has_unfollowed_nodes else rank
+        self.has_gap = False
+        return [one for one in walk.blocks([self.strategy]) if self._owner_of(one, newcomer) in (rank, _EVERYBODY)]
+
+    def _owner_of(self, block: MemoryBlock, newcomer: int) -> int:
+        if isinstance(block.owner, list | tuple | bytes | bytearray):  # they allow no weak references
+            return newcomer
+        return int(self._owners.setdefault(block.owner, newcomer))
 
 
 @dataclass(eq=False, kw_only=True)
@@ -54,12 +92,10 @@ class MemoryCensus:
     """Finds the fullest step of a node, and writes it into `Ledger.memory_in_step`."""
 
     node: Node
-    strategy: object
-    owners: WeakIdKeyDictionary
-    """for memory in globals, which simulated nodes share: the rank that has put it there"""
+    shared: GlobalMemory
     plain_classes: list[type]
     """those of the node and its part of the model, before they counted"""
-    _kinds: WeakIdKeyDictionary = field(default_factory=WeakIdKeyDictionary)
+    _kinds: Any = field(default_factory=WeakIdKeyDictionary)
     """the kind of each storage that a call has returned"""
     _step: int = -1
     _points: list[dict[str, Any]] = field(default_factory=list)
@@ -67,6 +103,8 @@ class MemoryCensus:
     """the most bytes of any step so far"""
     _sent: int = 0
     """the bytes of the copies that `Node.send` has made since the node last waited for others"""
+    _pause: int = 0
+    """the calls that are not counted, because the last one has taken long"""
 
     def is_due(self) -> bool:
         """Whether this step is counted: the first ones; with your own code also steps 2ⁿ and the last, for leaks."""
@@ -75,11 +113,14 @@ class MemoryCensus:
         step = int(self.node.timeline.progress * total + 1e-6)
         if step != self._step:
             self._step, self._points, self._sent = step, [], 0
-        if has_own_code:
-            return step < FIRST_OWN_STEPS or step.bit_count() == 1 or step >= total - 1
-        if step >= FIRST_STEPS:
-            self._end()
-        return step < FIRST_STEPS
+        if not has_own_code:
+            if step >= FIRST_STEPS:
+                self._end()
+            return step < FIRST_STEPS
+        self._pause -= 1
+        is_due = self._pause < 0 and (step < FIRST_OWN_STEPS or step.bit_count() == 1 or step >= total - 1)
+        self.shared.has_gap |= not is_due
+        return is_due
 
     def _end(self) -> None:
         """Let the rest of the run go at full speed."""
@@ -88,27 +129,24 @@ class MemoryCensus:
 
     def before(self, frames: Iterable[FrameType], arguments: object) -> list[MemoryBlock]:
         """Find what the strategy holds, now that it calls its node. That stays as it is until the call returns."""
-        walk, blocks = ReferenceWalk(), []
+        walk, blocks = ReferenceWalk(self.shared.long), []
         if self.node.setup.groups:
             self.node.model_part.stage.peak = self.node.model_part.stage.held
         if self.node.setup.has_own_code:
-            blocks = self.claim_globals(walk)
-            walk.visited = {key: value for key, value in walk.visited.items() if not isinstance(value, Tensor)}
+            blocks = self.shared.claim(self.node.rank, walk)
+            walk.visited = {key: one for key, one in walk.visited.items() if not issubclass(type(one), Tensor)}
         blocks += walk.blocks([*map(_local_values, frames), arguments, self.node.storage.kept_with_objects])
-        optimizers = [value for value in walk.visited.values() if isinstance(value, torch.optim.Optimizer)]
-        for block in ReferenceWalk().blocks([[*optimizer.state.values()] for optimizer in optimizers]):
+        self._pause = len(walk.visited) // MOST_OBJECTS
+        optimizers: list[Any] = [one for one in walk.visited.values() if issubclass(type(one), torch.optim.Optimizer)]
+        for block in ReferenceWalk().blocks([vars(optimizer).get("state") for optimizer in optimizers]):
             self._label(block, "optimizer")
         return blocks
 
-    def claim_globals(self, walk: ReferenceWalk) -> list[MemoryBlock]:
-        """Return this node's memory in the strategy's object, class and globals. What is new there is its own."""
-        return [block for block in walk.blocks([self.strategy]) if self._owner_of(block) == self.node.rank]
-
-    def _owner_of(self, block: MemoryBlock) -> int:
-        if isinstance(block.owner, list | tuple | bytes | bytearray):  # they allow no weak references
-            return self.node.rank
-        owner: int = self.owners.setdefault(block.owner, self.node.rank)
-        return owner
+    def before_waiting(self) -> None:
+        """Claim what the strategy has put into globals, before other simulated nodes run."""
+        if self.node.setup.has_own_code and self.is_due():
+            self.shared.claim(self.node.rank, walk := ReferenceWalk(self.shared.long))
+            self._pause = len(walk.visited) // MOST_OBJECTS
 
     def _label(self, block: MemoryBlock, kind: str) -> None:
         if isinstance(block.owner, torch.UntypedStorage):
@@ -116,7 +154,7 @@ class MemoryCensus:
 
     def after(self, call: str, held: list[MemoryBlock], arguments: tuple[Any, ...], result: object) -> None:
         """Record the end of a ``call``, when its ``arguments`` and its ``result`` both exist."""
-        given = list(ReferenceWalk().blocks([result]))
+        given = ReferenceWalk().blocks([result])
         known = {id(block.owner) for block in held}
         for block in given:
             if id(block.owner) not in known:
@@ -135,7 +173,7 @@ class MemoryCensus:
 
     def _sizes(self, held: list[MemoryBlock]) -> Sizes:
         node, storage = self.node, self.node.storage
-        sizes, counted = Sizes(), set[int]()
+        sizes, counted = Sizes(kept=self.shared.long_bytes), set[int]()
         for kind, tensors in _parts_of(node, self._parameters):
             for owner, size in chain.from_iterable(map(blocks_of, tensors)):
                 if id(owner) not in counted:
@@ -149,7 +187,7 @@ class MemoryCensus:
         if node.setup.has_own_code:  # a process keeps the initial weights, because your code may read them
             sizes["weights"] += 4 * (node.layout.parameters + node.layout.buffers)
         for operation in storage.started:  # an all-gather has room for the tensors of all workers
-            sizes["messages"] += operation.nbytes * (len(node.workers) if "gather" in operation.name else 1)
+            sizes["messages"] += operation.nbytes * (len(node.workers) if operation.gathers else 1)
         for owner, size in held:
             if id(owner) not in counted:
                 counted.add(id(owner))
@@ -197,23 +235,25 @@ def _parts_of(node: Node, parameters: list[Tensor]) -> Iterator[tuple[str, Itera
 def _local_values(frame: FrameType) -> list[object]:
     variables = frame.f_locals
     values = list(variables.values())
-    if isinstance(variables, dict):  # before Python 3.13, the frame keeps this copy, and so would keep its tensors
-        variables.clear()
+    if isinstance(variables, dict) and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
+        variables.clear()  # before Python 3.13, a function's frame keeps this copy, and so would keep its tensors
     return values
 
 
 # ---- Standing between the strategy and its node
 
 
-def count_memory(node: Node, strategy: object, owners: WeakIdKeyDictionary) -> None:
+def count_memory(node: Node, shared: GlobalMemory) -> None:
     """Count a node's memory from now on, unless enough others stand for it. Call this before `guard`."""
     spacing = -(-node.setup.everybody // MOST_NODES)
     if node.rank % spacing == 0 or node.role == "server":
         kinds: list[type] = [type(callee) for callee in _callees(node)]
-        census = MemoryCensus(node=node, strategy=strategy, owners=owners, plain_classes=kinds)
+        census = MemoryCensus(node=node, shared=shared, plain_classes=kinds)
         for callee, kind in zip(_callees(node), kinds, strict=True):
             callee.__class__ = _counting(kind)
             vars(callee)["_census"] = census
+    else:
+        shared.has_unfollowed_nodes = True
 
 
 def _callees(node: Node) -> list[object]:
@@ -246,8 +286,7 @@ def _awaited(kind: type, name: str) -> Callable[..., Any]:
 def _waiting(kind: type, name: str) -> Callable[..., Any]:
     @wraps(getattr(kind, name))
     def call(node: Any, *arguments: Any) -> Any:
-        if node.setup.has_own_code and node._census.is_due():
-            node._census.claim_globals(ReferenceWalk())
+        node._census.before_waiting()
         return getattr(kind, name)(node, *arguments)
 
     return call

@@ -93,6 +93,10 @@ class ModelPart:
     """the vector that has all of them, if they come from `flat_gradient`"""
     _own_bytes: int = 0
     """the size of `no_gradient`, once the strategy has asked for it"""
+    _output_bytes: dict[nn.Module, int] = field(default_factory=dict)
+    """of each module that has computed, for one sample"""
+    _held_since: dict[int, float] = field(default_factory=dict)
+    """the progress of the training at which each block has last got its weights"""
     _prefetched: dict[int, list[PendingCollective[list[Tensor]]]] = field(default_factory=dict)
 
     def hold(self, stage: Stage, initial_weights: Tensor) -> None:
@@ -168,7 +172,17 @@ class ModelPart:
         outputs = await self.cluster._pass("F", layer, batch, naming_faults(batch, self.rank)(compute))
         self.meter.account.ledger.hold("activations", self.stage.peak + self.recomputed_bytes * len(batch))
         assert outputs is not None
+        if layer not in self._output_bytes:
+            self._note_outputs(layer, outputs.nbytes // len(batch))
         return outputs
+
+    def _note_outputs(self, module: nn.Module, size: int) -> None:
+        """Record the sizes that the formulas for the bytes of a pipeline and of split layers need."""
+        self._output_bytes[module], passed = size, self.meter.account.ledger.passed
+        if self.rank != self.groups["pipeline"][-1] and self.stage.number_of(module) == 0:
+            passed["pipeline"] = size
+        if shares := [layer.share for chunk in self.stage.chunks for layer in chunk if layer.share]:
+            passed["tensor"] = sum(self._output_bytes.get(share, 0) for share in shares)
 
     def loss_gradient(self, batch: Batch, outputs: Tensor, targets: Tensor) -> Tensor:
         """Record the loss of a ``batch`` or micro-batch, and return its gradient for the model's ``outputs`` [b, …].
@@ -325,7 +339,7 @@ class ModelPart:
 
     def _note_gradients(self, block: int) -> None:
         lent = self.stage.outer * self._gradients[block].itemsize if block else 0
-        travelling = sum(started.nbytes for started in self.storage.started if "reduce" in started.name)
+        travelling = sum(started.nbytes for started in self.storage.started if not started.gathers)
         held = sum(gradient.nbytes for gradient in self._gradients.values())
         self.meter.account.ledger.hold("gradients", held + self._own_bytes + lent + travelling)
 
@@ -368,12 +382,11 @@ class ModelPart:
     def hold_weights(self, block: int, shards: Sequence[Tensor]) -> None:
         """Copy the ``shards`` of all workers into a ``block``, which holds them until `free_weights` or a step."""
         if self.stage.gathers:
-            self.stage.set_weights(block, shards)
-            self._note_weights()
+            self._hold(block, shards)
 
     async def gather_weights(self, block: int) -> None:
-        """All-gather the shards of a ``block`` and hold them, unless the worker has its weights. All call this."""
-        if self.stage.has_weights(block):
+        """All-gather the shards of a ``block`` and hold them, unless it has them from this step. All call this."""
+        if self._has_current_weights(block):
             return
         if started := self._prefetched.pop(block, None):
             results = [await gathering.wait() for gathering in started]
@@ -381,12 +394,11 @@ class ModelPart:
             trained, *frozen = self._shards(block)
             results = [await self.cluster._gather_weights(*trained, partial(self.stage.room_for, block))]
             results += [await self.cluster.all_gather(*shard) for shard in frozen]
-        self.stage.set_weights(block, *results)
-        self._note_weights()
+        self._hold(block, *results)
 
     async def prefetch_weights(self, block: int) -> None:
         """Start to gather the weights of a ``block`` while the worker computes. `gather_weights` waits for them."""
-        if not (self.stage.has_weights(block) or block in self._prefetched):
+        if not (self._has_current_weights(block) or block in self._prefetched):
             self._prefetched[block] = [await self.cluster.start_all_gather(*shard) for shard in self._shards(block)]
             self._note_weights()
 
@@ -397,6 +409,16 @@ class ModelPart:
         """
         if not self.stage.needs(block):
             self.stage.free_weights(block)
+
+    def _hold(self, block: int, *shards: Sequence[Tensor]) -> None:
+        self.stage.set_weights(block, *shards)
+        self._held_since[block] = self.meter.timeline.progress
+        self._note_weights()
+
+    def _has_current_weights(self, block: int) -> bool:
+        """Those from an earlier step may be out of date: a strategy can change its shards without `Node.step`."""
+        is_here = self.stage.has_weights(block)
+        return is_here and (not self.stage.gathers or self._held_since[block] == self.meter.timeline.progress)
 
     def _shards(self, block: int) -> Iterator[tuple[Tensor, list[int]]]:
         """This node's shard of a block as it travels, with the sizes of all shards; then that of its frozen weights."""

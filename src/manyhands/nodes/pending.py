@@ -24,6 +24,10 @@ class PendingCollective(Generic[T]):
     """the node's operations that nothing has waited for, the oldest first"""
     _result: T = field(init=False)
 
+    @property
+    def gathers(self) -> bool:
+        return self.name.startswith("node.start_all_gather")
+
     async def wait(self) -> T:
         """Wait for the end of the operation, and return its result. Operations end in the order of their start."""
         if self in self._started:

@@ -1,14 +1,14 @@
 """Finds the memory that a strategy's objects keep alive, by following their references as the garbage collector does.
 
 So it does not matter where a strategy keeps a tensor. The result depends neither on the machine, nor on the moment at
-which Python frees garbage.
+which Python frees garbage. The walk asks for types, and never the objects themselves, so none of your code runs.
 """
 
 import gc
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
-from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
+from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -21,6 +21,7 @@ from manyhands.utils.config.own_code import is_of_package, is_yours
 
 _EMPTY = frozenset({int, float, bool, str, type(None), range, slice, CodeType, FrameType, torch.dtype, torch.device})
 _NUMBERS = frozenset({int, float})
+_COMPRESSED = torch.sparse_csr, torch.sparse_csc, torch.sparse_bsr, torch.sparse_bsc
 MANY = 256
 """the length from which a list of numbers, or a string of bytes, counts"""
 
@@ -36,49 +37,53 @@ class MemoryBlock(NamedTuple):
 
 def blocks_of(tensor: Tensor) -> Iterator[MemoryBlock]:
     """Yield the memory that a tensor keeps alive. For a view, that is more than its own numbers."""
-    if tensor.layout == torch.strided:
-        storage = tensor.untyped_storage()
-        yield MemoryBlock(storage, storage.nbytes())
-    elif tensor.is_sparse:
+    if tensor.is_sparse:
         yield from blocks_of(tensor._indices())
         yield from blocks_of(tensor._values())
-    else:
+    elif tensor.layout in _COMPRESSED:
         yield from blocks_of(tensor.values())
+    elif torch._C._has_storage(tensor):
+        storage = tensor.untyped_storage()
+        yield MemoryBlock(storage, storage.nbytes())
 
 
 class ReferenceWalk:
     """Follows references, and visits each object once, also over several calls of `blocks`."""
 
-    def __init__(self) -> None:
-        self.visited: dict[int, object] = {}
-        """by id. They stay alive meanwhile, so that no other object gets that id"""
+    def __init__(self, skipped: Mapping[int, object] | None = None) -> None:
+        self.visited = dict(skipped or {})
+        """the objects by id. They stay alive meanwhile, so that no other object gets that id"""
 
-    def blocks(self, roots: Iterable[object]) -> Iterator[MemoryBlock]:
-        """Yield the memory that can be reached from the ``roots``. Several tensors may yield the same block."""
-        waiting = list(roots)
-        while waiting:
-            value = waiting.pop()
-            if type(value) in _EMPTY or id(value) in self.visited:
-                continue
-            self.visited[id(value)] = value
-            if isinstance(value, Tensor):
-                yield from blocks_of(value)
-                waiting += [value.grad if value.is_leaf else value.grad_fn, *vars(value).values()]
-            elif size := _plain_bytes(value):
-                yield MemoryBlock(value, size)
-            else:
-                waiting += _references(value)
+    def blocks(self, roots: Iterable[object]) -> list[MemoryBlock]:
+        """Return the memory that can be reached from the ``roots``. Several tensors may have the same block."""
+        waiting: list[Any] = list(roots)
+        found: list[MemoryBlock] = []
+        with torch._C.DisableTorchFunction():
+            while waiting:
+                kind = type(value := waiting.pop())
+                if kind in _EMPTY or id(value) in self.visited:
+                    continue
+                self.visited[id(value)] = value
+                if issubclass(kind, Tensor):
+                    found += blocks_of(value)
+                    waiting += [value.grad if value.is_leaf else value.grad_fn, *vars(value).values()]
+                elif size := _plain_bytes(value):
+                    found.append(MemoryBlock(value, size))
+                else:
+                    waiting += _references(value)
+        return found
 
 
-def _plain_bytes(value: object) -> int:
+def _plain_bytes(value: Any) -> int:
     """The bytes of numbers that are in no tensor; 0 for anything else."""
-    if isinstance(value, torch.UntypedStorage):
-        return value.nbytes()
-    if isinstance(value, np.ndarray):
-        return value.nbytes if value.base is None and value.dtype != object else 0
-    if isinstance(value, bytes | bytearray | array) and len(value) >= MANY:
+    kind = type(value)
+    if kind is torch.UntypedStorage:
+        return int(value.nbytes())
+    if issubclass(kind, np.ndarray):
+        return int(value.nbytes) if value.base is None and value.dtype != object else 0
+    if kind in (bytes, bytearray, array) and len(value) >= MANY:
         return memoryview(value).nbytes
-    if isinstance(value, list | tuple) and len(value) >= MANY and _NUMBERS.issuperset(map(type, value)):
+    if kind in (list, tuple) and len(value) >= MANY and _NUMBERS.issuperset(map(type, value)):
         return 8 * len(value)
     return 0
 
@@ -86,25 +91,21 @@ def _plain_bytes(value: object) -> int:
 def _references(value: Any) -> Iterable[object]:
     """What an object refers to, without the insides of libraries and clusters, which lead to all other nodes."""
     kind = type(value)
-    if kind in (dict, list, tuple):
-        return [*value, *value.values()] if kind is dict else value
-    if isinstance(value, np.ndarray):
+    if issubclass(kind, np.ndarray):
         return [value.base, *(value.flat if value.dtype == object else ())]
-    if isinstance(value, ModuleType):
-        return _members(value) if is_yours(value.__name__) else ()
-    if isinstance(value, type):
+    if kind is ModuleType:
+        return _members(value) if _is_own(vars(value).get("__name__")) else ()
+    if issubclass(kind, type):
         return [*_members(value), *value.__bases__] if _is_own(value.__module__) else ()
-    if isinstance(value, FunctionType):
+    if kind is FunctionType:
         return _used_by(value)
-    if isinstance(value, MethodType):
-        return value.__self__, value.__func__
     if hasattr(kind, "next_functions"):  # a node of an autograd graph
         return [*(earlier for earlier, _ in value.next_functions), *_saved_by(value)]
     if kind is PendingCollective:
         return [] if value in value._started else [value._result]  # the node counts those that are under way
     if is_of_package(kind) and kind is not Message and not kind.__module__.startswith("manyhands.strategies."):
         return _added_attributes(value)
-    return gc.get_referents(value)
+    return () if issubclass(kind, ModuleType) else gc.get_referents(value)
 
 
 def _is_own(module: str | None) -> bool:

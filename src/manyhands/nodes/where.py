@@ -51,7 +51,7 @@ def is_own_computation(frame: FrameType) -> bool:
 
 
 def strategy_frames(caller: FrameType) -> list[FrameType]:
-    """The frames of the strategy's code that has called its node from ``caller``; none if the node calls itself."""
+    """The frames of the strategy's code that has called its node from ``caller``; none unless a coroutine has."""
     frames: list[FrameType] = []
     has_met_coroutine = False
     for frame, _ in traceback.walk_stack(caller):
@@ -63,7 +63,7 @@ def strategy_frames(caller: FrameType) -> list[FrameType]:
             has_met_coroutine |= bool(code.co_flags & inspect.CO_COROUTINE)
         elif not frames and code.co_filename != _GUARD:
             break
-    return frames
+    return frames if has_met_coroutine else []
 
 
 def _is_strategy(file: str) -> bool:

@@ -725,6 +725,7 @@ class AccountRecord(TypedDict):
     staleness: NotRequired[dict[int, Whole]]
     memory: NotRequired[dict[str, Whole]]
     memory_in_step: NotRequired[list[MemoryPoint]]
+    passed: NotRequired[dict[str, Whole]]
     peak_memory: NotRequired[dict[str, Whole]]
     processor: NotRequired[ProcessorRecord]
     overheads: NotRequired[dict[str, OverheadRecord]]

@@ -10,7 +10,8 @@ def memory_at_peak(account: Mapping[str, Any]) -> dict[str, int]:
     If its steps were not followed, as in a script or an earlier release, each kind has its own peak.
     """
     moments = [point["bytes"] for point in account.get("memory_in_step", ())] or [account.get("memory") or {}]
-    return dict(max(moments, key=lambda sizes: sum(sizes.values())))
+    fullest: Mapping[str, int] = max(moments, key=lambda sizes: sum(sizes.values()))
+    return dict(fullest)
 
 
 def peak_bytes(account: Mapping[str, Any]) -> int:

@@ -8,7 +8,6 @@ from typing import Any, Literal, TypeVar, overload
 
 import torch
 from torch import Tensor
-from torch.utils.weak import WeakIdKeyDictionary
 
 from manyhands.learner.fallback import Fallbacks
 from manyhands.learner.learner import Learner
@@ -32,7 +31,7 @@ from manyhands.nodes.duties import Duties
 from manyhands.nodes.guard import guard
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.ledger import NodeAccount
-from manyhands.nodes.memory import count_memory
+from manyhands.nodes.memory import GlobalMemory, count_memory
 from manyhands.nodes.meter import WorkMeter
 from manyhands.nodes.model_part import ModelPart
 from manyhands.nodes.node import Node, Role
@@ -229,7 +228,7 @@ class Runtime:
         global_mean = takes_global_mean(experiment, learner.traits)
 
         is_lab_method = common.has_own_code or experiment.placement.divided or spec.strategy.name in PLAIN_METHODS
-        counts_memory, owners = trains and is_lab_method, WeakIdKeyDictionary()
+        global_memory = GlobalMemory(spec.strategy) if trains and is_lab_method else None
 
         def warn(meter: WorkMeter, warning: str) -> None:
             if warning not in warned:
@@ -287,8 +286,8 @@ class Runtime:
                 meter=meter,
             )
             self._give_part(node, learner)
-            if counts_memory:
-                count_memory(node, spec.strategy, owners)
+            if global_memory:
+                count_memory(node, global_memory)
             if setup.has_own_code:
                 meter.watch_own_code(layout.parameters)
                 guard(node)

@@ -202,7 +202,7 @@ class ConnectedNode(Node):
     async def all_gather(self, tensor: Tensor, sizes: Sequence[int] | None = None) -> list[Tensor]:
         count = len(self.workers)
         gathered = self._exchange(tensor.flatten(), sizes or [tensor.numel()] * count, ALL_GATHER)
-        if not (sizes and self.setup.groups):  # a strategy may change its tensor; `gather_weights` makes its own copy
+        if self.setup.has_own_code or not (sizes and self.setup.groups):  # `gather_weights` makes its own copy
             gathered[self.place] = gathered[self.place].clone()
         return gathered if sizes else [each.view(tensor.shape) for each in gathered]
 

@@ -75,6 +75,8 @@ def _problem(module: Any, inputs: Tensor, ways: int) -> str:
     for place, output in enumerate(outputs):
         if output.shape != whole.shape:
             return f"part {place} returns the shape {list(output.shape)}, and the whole module {list(whole.shape)}"
+    if _differs(module(inputs.clone()), whole):
+        return ""  # it draws random numbers even in evaluations, so nothing can be compared
     total = torch.stack(outputs).sum(0)
     if _differs(total, whole):
         return "the outputs of its parts do not add up to the module's output. Does more than one part add the bias?"
@@ -94,7 +96,8 @@ def _problem(module: Any, inputs: Tensor, ways: int) -> str:
 
 
 def _parts(module: Any, ways: int) -> list[nn.Module]:
-    parts = [module.share(place, ways) for place in range(ways)]
+    with seeds.seeded(0):  # a part may have new weights that it never uses
+        parts = [module.share(place, ways) for place in range(ways)]
     if not all(isinstance(part, nn.Module) for part in parts):
         raise UserError(f"{type(module).__name__}.share must return a module: does it lack its return?")
     return [copy_of(part).eval() for part in parts]  # they may be views of the module's weights

@@ -18,7 +18,7 @@ from manyhands.runs.reading import RunView, final
 
 SYMBOLS = (
     "G: the bytes of the weights. K·G: the optimizer’s state. A: the activations. X: a block’s output for a batch. "
-    "n copies of the model, p stages of v chunks, m micro-batches, L layers split among t workers."
+    "n copies of the model, p stages of v chunks, m micro-batches, L pairs of layers split among t workers."
 )
 WORDS = (
     "Peak memory: the most that a worker holds at one moment. The formula leaves out buffers, such as gathered weights "

@@ -118,31 +118,42 @@ def predicted_bubble(run: RunView) -> TextbookValue | None:
         return None
     wanted = strategy["micro_batches"] * (run.specification.get("accumulate") or 1)
     usual = (stages - 1) / max(1, min(wanted, batch_of_baseline(run) // run.mesh[0]))
-    match str(strategy["schedule"]).partition(":"):
-        case ("gpipe" | "1f1b", _, _):
-            return TextbookValue("(p − 1)/m", usual)
-        case ("interleaved", _, options):
-            return TextbookValue("(p − 1)/(v m)", usual / int(options.rpartition("=")[2] or 2))
-        case ("zero-bubble", _, _):
-            return TextbookValue("(p − 1)/(3 m)", usual / 3)
-    return None
+    return {
+        "gpipe": TextbookValue("(p − 1)/m", usual),
+        "1f1b": TextbookValue("(p − 1)/m", usual),
+        "interleaved": TextbookValue("(p − 1)/(v m)", usual / _chunks(run)),
+        "zero-bubble": TextbookValue("(p − 1)/(3 m)", usual / 3),
+    }.get(str(strategy["schedule"]).partition(":")[0])
 
 
 def predicted_bytes(run: RunView) -> TextbookValue | None:
-    """What a worker sends in a step. X is what a block passes on for a batch, which the run's files do not say."""
+    """What the busiest worker sends in a step. X is the output of a block for a batch, as it was counted."""
     if not _has_formulas(run) or run.workers == 1:
         return None
     (copies, stages, ways), stage = run.mesh, _zero_stage(run)
     batches = run.specification.get("accumulate") or 1
-    passes = (2, 2, 1 + batches, 3 * batches)[stage]
-    terms = [f"{passes} (n − 1)/n G{_per_part(run)}"] if copies > 1 else []
+    terms: dict[str, float] = {}
+    if copies > 1:
+        passes = (2, 2, 1 + batches, 3 * batches)[stage]
+        terms[f"{passes} (n − 1)/n G{_per_part(run)}"] = passes * (copies - 1) / run.workers * _model_bytes(run)
     if stages > 1:
-        terms.append("2 v X" if "interleaved" in str(run.specification["strategy"].get("schedule")) else "2 X")
+        messages = 2 * _chunks(run) - (stages == 2)  # the first stage sends nothing back, and the last nothing on
+        terms["X" if messages == 1 else f"{messages} X"] = messages * _passed(run, "pipeline")
     if ways > 1:
-        terms.append("4 L (t − 1)/t X")
+        terms["4 L (t − 1)/t X"] = 4 * (ways - 1) / ways * _passed(run, "tensor")
     is_plain = run.specification.get("wire", "fp32") == "fp32" and "none" in _compression(run)
-    value = passes * (copies - 1) / copies * _model_bytes(run) if copies == run.workers and is_plain else None
-    return TextbookValue(" + ".join(terms), value)
+    return TextbookValue(" + ".join(terms), sum(terms.values()) if is_plain and all(terms.values()) else None)
+
+
+def _passed(run: RunView, axis: str) -> float:
+    """X in a pipeline, and L·X for split layers; 0 for the runs of earlier releases."""
+    samples = batch_of_baseline(run) / run.mesh[0]
+    return samples * float(max((one.get("passed", {}).get(axis, 0) for one in worker_accounts(run)), default=0))
+
+
+def _chunks(run: RunView) -> int:
+    name, _, options = str(run.specification["strategy"].get("schedule")).partition(":")
+    return int(options.rpartition("=")[2] or 2) if name == "interleaved" else 1
 
 
 def _compression(run: RunView) -> str:
