@@ -138,7 +138,7 @@ class MemoryCensus:
         blocks += walk.blocks([*map(_local_values, frames), arguments, self.node.storage.kept_with_objects])
         self._pause = len(walk.visited) // MOST_OBJECTS
         optimizers: list[Any] = [one for one in walk.visited.values() if issubclass(type(one), torch.optim.Optimizer)]
-        for block in ReferenceWalk().blocks([vars(optimizer).get("state") for optimizer in optimizers]):
+        for block in ReferenceWalk().blocks([[*optimizer.state.values()] for optimizer in optimizers]):
             self._label(block, "optimizer")
         return blocks
 
