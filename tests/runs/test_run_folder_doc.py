@@ -20,7 +20,7 @@ DOCUMENT = (DOCS / "reference/run-folder.md").read_text() + (DOCS.parent / "src/
 OF_SOME_RUNS = {
     *("clients", "schema.json", "model.json", "shorter", "recognised.json", "inputs.jsonl"),
     *("order.jsonl", "report.html", "report.pdf", "figures", "tables", "events.out.tfevents.manyhands"),
-    *("config.json", "adapter_config.json", "sites.json", "releases.json", "step.json"),
+    *("config.json", "adapter_config.json", "sites.json", "releases.json", "step.json", "report.cover.json"),
 }
 """of which the runs below have none"""
 
@@ -67,10 +67,8 @@ def test_fields_of_files(file: str, pick: str | None, runs: list[Path]) -> None:
     contents = [json.loads((run / file).read_text()) for run in runs]
     found = [node for content in contents for node in content[pick]] if pick else contents
     names = {name for content in found for name in content}
-    of_real_hardware = {"hints", "peak_memory", "overheads"}
-    assert first_column(f"## `{file}`") - of_real_hardware == names - of_real_hardware - (
-        {"rank", "role"} if pick else set()
-    )
+    of_other_runs = {"hints", "peak_memory", "overheads", "passed"}
+    assert first_column(f"## `{file}`") - of_other_runs == names - of_other_runs - ({"rank", "role"} if pick else set())
 
 
 def test_clients_have_the_documented_fields(runs: list[Path]) -> None:
