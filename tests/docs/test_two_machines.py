@@ -55,7 +55,7 @@ class Machine:
     def install(self) -> None:
         shutil.rmtree(self.disk, ignore_errors=True)
         (self.disk / "checkpoints").mkdir(parents=True)
-        (self.disk / "train.py").write_text(SCRIPT)
+        (self.disk / "train.py").write_text(SCRIPT.replace("grace=30", "grace=2"))  # one save never ends
 
     def start(self, commands: str) -> None:
         commands = commands.replace("--local-addr 10.0.0.1", f"--local-addr 10.0.0.{self._number + 1}")
