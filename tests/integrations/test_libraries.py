@@ -10,6 +10,7 @@ import torch
 from torch.testing import assert_close
 
 import forked
+import hosts
 from manyhands import RunView
 from manyhands.utils.system.network import loopback_interface
 from ports import free_port
@@ -37,7 +38,7 @@ def torchrun(folder, part):
     """The results of each rank."""
     options = "--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={free_port()}"
     program = Path(__file__).with_name("programs.py")
-    command = [*forked.python(), "-m", "torch.distributed.run", *options, program, folder, part]
+    command = [*forked.python(*hosts.LIBRARIES), "-m", "torch.distributed.run", *options, program, folder, part]
 
     def run():
         done = subprocess.run(command, env=os.environ | ENVIRONMENT, capture_output=True, text=True)
