@@ -52,10 +52,13 @@ class Membership:
     def of(
         cls, specification: Specification, steps: int, samples: Sequence[int], mesh: Mesh, state: Mapping[str, Any]
     ) -> "Membership":
-        """The membership of a run with this ``mesh`` of workers. ``state``: who has crashed so far."""
+        """The membership of a run with this ``mesh`` of workers.
+
+        ``state``: who has crashed so far, and the `samplers` of a replay.
+        """
         everybody = range(specification.size)
         needed = everybody if mesh.holders > 1 else traits_of(specification.strategy).needed(everybody)
-        members = cls(specification, steps, samples, frozenset(needed))
+        members = cls(specification, steps, samples, frozenset(needed), samplers=state.get("samplers", ()))
         members.restore(state)
         return members
 

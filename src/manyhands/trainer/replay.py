@@ -107,9 +107,9 @@ def _with_crashes(experiment: Experiment, changes: Sequence[Json]) -> Experiment
     specification = experiment.specification
     crashes = as_happened(changes, experiment.members.steps, specification.strategy.unit)
     other_faults = [fault for fault in specification.faults if not isinstance(fault, Crash)]
-    experiment = replace(experiment, specification=replace(specification, faults=(*other_faults, *crashes)))
-    experiment.members.samplers = [change["samplers"] for change in changes if "samplers" in change]
-    return experiment
+    specification = replace(specification, faults=(*other_faults, *crashes))
+    samplers = [change["samplers"] for change in changes if "samplers" in change]
+    return replace(experiment, specification=specification, membership={"samplers": samplers})
 
 
 def _orders(rows: Sequence[Json], changes: Sequence[Json], nodes: int) -> list[dict[int, list[int]]]:
