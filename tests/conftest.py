@@ -125,8 +125,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def imports_are_paid_once() -> None:
     """Real workers start with what most of them would import, such as torch._dynamo to average gradients."""
     from manyhands.clusters.processes.pool import IMPORTED
+    from thresholds import LOWERED
 
-    IMPORTED.extend(["torch._dynamo", "numpy.ma", "psutil", "manyhands.plugins.kernels.choice"])
+    IMPORTED.extend(["torch._dynamo", "numpy.ma", "psutil", "manyhands.lab", "manyhands.trainer.starting_point"])
+    IMPORTED.extend(f"manyhands.{path}" for path in LOWERED)
 
 
 @pytest.fixture(scope="session", autouse=True)
