@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from importlib import import_module
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -77,9 +78,17 @@ def adaptive_fednova(problem, *, rounds, fraction):
     return x
 
 
-@pytest.mark.parametrize("decay", ["schedule", "scheduler"])
-@pytest.mark.parametrize("optimizer", OPTIMIZERS)
-@pytest.mark.parametrize("method", METHODS)
+DECAYS = ["schedule", "scheduler"]
+DIVIDING = ["fednova", "scaffold"]
+"""methods that divide by the rate, or by what the optimizer makes of it"""
+CASES = list(product(DIVIDING, OPTIMIZERS, DECAYS))
+for number, method in enumerate(method for method in METHODS if method not in DIVIDING):
+    plain, adaptive = ("sgd", "adam") if number % 2 else ("momentum", "rmsprop")
+    first, second = DECAYS if number // 2 % 2 else DECAYS[::-1]
+    CASES += [(method, plain, first), (method, adaptive, second)]
+
+
+@pytest.mark.parametrize(("method", "optimizer", "decay"), CASES)
 def test_a_method_follows_its_reference(method, optimizer, decay, tmp_path: Path, monkeypatch):
     settings = use_in_references(optimizer, monkeypatch)
     strategy, run, fields = f"{method}:fraction=0.75", UNEQUAL | {"optimizer": None, "lr": None, "epochs": None}, {}

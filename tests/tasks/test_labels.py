@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -20,6 +20,7 @@ from manyhands import lab
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.reading import RunView
 from manyhands.tasks.task import Task
+from manyhands.trainer.trainer import Trainer
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.measures import ACCURACY, LOSS
 
@@ -134,21 +135,25 @@ CASES = list(product(FORMS, ("tensors", "dataset", "step")))
 PARTITIONS = ("dirichlet:0.5", "shards:1", "iid", "labels:1")
 
 
+@cache
+def split_of_classes(classes: Tensor, partition: str) -> list[list[int]]:
+    plain = Form(network(int(classes.max()) + 1), classes, None)
+    return list(map(list, lab.prepare(specify(partition=partition), task_of(plain)).split.train))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "way"), CASES)
 def test_scores_and_splits_are_those_of_the_classes(name: str, way: str, tmp_path: Path) -> None:
     form, partition = FORMS[name], PARTITIONS[CASES.index((name, way)) % len(PARTITIONS)]
-    task, specification = task_of(form, way), specify(partition=partition)
-    run = lab.train(specification, task=task, out=tmp_path / "run", quiet=True)
-    true, (_, predicted), evaluation = form.true[SPLIT:], predictions_of(run, form), RunView.read(run).evaluation
+    experiment = lab.prepare(specify(partition=partition), task_of(form, way))
+    assert list(map(list, experiment.split.train)) == split_of_classes(form.true, partition)
+
+    run = RunView.read(Trainer(tmp_path).run(experiment))
+    true, (_, predicted), evaluation = form.true[SPLIT:], predictions_of(tmp_path, form), run.evaluation
     assert evaluation
     assert run.history[-1]["test_accuracy"] == pytest.approx(sk.accuracy_score(true, predicted))
     assert evaluation["confusion"] == sk.confusion_matrix(true, predicted).tolist()
     assert evaluation["report"]["macro"]["f1"] == pytest.approx(sk.f1_score(true, predicted, average="macro"))
-
-    plain = Form(network(int(true.max()) + 1), form.true, None)
-    parts, expected = (lab.prepare(specification, one).split.train for one in (task, task_of(plain)))
-    assert list(map(list, parts)) == list(map(list, expected))
 
 
 @pytest.mark.slow

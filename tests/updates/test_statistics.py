@@ -1,6 +1,8 @@
 """Statistics are only ever averaged, whatever happens to the updates of the parameters."""
 
+from collections.abc import Callable
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -56,6 +58,12 @@ def statistics_of(specification: Specification, out: Path) -> Tensor:
     return torch.cat([saved["variance"], saved["steps"]])
 
 
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Tensor]:
+    """The statistics of a strategy without options."""
+    return cache(lambda strategy: statistics_of(specify(strategy), tmp_path_factory.mktemp("plain")))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "option"),
@@ -69,10 +77,11 @@ def statistics_of(specification: Specification, out: Path) -> Tensor:
         *(("fedavg", "secure=true"), ("scaffold", "secure=true")),
     ],
 )
-def test_an_option_for_updates_leaves_them_as_they_are(strategy: str, option: str, tmp_path: Path) -> None:
-    plain = statistics_of(specify(strategy), tmp_path / "plain")
+def test_an_option_for_updates_leaves_them_as_they_are(
+    strategy: str, option: str, plain: Callable[[str], Tensor], tmp_path: Path
+) -> None:
     specification = specify(f"{strategy}{',' if ':' in strategy else ':'}{option}")
-    torch.testing.assert_close(statistics_of(specification, tmp_path / "run"), plain, rtol=1e-5, atol=0)
+    torch.testing.assert_close(statistics_of(specification, tmp_path / "run"), plain(strategy), rtol=1e-5, atol=0)
     last, dry = RunView.read(tmp_path / "run").history[-1], lab.dry_run(specification, task=task())
     assert tuple(dry.rows[-1]) == (last["completed"], last["seconds"], last["bytes"])
 
@@ -93,9 +102,8 @@ def test_a_huge_variance_does_not_round_away_the_parameters(strategy: str, tmp_p
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["sign-flip:0.25", "gaussian:0.25", "scaled-update:0.25"])
-def test_attacks_are_on_updates(fault: str, tmp_path: Path) -> None:
-    plain = statistics_of(specify("fedavg"), tmp_path / "plain")
-    assert torch.equal(statistics_of(specify("fedavg", fault), tmp_path / "run"), plain)
+def test_attacks_are_on_updates(fault: str, plain: Callable[[str], Tensor], tmp_path: Path) -> None:
+    assert torch.equal(statistics_of(specify("fedavg", fault), tmp_path / "run"), plain("fedavg"))
 
 
 @pytest.mark.parametrize("aggregation", ["krum:1", "multi-krum:1,3", "geometric-median"])
