@@ -30,6 +30,8 @@ from manyhands.utils.system.paging import is_paging
 
 OUR_CODE = ("manyhands", "toys", "scenarios")
 """packages and modules whose models remember nothing outside themselves"""
+STATELESS: tuple[str, ...] = ()
+"""modules of tests whose functions and classes remember nothing either; a test may patch this"""
 LIBRARIES = ("torch", "numpy", "builtins", "functools")
 PATCHED_IN_TORCH = (torch, torch.cuda, torch.backends.mps, torch.accelerator, torch.nn.functional)
 MOST_BYTES = 16_000_000
@@ -51,7 +53,8 @@ class Fingerprinter(pickle.Pickler):
             return str(part.dtype), tuple(part.shape), part.stride(), part.storage_offset(), _digest_of_memory(part)
         if isinstance(part, type | FunctionType | BuiltinFunctionType):
             package = (part.__module__ or "").partition(".")[0]
-            if package not in OUR_CODE + LIBRARIES or "<" in part.__qualname__:  # lambdas and inner functions
+            is_stateless = package in OUR_CODE + LIBRARIES or part.__module__ in STATELESS
+            if not is_stateless or "<" in part.__qualname__:  # lambdas and inner functions
                 raise NotShared
             return id(part)
         return None

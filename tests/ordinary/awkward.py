@@ -197,3 +197,9 @@ MODELS = {
     "an unused layer": (unused, "", "does not use all parameters"),
 }
 """the twist, the paths that take it, and words of the reason that the others give"""
+ALIKE = [
+    *("a coin of its own", "a global counter", "a counter in the class", "a counter in a closure", "an iterator"),
+    *("a surrogate gradient", "a reversed gradient"),
+]
+"""All paths see them as "a counter" or as "a clipped gradient". One path is enough."""
+DISTINCT = [name for name in MODELS if name not in ALIKE]

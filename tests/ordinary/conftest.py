@@ -1,5 +1,6 @@
 """Ordinary PyTorch code, and what its own loop gives. Modules in this folder can be imported, also by processes."""
 
+import math
 import sys
 from pathlib import Path
 
@@ -19,14 +20,22 @@ def test_modules_are_sent_whole(request):
 
 
 @pytest.fixture(autouse=True)
-def every_task_is_profiled(own_profiling):
-    """What the examination makes of ordinary code is the subject of these tests."""
+def every_task_is_profiled(request):
+    """What the examination makes of ordinary code is the subject of most tests here."""
+    if "one_task" not in request.fixturenames or request.node.get_closest_marker("far_side"):
+        request.getfixturevalue("own_profiling")
+
+
+@pytest.fixture
+def one_task(request, monkeypatch):
+    """For cases that train the same task in many ways. Their functions remember nothing, so they share examinations."""
+    monkeypatch.setattr("shared_profiling.STATELESS", (request.module.__name__, "own_loop"))
 
 
 @pytest.fixture(autouse=True)
 def items_are_read_here(monkeypatch):
     """Whether another process reads them depends on how long that takes."""
-    monkeypatch.setattr("manyhands.trainer.runtime.SLOW_RUN", float("inf"))
+    monkeypatch.setattr("manyhands.trainer.runtime.SLOW_RUN", math.inf)
 
 
 @pytest.fixture

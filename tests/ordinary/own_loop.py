@@ -1,7 +1,7 @@
 """A user's own training loop with torch.optim, on the rows and with the random numbers of a run."""
 
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 
 import torch
 import torch.nn.functional as F
@@ -9,6 +9,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 from manyhands import Specification, StartingPoint, Task, train
+from manyhands.learner.inspection.model_factory import model_factory_of
 from manyhands.strategies import parse_strategy
 from manyhands.utils import seeds
 
@@ -49,50 +50,67 @@ def _mean(models, shares):
     }
 
 
+@cache
+def _rows(specification, samples):
+    """The samples of each worker, and for each epoch or round the rows of each worker's batches."""
+    rows = torch.arange(samples).float()[:, None], torch.zeros(samples, dtype=torch.int64)
+    point = StartingPoint(specification, Task(model=partial(nn.Linear, 1, 1), train=rows, test=rows))
+
+    def batches(worker):
+        if specification.strategy.name == "fedavg":
+            return point.one_pass(worker)
+        return [point.batch(worker) for _ in range(specification.steps_per_epoch(samples))]
+
+    return point.samples, [
+        [[inputs[:, 0].long() for inputs, _ in batches(worker)] for worker in range(point.workers)]
+        for _ in range(specification.total)
+    ]
+
+
 def own_loop(
     specification, task, build, step=classify, optimizer=sgd, scheduler=None, by_epoch=False, samples=48, sums=False
 ):
     """The final state of one model for each worker; ``step(model, rows)`` is the loss."""
-    start = StartingPoint(specification, task).model.state_dict()
-    rows = torch.arange(samples).float()[:, None], torch.zeros(samples, dtype=torch.int64)
-    numbers = Task(model=partial(nn.Linear, 1, 1), train=rows, test=rows)
-    point = StartingPoint(replace(specification, optimizer=None), numbers)
-    models, drawn = [build().train() for _ in range(point.workers)], [0] * point.workers
+    make = model_factory_of(task).task.model
+    with seeds.seeded(seeds.of_weights(specification.seed)):
+        start = make().state_dict()
+    sizes, epochs = _rows(replace(specification, optimizer=None), samples)
+    models, drawn = [build().train() for _ in sizes], [0] * len(sizes)
     for model in models:
         model.load_state_dict(start)
     optimizers = list(map(optimizer, models))
     schedulers = [scheduler(one) for one in optimizers] if scheduler else []
 
-    def backward(worker, batch):
+    def backward(worker, rows):
         torch.manual_seed(seeds.entropy(specification.seed, worker, "dropout", drawn[worker]) % 2**63)
         drawn[worker] += 1
         models[worker].zero_grad()
-        step(models[worker], batch[0][:, 0].long()).backward()
+        step(models[worker], rows).backward()
 
     def update(worker):
         optimizers[worker].step()
         if schedulers and not by_epoch:
             schedulers[worker].step()
 
-    for _ in range(specification.total):
+    for epoch in epochs:
         if specification.strategy.name == "fedavg":
-            for worker in range(point.workers):
+            for worker, batches in enumerate(epoch):
                 optimizers[worker].state.clear()
-                for batch in point.one_pass(worker):
-                    backward(worker, batch)
+                for rows in batches:
+                    backward(worker, rows)
                     update(worker)
-            mean = _mean(models, [held / samples for held in point.samples])
+            mean = _mean(models, [held / samples for held in sizes])
             for model in models:
                 model.load_state_dict(mean)
         else:
-            for _ in range(specification.steps_per_epoch(samples)):
-                for worker in range(point.workers):
-                    backward(worker, point.batch(worker))
+            for batches in zip(*epoch, strict=True):
+                for worker, rows in enumerate(batches):
+                    backward(worker, rows)
                 for copies in zip(*(model.parameters() for model in models), strict=True):
                     found = [one.grad for one in copies if one.grad is not None]
                     for one in copies if found and len(copies) > 1 else ():
                         one.grad = sum(found[1:], found[0]) / (1 if sums else len(copies))
-                for worker in range(point.workers):
+                for worker in range(len(models)):
                     update(worker)
         for one in schedulers if by_epoch else ():
             one.step()

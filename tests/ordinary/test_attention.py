@@ -1,6 +1,7 @@
 """A run evaluates the function that it has trained, where PyTorch's fused path for attention computes another one."""
 
 from functools import partial
+from itertools import product
 
 import pytest
 import torch
@@ -11,7 +12,7 @@ from manyhands import Processes, Task, lab
 from manyhands.runs.folder import RunFolder
 from own_loop import DATA, X, Y, assert_same, own_loop, specify, trained
 
-pytestmark = [pytest.mark.slow, pytest.mark.near_side("sets its kernels")]
+pytestmark = pytest.mark.slow
 
 SIZES = {"d_model": 4, "nhead": 2, "dim_feedforward": 8, "dropout": 0.0, "batch_first": True}
 PLACES = torch.arange(3)
@@ -65,9 +66,18 @@ WAYS = {
 }
 
 
-@pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize(
-    ("kind", "frozen"), [(Biased, False), (Gated, False), (Padded, False), (LeftPadded, False), (Padded, True)]
+    ("kind", "frozen", "way"),
+    [
+        *product([Biased], [False], WAYS),
+        *product([Padded], [True], WAYS),
+        *(
+            (Gated, False, "dense"),
+            (Padded, False, "pipeline"),
+            (LeftPadded, False, "torch"),
+            (LeftPadded, False, "dense"),
+        ),
+    ],
 )
 def test_the_test_loss_is_that_of_the_trained_function(kind, frozen, way, tmp_path):
     task = Task(model=partial(network, kind, frozen), **DATA)

@@ -3,6 +3,7 @@
 import json
 from collections import namedtuple
 from dataclasses import dataclass
+from itertools import cycle
 from operator import attrgetter
 
 import pytest
@@ -15,7 +16,7 @@ from torch.utils.data import Dataset, IterableDataset, default_collate
 from manyhands import Processes, Task
 from own_loop import Y, assert_same, specify, trained
 
-pytestmark = [pytest.mark.usefixtures("native_kernels"), pytest.mark.near_side("sets its kernels")]
+pytestmark = pytest.mark.usefixtures("native_kernels")
 
 IMAGES = torch.randn(16, 16, 4, 4, generator=torch.Generator().manual_seed(0))
 PAIRS = list(zip(IMAGES, Y, strict=False))
@@ -102,10 +103,10 @@ def task_of(form):
     return Task(model=network, test=FORMS[form]["train"], **FORMS[form])
 
 
-@pytest.mark.fast_cases("columns")
-@pytest.mark.parametrize("form", FORMS)
-def test_a_form_trains_as_with_pytorch(form, tmp_path):
-    check_kernels(lambda: task_of(form), ["winograd", "dense", "channels-last"], tmp_path)
+@pytest.mark.fast_cases("columns-dense")
+@pytest.mark.parametrize(("form", "kernels"), list(zip(FORMS, cycle(["dense", "channels-last"]))))
+def test_a_form_trains_as_with_pytorch(form, kernels, tmp_path):
+    check_kernels(lambda: task_of(form), ["winograd", kernels], tmp_path)
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 import torch
 import torch.nn.functional as F
-from awkward import MODELS, Dense
+from awkward import DISTINCT, MODELS, Dense
 from torch import nn
 
 from manyhands import Processes, Simulated, Task, lab
@@ -24,7 +24,7 @@ from manyhands.utils.system.device import torch_threads
 from manyhands.utils.system.forks import fork, is_fork
 from own_loop import DATA, WAYS, Y, assert_same, classify, own_loop, specify, stop_after, trained
 
-pytestmark = [pytest.mark.slow, pytest.mark.near_side("sets its kernels")]
+pytestmark = pytest.mark.slow
 
 IMAGES = torch.randn(64, 3, 6, 6, generator=torch.Generator().manual_seed(0))
 
@@ -277,7 +277,7 @@ class Awkward(nn.Module):
         return self.rest(self.norm(self.conv(images)).flatten(1)[:, : self.features])
 
 
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize("name", DISTINCT)
 def test_awkward_models_give_the_plain_loop(name, tmp_path):
     task = Task(model=(model := partial(Awkward, MODELS[name][0])), **DATA)
     assert_same(trained(specify("fedavg"), task, tmp_path), own_loop(specify("fedavg"), task, model, classify))

@@ -4,7 +4,7 @@ import os
 import random
 from collections import Counter
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 
 import numpy as np
 import pandas as pd
@@ -74,20 +74,32 @@ FORMS = {
 }
 
 
+@pytest.fixture(scope="module")
+def with_tensors(tmp_path_factory):
+    """The folder of a run of fedavg with a partition."""
+
+    @cache
+    def run(partition):
+        task = Task(model=mlp, groups=[0] * 16 + [1] * 32 if partition == "groups" else None, **DATA)
+        return train(specify("fedavg", partition=partition), task=task, out=tmp_path_factory.mktemp("tensors"))
+
+    return run
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("form", [pytest.param(form, marks=[pytest.mark.slow] * (form == "hub")) for form in FORMS])
-def test_every_form_trains_like_tensors(form, tmp_path):
+@pytest.mark.parametrize("form", FORMS)
+def test_every_form_trains_like_tensors(form, with_tensors, tmp_path):
     task = Task(model=mlp, train=FORMS[form](range(48)), test=FORMS[form](range(48, 64)))
-    specification = specify("fedavg", partition=PARTITIONS.parse("dirichlet:1"))
-    wanted = trained(specification, Task(model=mlp, **DATA), tmp_path / "tensors")
-    assert_same(trained(specification, task, tmp_path / "run"), wanted, 1e-6)
-    runs = [RunView.read(tmp_path / name) for name in ("run", "tensors")]
+    found = trained(specify("fedavg", partition="dirichlet:1"), task, tmp_path)
+    assert_same(found, RunFolder(with_tensors("dirichlet:1")).read_model(), 1e-6)
+    runs = [RunView.read(folder) for folder in (tmp_path, with_tensors("dirichlet:1"))]
     assert runs[0].evaluation["confusion"] == runs[1].evaluation["confusion"]
     assert runs[0].partition["counts"] == runs[1].partition["counts"]
     assert runs[0].clients == runs[1].clients
 
 
 @pytest.mark.slow
+@pytest.mark.both_sides
 def test_a_dataset_keeps_the_bits_of_tensors(tmp_path):
     lazy = Task(model=mlp, train=Rows(range(48)), test=Rows(range(48, 64)))
     wanted = trained(specify("fedavg"), Task(model=mlp, **DATA), tmp_path / "tensors")
@@ -109,6 +121,7 @@ def test_only_the_items_of_batches_are_read(tmp_path):
 
 
 @pytest.mark.parametrize(("targets", "reads_all"), [(Y[:48].tolist(), False), ((2 - Y[:48]).tolist(), True)])
+@pytest.mark.both_sides
 def test_partitions_use_the_targets_if_items_confirm_them(targets, reads_all):
     data = Rows(range(48))
     data.targets = targets
@@ -225,6 +238,7 @@ def join(graphs):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("in_loader", [False, True])
+@pytest.mark.both_sides
 def test_objects_of_different_sizes(in_loader, tmp_path):
     def step(model, rows):
         batch = join([graph(int(row)) for row in rows])
@@ -245,6 +259,7 @@ def test_dicts_can_be_cut_and_sent(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.both_sides
 def test_the_run_says_what_it_does_not_take_from_a_loader_or_a_stream(tmp_path, capsys):
     loader = loading.DataLoader(Rows(range(48)), 16, sampler=loading.DistributedSampler(range(48), 1, 0))
     task = Task(model=mlp, train=loader, test=Streamed(range(10**12)))
@@ -262,7 +277,7 @@ SITES = {"south": range(16), "north": range(16, 48)}
 @pytest.mark.fast_cases("False-list of dicts")
 @pytest.mark.parametrize("form", ["arrays", "table", "dataset", "loader", "list of dicts"])
 @pytest.mark.parametrize("named", [True, False])
-def test_one_dataset_for_each_client(form, named, tmp_path):
+def test_one_dataset_for_each_client(form, named, with_tensors, tmp_path):
     if form == "list of dicts" and not named:
         pytest.skip("a list of lists is a list of items")
     own = {name: FORMS[form](rows) for name, rows in SITES.items()}
@@ -270,8 +285,7 @@ def test_one_dataset_for_each_client(form, named, tmp_path):
     task = (
         Task(model=mlp, train=own, test=tests) if named else Task(model=mlp, train=[*own.values()], test=DATA["test"])
     )
-    grouped = Task(model=mlp, groups=[0] * 16 + [1] * 32, **DATA)
-    wanted = trained(specify("fedavg", partition=PARTITIONS.parse("groups")), grouped, tmp_path / "groups")
+    wanted = RunFolder(with_tensors("groups")).read_model()
     assert_same(trained(specify("fedavg"), task, tmp_path / "run"), wanted, 1e-6)
     if named:
         partition = RunFolder(tmp_path / "run").read_json("partition.json")
@@ -335,6 +349,7 @@ def test_a_real_worker_opens_only_its_own_dataset(tmp_path):
         ("train.csv", "train= must be .* not str"),
     ],
 )
+@pytest.mark.both_sides
 def test_bad_data_take_one_line(data, message, tmp_path):
     with pytest.raises(UserError, match=message):
         train(specify(), task=Task(model=mlp, train=data, test=DATA["test"]), out=tmp_path / "run")

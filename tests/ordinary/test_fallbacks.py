@@ -19,7 +19,7 @@ from manyhands.plugins.kernels import choice
 from manyhands.utils.errors import RunError
 from own_loop import DATA, assert_same, own_loop, specify, trained
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("native_kernels"), pytest.mark.near_side("sets its kernels")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("native_kernels")]
 
 
 def small():

@@ -4,11 +4,12 @@ import json
 import re
 from contextlib import nullcontext
 from functools import partial
+from itertools import cycle, product
 
 import pytest
 import torch
 import torch.nn.functional as F
-from awkward import MODELS, Dense, Hiding, Transformer, twist
+from awkward import ALIKE, DISTINCT, MODELS, Dense, Hiding, Transformer, twist
 from safetensors.torch import load_file
 from torch import nn
 
@@ -17,7 +18,7 @@ from manyhands import Processes, Simulated, Task, train
 from manyhands.plugins.kernels import compiled
 from own_loop import DATA, WAYS, Y, assert_same, classify, own_loop, specify, trained
 
-pytestmark = [pytest.mark.slow, pytest.mark.near_side("sets its kernels")]
+pytestmark = pytest.mark.slow
 
 PATHS = {
     "layers": ("kernels", "native", {}),
@@ -52,8 +53,7 @@ def entry(folder, name):
     return json.loads((folder / "run.json").read_text())[name]
 
 
-@pytest.mark.parametrize("path", PATHS)
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize(("name", "path"), [*product(DISTINCT, PATHS), *zip(ALIKE, cycle(PATHS))])
 def test_a_path_gives_the_plain_loop_or_its_reason(name, path, tmp_path, request):
     (middle, takers, reason), (key, chosen, options) = MODELS[name], PATHS[path]
     if name in FOUND_BY_COMPARING and path not in takers.split():
@@ -120,8 +120,7 @@ def check_native(model, loss, specification, folder, images=IMAGES, targets=Y):
     assert entry(folder, "kernels")["chosen"] == "native"
 
 
-@pytest.mark.parametrize("way", WAYS[1:])
-@pytest.mark.parametrize("spelling", SPELLINGS)
+@pytest.mark.parametrize(("spelling", "way"), [*zip(SPELLINGS, cycle(WAYS[1:])), ("summed", "all-reduce")])
 def test_the_usual_spellings_of_a_small_cnn_get_the_native_kernels(spelling, way, tmp_path):
     last, loss = SPELLINGS[spelling]
     check_native(partial(LeNet, last), loss, specify(way), tmp_path)

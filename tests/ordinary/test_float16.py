@@ -8,6 +8,7 @@ import torch
 import torch.nn.functional as F
 from safetensors.torch import load_file
 
+from both_sides import far
 from manyhands import StartingPoint, Task, resume, train
 from manyhands.optim import loss_scaling
 from manyhands.optim.optimizers import SGD
@@ -16,7 +17,7 @@ from manyhands.trainer.cluster import Processes
 from manyhands.utils.errors import RunError, UserError
 from own_loop import DATA, assert_same, mlp, specify, stop_after, trained
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_task")]
 
 OPTIONS = {"precision": "fp16", "epochs": 4, "lr": 0.005, "optimizer": SGD(momentum=0.9, clip_norm=5.0)}
 
@@ -88,7 +89,9 @@ def _growing(monkeypatch):
 
 
 @pytest.mark.usefixtures("_growing")
-@pytest.mark.parametrize("strategy", ["single", "all-reduce", "all-reduce:collective=ring", "fedavg", "zero:stage=3"])
+@pytest.mark.parametrize(
+    "strategy", ["single", "all-reduce", "all-reduce:collective=ring", "fedavg", "zero:stage=3", far("all-reduce")]
+)
 def test_the_steps_are_those_of_grad_scaler(strategy, tmp_path):
     found, wanted = check(specify(strategy, **OPTIONS), Task(model=mlp, loss=steep, **DATA), tmp_path)
     assert found == wanted > 2
@@ -108,7 +111,7 @@ def test_the_parts_of_a_model_skip_together(strategy, tmp_path):
     assert found == 2 * wanted > 0
 
 
-@pytest.mark.parametrize("strategy", ["all-reduce", "zero:stage=3"])
+@pytest.mark.parametrize("strategy", ["all-reduce", far("zero:stage=3")])
 def test_on_processes(strategy, tmp_path):
     simulated, task = specify(strategy, **OPTIONS), Task(model=mlp, loss=steep, **DATA)
     found, wanted = check(replace(simulated, cluster=Processes(threads=1)), task, tmp_path, simulated)

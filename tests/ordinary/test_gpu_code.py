@@ -1,6 +1,6 @@
 """Code that is written for a GPU, on an emulated one: it gives the weights of the same code for the processor."""
 
-from functools import partial
+from functools import cache, partial
 
 import pytest
 import torch
@@ -8,6 +8,7 @@ import torch.nn.functional as F
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
+from both_sides import far
 from emulated_gpu import emulated_gpu
 from manyhands import Task, lab
 from manyhands.optim.optimizers import AdamW
@@ -80,6 +81,15 @@ def task_for(device, name):
     return Task(**{"model": mlp, **DATA, **tasks(device)[name]})
 
 
+@pytest.fixture(scope="module")
+def on_processor(tmp_path_factory):
+    @cache
+    def weights(name, strategy):
+        return trained(specify(strategy, epochs=1), task_for("cpu", name), tmp_path_factory.mktemp("cpu"))
+
+    return weights
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "strategy", "device"),
@@ -89,10 +99,12 @@ def task_for(device, name):
         *(("chain", strategy, "cuda") for strategy in ("fedavg", "zero:stage=3", "pipeline")),
         ("chain", "zero:stage=3", "cpu"),
         ("forward", "pipeline", "cpu"),
+        *(far(name, "single", "cpu") for name in ("step", "class weights", "forward")),
+        far("chain", "fedavg", "cuda"),
     ],
 )
-def test_code_may_name_its_gpu(name, strategy, device, tmp_path):
-    wanted = trained(specify(strategy, epochs=1), task_for("cpu", name), tmp_path / "cpu")
+def test_code_may_name_its_gpu(name, strategy, device, on_processor, tmp_path):
+    wanted = on_processor(name, strategy)
     with emulated_gpu() as gpu:
         found = trained(specify(strategy, epochs=1, device=device), task_for("cuda", name), tmp_path / "gpu")
     assert not gpu.faults
@@ -104,8 +116,8 @@ def test_code_may_name_its_gpu(name, strategy, device, tmp_path):
 @pytest.mark.parametrize(
     ("kind", "index", "named", "device"), [("cuda", 1, "cuda:0", "cuda:1"), ("mps", 0, "mps", "auto")]
 )
-def test_the_name_means_the_gpu_of_the_run(kind, index, named, device, tmp_path):
-    wanted = trained(specify(epochs=1), task_for("cpu", "forward"), tmp_path / "cpu")
+def test_the_name_means_the_gpu_of_the_run(kind, index, named, device, on_processor, tmp_path):
+    wanted = on_processor("forward", "single")
     with emulated_gpu(kind, index) as gpu:
         found = trained(specify(epochs=1, device=device), Task(model=partial(Net, named), **DATA), tmp_path / "gpu")
     assert not gpu.faults
@@ -136,7 +148,6 @@ def test_a_tensor_on_the_gpu_is_changed_where_it_is():
         pytest.param("zero", {"optimizer": AdamW(clip_norm=0.1)}, id="clipping in zero"),
     ],
 )
-@pytest.mark.near_side("a long run reads its losses now and then")
 def test_more_steps_do_not_wait_more_often(strategy, fields, tmp_path):
     waits, options = [], {"epochs": 1, "device": "cuda", "kernels": "torch", "evaluate_early": False}
     for size in (12, 4):

@@ -11,9 +11,11 @@ from torch import nn
 from torch.optim.lr_scheduler import OneCycleLR, StepLR
 from torch.utils.data import ConcatDataset
 
+from both_sides import far
 from earlier import as_of_release
-from manyhands import RunView, StartingPoint, Task, UserError, load_model, resume, train
+from manyhands import Processes, RunView, StartingPoint, Task, UserError, load_model, resume, train
 from manyhands.clusters.payload import Payload
+from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.report.findings.speed import speed_table
 from manyhands.report.results.series import collect_series
 from manyhands.runs.folder import RunFolder
@@ -77,10 +79,15 @@ def assert_same_weights(model, expected):
     torch.testing.assert_close(model.get_weights(), expected.get_weights(), atol=1e-5, rtol=0)
 
 
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize("name", [*MODELS, far("convnet")])
 def test_one_worker_gives_the_weights_of_fit_and_the_scores_of_evaluate(name, keras, cases, tmp_path):
+    """So does a model that was sent to another process."""
     model, data = built(getattr(cases, name)), cases.DATA[name]
-    run = train(specify(), task=task_of(cases, model, name), out=tmp_path)
+    task = task_of(cases, model, name)
+    run = train(specify(), task=task, out=tmp_path / "here")
+    assert_same(
+        trained(specify(), Payload.of(task).open(), tmp_path / "sent"), RunFolder(run).read_model(), tolerance=0
+    )
     saved = keras.saving.load_model(run / "model.keras", custom_objects=cases.CUSTOM)
     fit_like(specify(), keras, model, data)  # so the run must have left the model unchanged
     assert_same_weights(saved, model)
@@ -96,9 +103,7 @@ def test_one_worker_gives_the_weights_of_fit_and_the_scores_of_evaluate(name, ke
     "strategy",
     [
         "all-reduce",
-        "parameter-server",
-        "local-sgd",
-        "gossip",
+        far("parameter-server"),
         "diloco",
         "fedavg",
         "fedprox",
@@ -242,20 +247,15 @@ def test_a_recurrent_layer_with_dropout_is_not_called_random_and_its_optimizer_h
     assert "Adam" in speed_table(collect_series([RunView.read(run)])).rows[0]
 
 
-@pytest.mark.parametrize(("strategy", "is_given"), [("all-reduce", True), ("fedavg", False)])
-def test_processes_give_the_weights_of_the_simulation(strategy, is_given, keras, cases, tmp_path):
-    task = task_of(cases, built(cases.convnet) if is_given else cases.convnet, "convnet")
-    simulated = train(specify(strategy), task=task, out=tmp_path / "simulated")
-    real = train(specify(strategy, cluster="processes"), task=task, out=tmp_path / "real")
-    assert_same_weights(*(keras.saving.load_model(run / "model.keras") for run in (real, simulated)))
-    assert real.history[-1]["test_f1_score"] == pytest.approx(simulated.history[-1]["test_f1_score"])
-
-
-@pytest.mark.parametrize("name", MODELS)
-def test_a_model_that_was_sent_trains_alike(name, cases, tmp_path):
-    task = task_of(cases, built(getattr(cases, name)), name)
-    expected = trained(specify(), task, tmp_path / "here")
-    assert_same(trained(specify(), Payload.of(task).open(), tmp_path / "sent"), expected, tolerance=0)
+def test_processes_give_the_weights_of_the_simulation(keras, cases, tmp_path):
+    """For a model, and for its function. Both runs have the same processes, because these take long to import Keras."""
+    with ProcessPool(3, Processes()) as pool:
+        for strategy, model in {"all-reduce": built(cases.convnet), "fedavg": cases.convnet}.items():
+            task, folder = task_of(cases, model, "convnet"), tmp_path / strategy
+            simulated = train(specify(strategy), task=task, out=folder / "simulated")
+            real = train(specify(strategy, cluster="processes"), task=task, out=folder / "real", pool=pool)
+            assert_same_weights(*(keras.saving.load_model(run / "model.keras") for run in (real, simulated)))
+            assert real.history[-1]["test_f1_score"] == pytest.approx(simulated.history[-1]["test_f1_score"])
 
 
 def test_a_run_with_seeded_noise_resumes_exactly_and_loads(keras, cases, tmp_path):

@@ -14,7 +14,6 @@ from own_loop import specify
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.near_side("the subject is Keras' own layers"),
     pytest.mark.filterwarnings("ignore::UserWarning"),
 ]
 

@@ -1,12 +1,14 @@
 """Losses that are means over tokens or class weights, and sums, against one plain step on all samples."""
 
-from functools import partial
+from functools import cache, partial
+from itertools import product
 
 import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
 
+from both_sides import crossed, far
 from manyhands import Processes, RunView, Simulated, StartingPoint, Task, lab, train
 from manyhands.learner.mesh import Mesh
 from manyhands.optim.optimizers import SGD
@@ -62,6 +64,7 @@ def task_with(name):
     return Task(model=model, train=data, test=data, loss=loss)
 
 
+@cache
 def plain_step(name):
     """The weights after it, and its loss."""
     model, (_, (inputs, targets), loss) = StartingPoint(specify(), task_with(name)).model, LOSSES[name]
@@ -77,18 +80,19 @@ def check_one_step(name, way, folder, **options):
     assert RunView.read(folder).history[-1]["train_loss"] == pytest.approx(loss, rel=1e-5)
 
 
-@pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("name", LOSSES)
-def test_a_global_mean_is_the_step_of_one_worker(name, way, tmp_path):
+@pytest.mark.usefixtures("one_task")
+@pytest.mark.parametrize(("way", "name"), [*product(WAYS, ["sum"]), *crossed(WAYS, ["tokens", "mask", "classes"])])
+def test_a_global_mean_is_the_step_of_one_worker(way, name, tmp_path):
     check_one_step(name, way, tmp_path)
 
 
-@pytest.mark.parametrize("way", ["all-reduce", "data-parallel"])
+@pytest.mark.parametrize("way", ["all-reduce", far("all-reduce"), "data-parallel"])
 def test_a_global_mean_on_real_processes(way, tmp_path):
     check_one_step("tokens", way, tmp_path, cluster=Processes(), workers=2, batch_size=4)
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.usefixtures("one_task")
+@pytest.mark.parametrize("way", [*WAYS, *map(far, ["all-reduce", "parameter-server:servers=2", "data-parallel"])])
 def test_a_prediction_has_the_messages_with_the_weights(way, tmp_path, request):
     if way == "data-parallel" and request.node.get_closest_marker("far_side"):
         pytest.xfail("a large model is predicted without values, so each reply lacks the 4 bytes of its weight")

@@ -8,6 +8,7 @@ import torch.nn.functional as F
 from torch import nn, optim
 from torch.optim import lr_scheduler
 
+from both_sides import crossed
 from manyhands import Processes, RunView, StartingPoint, Task, lab, train
 from manyhands.learner.lora import Lora
 from manyhands.optim.optimizers import SGD, FromTask
@@ -36,6 +37,7 @@ class Counting(optim.SGD):
 
 
 @pytest.mark.slow
+@pytest.mark.both_sides
 def test_each_worker_has_its_own_state_in_groups_and_attributes(tmp_path):
     task = Task(model=mlp, optimizer=lambda model: Counting(model.parameters(), 0.1), **DATA)
     specification = specify("all-reduce")
@@ -45,6 +47,7 @@ def test_each_worker_has_its_own_state_in_groups_and_attributes(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.both_sides
 def test_all_optimizers_of_a_list_step(tmp_path):
     task = Task(model=mlp, optimizer=lambda model: [optim.Adam(part.parameters()) for part in model[::2]], **DATA)
     wanted = own_loop(specify("all-reduce"), task, mlp, optimizer=lambda model: optim.Adam(model.parameters()))
@@ -68,8 +71,7 @@ CASES = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize(("case", "way"), crossed(CASES, WAYS, each=3))
 def test_as_in_a_plain_loop_also_after_a_stop(case, way, tmp_path):
     optimizer, scheduler, by_epoch = CASES[case]
     if way == "fedavg" and "from the start" in case:
@@ -87,10 +89,15 @@ def normed():
     return nn.Sequential(nn.Linear(6, 8), nn.LayerNorm(8), nn.Linear(8, 3))
 
 
+def with_momentum(model):
+    return optim.SGD(model.parameters(), 0.03, momentum=0.5)
+
+
+@pytest.mark.usefixtures("one_task")
 @pytest.mark.fast_cases("zero")
 @pytest.mark.parametrize("name", [name for name, kind in STRATEGIES.items() if not kind.algorithm])
 def test_every_strategy_steps_as_with_the_built_in_optimizer_or_refuses(name, tmp_path):
-    task = Task(model=normed, optimizer=lambda model: optim.SGD(model.parameters(), 0.03, momentum=0.5), **DATA)
+    task = Task(model=normed, optimizer=with_momentum, **DATA)
     if name in ("zero", "pipeline", "tensor-parallel"):
         with pytest.raises(UserError, match=r"needs the whole model.*--optimizer sgd or adamw"):
             lab.prepare(specify(name), task)
@@ -101,6 +108,7 @@ def test_every_strategy_steps_as_with_the_built_in_optimizer_or_refuses(name, tm
 
 
 @pytest.mark.slow
+@pytest.mark.both_sides
 def test_lr_scales_all_groups_and_clipping_comes_first(tmp_path):
     def doubled(model):
         optimizer = grouped(model)
@@ -131,6 +139,7 @@ def test_the_objects_of_a_script_and_the_number_of_steps(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.both_sides
 def test_sparse_gradients(tmp_path):
     tokens = torch.arange(64)[:, None] % 20
 
@@ -190,6 +199,7 @@ def test_an_optimizer_without_the_adapters_is_refused():
 
 
 @pytest.mark.slow
+@pytest.mark.both_sides
 def test_a_prediction_has_the_time_of_the_run(tmp_path):
     task = Task(model=mlp, optimizer=grouped, **DATA)
     run = RunView.read(train(specify("all-reduce"), task=task, out=tmp_path / "run"))
@@ -230,7 +240,6 @@ class Curious(optim.SGD):
 @pytest.mark.usefixtures("operations")
 @pytest.mark.parametrize("kind", [optim.RMSprop, Curious])
 @pytest.mark.parametrize("width", [990, 1000], ids=["small", "large"])
-@pytest.mark.near_side("has a model on each side of the real threshold")
 def test_a_model_of_any_size_is_trained_recorded_and_predicted(width, kind, tmp_path):
     def model():
         return nn.Sequential(nn.Linear(6, width), nn.Linear(width, width), nn.Linear(width, 3))

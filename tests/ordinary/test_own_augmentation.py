@@ -19,7 +19,7 @@ from manyhands.trainer.preparation import prepare
 from manyhands.trainer.recognition.fingerprint import Fingerprint
 from own_loop import DATA, Y, assert_same, mlp, specify, stop_after, trained
 
-pytestmark = [pytest.mark.slow, pytest.mark.near_side("no threshold concerns an augmentation")]
+pytestmark = pytest.mark.slow
 
 IMAGES = torch.randint(1, 256, (64, 3, 8, 8), generator=torch.Generator().manual_seed(0), dtype=torch.uint8)
 

@@ -14,7 +14,6 @@ from manyhands.cli.main import main
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.usefixtures("native_kernels", "early", "operations", "judged"),
-    pytest.mark.near_side("is beyond the real thresholds"),
 ]
 
 PRAISE = "and so we told the cook that we would come back next week with all our friends from the village."

@@ -4,6 +4,7 @@ import pytest
 import torch.nn.functional as F
 from torch import nn
 
+from both_sides import far
 from manyhands import Task, train
 from manyhands.learner.inspection.loss_fit import NO_SECOND_SOFTMAX, SECOND_SOFTMAX
 from manyhands.learner.inspection.profiling import profile_task
@@ -22,7 +23,7 @@ def with_softmax():
     return mlp().append(nn.Softmax(1))
 
 
-@pytest.mark.parametrize("strategy", ["single", "fedavg", "pipeline", "zero", "tensor-parallel"])
+@pytest.mark.parametrize("strategy", ["single", far("fedavg"), "pipeline", "zero", "tensor-parallel"])
 @pytest.mark.parametrize("last", [nn.Softmax(1), SoftmaxInEvaluations()], ids=["always", "evaluations"])
 def test_a_last_softmax_changes_nothing_with_the_default_loss(strategy, last, tmp_path):
     options = specify(strategy, lr=0.5, loss={"label_smoothing": 0.1})

@@ -1,5 +1,6 @@
 """One profile for any model, however it is spelled and however large it is."""
 
+import itertools
 import threading
 from dataclasses import replace
 from functools import partial
@@ -22,7 +23,7 @@ from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
 from own_loop import DATA, X, Y, assert_same, mlp, own_loop, sgd, specify, trained
 
-pytestmark = [pytest.mark.slow, pytest.mark.near_side("sets the thresholds of the profiling itself")]
+pytestmark = pytest.mark.slow
 
 
 class Own(nn.Sequential):
@@ -238,22 +239,27 @@ def test_known_and_unknown_layers_have_the_same_profile(name):
     assert known.passes.activation_bytes(32) == own.passes.activation_bytes(32)
 
 
-@pytest.mark.parametrize("threshold", THRESHOLDS)
-@pytest.mark.parametrize("kind", [nn.Sequential, Own])
-@pytest.mark.parametrize("name", LAYERS)
-def test_both_sides_of_a_threshold_have_the_same_run_and_prediction(name, kind, threshold, monkeypatch, tmp_path):
+@pytest.mark.parametrize(
+    ("layers", "threshold"),
+    list(zip(itertools.product([nn.Sequential, Own], LAYERS), itertools.cycle(THRESHOLDS))),
+)
+def test_both_sides_of_a_threshold_have_the_same_run_and_prediction(layers, threshold, monkeypatch, tmp_path):
+    """A model is beyond none of them, then beyond one, and then beyond all."""
+    kind, name = layers
+
     def model():
         return kind(*LAYERS[name]())
 
     task, specification, found = Task(model=model, optimizer=decaying, **DATA), specify("fedavg"), []
     wanted = own_loop(specification, task, model, optimizer=decaying)
-    for side in ("small", "large"):
+    for side, passed in {"small": [], "middle": [threshold], "large": THRESHOLDS}.items():
+        for constant in passed:
+            monkeypatch.setattr(f"manyhands.learner.inspection.{constant}", 0)
         assert_same(trained(specification, task, tmp_path / side), wanted)
         last, dry = RunView.read(tmp_path / side).history[-1], lab.dry_run(specification, task=task)
         memory = lab.outline(specification, task).activations
         found.append((last["seconds"], last["bytes"], dry.seconds, dry.rows[-1].bytes_sent, memory))
-        monkeypatch.setattr(f"manyhands.learner.inspection.{threshold}", 0)
-    assert found[0] == found[1]
+    assert found[0] == found[1] == found[2]
     assert found[0][:2] == found[0][2:4]
 
 

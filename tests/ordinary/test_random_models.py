@@ -10,6 +10,7 @@ import torch.nn.functional as F
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
+from both_sides import crossed, far
 from manyhands import Processes, RunView, Task
 from manyhands.optim.optimizers import SGD, AdamW
 from own_loop import DATA, WAYS, X, Y, assert_same, own_loop, specify, trained
@@ -150,13 +151,15 @@ def compare(parts, way, number, folder, **options):
     assert reported == pytest.approx(F.cross_entropy(saved(X[48:]), Y[48:]).item(), rel=1e-5)
 
 
-@pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.parametrize(("seed", "way"), crossed(range(16), WAYS))
 def test_a_random_model(seed, way, tmp_path):
     chance = random.Random(seed)
-    compare(chance.sample(PARTS, 4), way, seed % len(OPTIMIZERS), tmp_path / "run")
+    compare(chance.sample(PARTS, 4), way, seed // len(WAYS) % len(OPTIMIZERS), tmp_path / "run")
 
 
-@pytest.mark.parametrize(("way", "parts"), [("all-reduce", PARTS[:8]), ("all-reduce", PARTS[5:]), ("fedavg", PARTS)])
+@pytest.mark.parametrize(
+    ("way", "parts"),
+    [("all-reduce", PARTS[:8]), ("all-reduce", PARTS[5:]), ("fedavg", PARTS), far("all-reduce", PARTS)],
+)
 def test_on_real_processes(way, parts, tmp_path):
     compare(parts, way, 1, tmp_path / "run", cluster=Processes())

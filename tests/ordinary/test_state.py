@@ -11,6 +11,7 @@ import torch.nn.functional as F
 from test_random_models import PARTS, Branching, Counted, Masked, of_parts
 from torch import Tensor, nn
 
+from both_sides import far
 from manyhands import Processes, RunView, Simulated, Specification, Task, lab, train
 from manyhands.clusters.payload import Payload
 from manyhands.nodes.layout import Layout
@@ -35,6 +36,7 @@ class With(nn.Module):
 
 
 @pytest.mark.slow
+@pytest.mark.both_sides
 def test_constant_buffers_are_not_sent(tmp_path):
     found = []
     for parts in ([], [Masked]):
@@ -47,6 +49,7 @@ def test_constant_buffers_are_not_sent(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("given", [lambda net: net, lambda net: lambda: net, lambda net: lambda: nn.Sequential(*net)])
+@pytest.mark.both_sides
 def test_a_model_object_is_copied(given, tmp_path):
     net = mlp()
     before = {name: tensor.clone() for name, tensor in net.state_dict().items()}
@@ -56,6 +59,7 @@ def test_a_model_object_is_copied(given, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.both_sides
 def test_a_copy_has_the_hooks_of_the_gradients(tmp_path):
     (net := mlp())[0].weight.register_hook(lambda gradient: 0 * gradient)
     task = Payload.of(Task(model=net, **DATA)).open()
@@ -74,7 +78,7 @@ def test_a_counter_counts_the_steps_of_a_worker(strategy, tmp_path):
 @pytest.mark.slow
 def test_another_model_object_is_another_run(tmp_path):
     train(specify(), task=Task(model=mlp(), **DATA), out=tmp_path / "run")
-    with pytest.raises(UserError, match="a difference in the initial weights"):
+    with pytest.raises(UserError, match="cannot continue, because the model changed"):
         train(specify(), task=Task(model=mlp(), **DATA), out=tmp_path / "run")
 
 
@@ -89,12 +93,14 @@ def test_a_prediction_without_weights_knows_which_buffers_are_constant(monkeypat
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.both_sides
 def test_torchscript(tmp_path):
     task = Task(model=lambda: torch.jit.script(mlp()), **DATA)
     assert_same(trained(specify("fedavg"), task, tmp_path / "run"), own_loop(specify("fedavg"), task, mlp))
 
 
 @pytest.mark.slow
+@pytest.mark.both_sides
 def test_lazy_layers(tmp_path):
     task = Task(model=lambda: nn.Sequential(nn.LazyLinear(8), nn.Tanh(), nn.LazyLinear(3)), **DATA)
     assert_same(trained(specify("fedavg"), task, tmp_path / "run"), own_loop(specify("fedavg"), task, mlp))
@@ -102,6 +108,7 @@ def test_lazy_layers(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("frozen", [True, False])
+@pytest.mark.both_sides
 def test_bfloat16(frozen, tmp_path):
     class Mixed(nn.Module):
         def __init__(self):
@@ -117,7 +124,7 @@ def test_bfloat16(frozen, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", WAYS[1:])
+@pytest.mark.parametrize("way", [*WAYS[1:], far("fedavg")])
 def test_the_same_bits_on_any_threads_and_after_a_stop(way, tmp_path):
     task = Task(model=partial(of_parts, PARTS), **DATA)
     options = {"epochs": 3, "optimizer": AdamW()}
@@ -129,6 +136,7 @@ def test_the_same_bits_on_any_threads_and_after_a_stop(way, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.both_sides
 def test_servers_that_share_the_parameters_skip_unused_ones(tmp_path):
     task, options = Task(model=partial(of_parts, [Branching]), **DATA), {"optimizer": AdamW(weight_decay=1.0)}
     shared = trained(specify("parameter-server:servers=2", **options), task, tmp_path / "servers")
@@ -155,6 +163,7 @@ def test_a_buffer_that_changes_late_begins_the_run_again_unless_it_is_declared(c
 
 
 @pytest.mark.slow
+@pytest.mark.both_sides
 def test_a_late_change_through_data_is_not_lost(tmp_path):
     def change(self, x):
         self.count += self.training
@@ -216,6 +225,7 @@ def _growing(self, x):
         (lambda: 1 / 0, r"cannot be made: ZeroDivisionError.*test_state.py, line \d+"),
     ],
 )
+@pytest.mark.both_sides
 def test_what_cannot_be_kept_is_refused(model, message, tmp_path):
     with pytest.raises(UserError, match=message):
         train(specify(), task=Task(model=model, **DATA), out=tmp_path / "run")
@@ -262,7 +272,9 @@ class Spectral(nn.Module):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["all-reduce", "fedavg", "zero:stage=3", "pipeline", "processes", "own optimizer"])
+@pytest.mark.parametrize(
+    "way", ["all-reduce", "fedavg", "zero:stage=3", "pipeline", "processes", "own optimizer", far("fedavg")]
+)
 def test_complex_weights_as_pairs(way: str, tmp_path: Path) -> None:
     torch.manual_seed(0)
     model, x, y = nn.Sequential(Spectral(), Spectral()), torch.randn(16, 6), torch.randint(6, (16,))

@@ -10,6 +10,7 @@ import torch.nn.functional as F
 from sklearn.metrics import f1_score, roc_auc_score
 from torch import nn
 
+from both_sides import crossed
 from manyhands import Metric, Processes, RunView, StartingPoint, Task, lab, train
 from manyhands.nodes.layout import Layout
 from manyhands.trainer.runtime import Runtime
@@ -112,8 +113,7 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize(("case", "way"), crossed(CASES, WAYS))
 def test_accumulation_gives_the_step_and_the_test_loss_of_whole_batches(case, way, tmp_path, monkeypatch):
     build, step, fields = CASES[case]
     task = Task(model=build, **fields)
@@ -181,6 +181,7 @@ def test_the_last_layer_is_the_one_that_computes_last():
     assert Layout.of(learner.module).linears[-1] == (range(27),)
 
 
+@pytest.mark.both_sides
 def test_a_model_that_scales_bytes_itself_gets_them(tmp_path):
     class Scaling(nn.Linear):
         def forward(self, x):
@@ -205,6 +206,7 @@ def test_which_values_of_a_metric_are_better():
         lab.prepare(specify(validation=0.2, keep="best"), replace(task, metrics=task.metrics[3:]))
 
 
+@pytest.mark.both_sides
 def test_segmentation_has_the_accuracy_of_its_pixels(tmp_path):
     images = torch.rand(64, 3, 3, 3, generator=torch.Generator().manual_seed(0))
     masks = images.argmax(1).index_fill(1, torch.tensor([0]), -100)
@@ -275,6 +277,7 @@ def test_evaluation_takes_batches_that_fit(monkeypatch):
 
 
 @pytest.mark.parametrize("way", ["single", "fedavg"])
+@pytest.mark.both_sides
 def test_a_lightning_module(way, tmp_path):
     import lightning
 
@@ -417,6 +420,7 @@ class Constant(nn.Module):
         return self.level.expand(len(x))
 
 
+@pytest.mark.both_sides
 def test_outputs_that_are_a_view_of_a_parameter_are_evaluated(tmp_path):
     def mean_error(outputs, targets):
         return outputs.numpy().mean()

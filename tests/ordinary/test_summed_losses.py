@@ -8,6 +8,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
+from both_sides import far
 from earlier import as_of_release
 from manyhands import Specification, Task, lab
 from manyhands.runs.folder import RunFolder
@@ -81,6 +82,7 @@ def assert_plain_weights(step, options, folder):
     [
         {},
         {"cluster": "processes"},
+        far({"cluster": "processes"}),
         {"strategy": "parameter-server"},
         {"strategy": "peer-gradients"},
         {"strategy": "zero:stage=1"},

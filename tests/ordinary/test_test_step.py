@@ -140,6 +140,7 @@ def test_a_loss_of_whole_batches_asks_for_their_size(tmp_path):
     assert row["test_loss"] == pytest.approx(dice(model(X[48:]), Y[48:]).item())
 
 
+@pytest.mark.both_sides
 def test_a_test_step_can_use_gradients(tmp_path):
     def attacked(model, batch):
         inputs = batch[0].clone().requires_grad_()
@@ -150,6 +151,7 @@ def test_a_test_step_can_use_gradients(tmp_path):
     assert row["test_loss"] == pytest.approx(attacked(model, DATA["test"]).item())
 
 
+@pytest.mark.both_sides
 def test_test_samples_of_different_sizes(tmp_path):
     signals = [(X[:length, :1].T, X[:length, 1:2].T) for length in (4, 9, 5)]
     task = Task(model=nn.Conv1d(1, 1, 1), train=signals[:1] * 8, test=DataLoader(signals), loss=nn.MSELoss())
@@ -199,6 +201,7 @@ def test_a_function_gets_batches_of_different_lengths_as_one(tmp_path):
     assert row["test_right"] == accuracy(model)
 
 
+@pytest.mark.both_sides
 def test_a_test_step_cannot_change_the_model_and_can_have_other_targets(tmp_path):
     def normed():
         return nn.Sequential(nn.BatchNorm1d(6), mlp())

@@ -5,6 +5,7 @@ from copy import deepcopy
 import pytest
 import torch
 
+from both_sides import crossed
 from manyhands import Task
 from own_loop import assert_same, own_loop, specify, trained
 
@@ -39,8 +40,7 @@ WAYS = {
 
 
 @pytest.mark.usefixtures("operations")
-@pytest.mark.parametrize("strategy", ["single", "fedavg", "zero"])
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize(("way", "strategy"), crossed(WAYS, ["single", "fedavg", "zero"]))
 def test_a_batch_encoding(way, strategy, tmp_path):
     items, collate, step = WAYS[way]
     task = Task(model=bert, train=items[:48], test=items[48:], collate=collate, step=step)

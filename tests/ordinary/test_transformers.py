@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 import torch
 import torch.nn.functional as F
-from awkward import MODELS, Dense
+from awkward import DISTINCT, MODELS, Dense
 from torch import nn
 
 from manyhands import Processes, Simulated, Task, lab
@@ -20,7 +20,7 @@ from manyhands.runs.folder import RunFolder
 from manyhands.trainer.kernel_choice import kernels_for
 from own_loop import DATA, WAYS, assert_same, classify, own_loop, specify, stop_after, trained
 
-pytestmark = [pytest.mark.slow, pytest.mark.near_side("sets its kernels")]
+pytestmark = pytest.mark.slow
 
 TOKENS, WIDTH = 11, 24
 TEXTS = torch.randint(TOKENS, (64, 41), generator=torch.Generator().manual_seed(0))
@@ -158,7 +158,7 @@ def test_a_stored_run_keeps_its_kernels(kernels, tmp_path, monkeypatch):
     assert_same(trained(specify(), task, tmp_path / "run"), whole, tolerance=0)
 
 
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize("name", DISTINCT)
 def test_awkward_models_give_the_plain_loop(name, tmp_path, monkeypatch):
     monkeypatch.setattr("manyhands.plugins.kernels.choice.MOST_WEIGHTS", 0)
     task = Task(model=(model := partial(Dense, MODELS[name][0])), **DATA)

@@ -40,6 +40,7 @@ def pooled(run, data=WARDS):
     return pytest.approx(torch.cat([losses(run, client, data) for client in data]).mean().item())
 
 
+@pytest.mark.both_sides
 def test_a_client_is_saved_with_only_its_own_layers(tmp_path, capsys):
     run = train(specify("fedper"), task=TASK, out=tmp_path)
     assert load_file(run / "clients" / "1.safetensors").keys() == {"2.weight", "2.bias"}
@@ -55,6 +56,7 @@ def test_a_client_is_saved_with_only_its_own_layers(tmp_path, capsys):
 
 
 @pytest.mark.parametrize("options", [{"validation": 0.2, "partition": Dirichlet(alpha=5)}, {"lora": Lora(rank=2)}])
+@pytest.mark.both_sides
 def test_clients_that_never_trained_share_a_file(options, tmp_path):
     task = Task(model=mlp, train=(X.repeat(3, 1), Y.repeat(3)), test=(X, Y))
     run = train(specify("ditto:fraction=0.2", workers=5, epochs=None, rounds=1, **options), task=task, out=tmp_path)

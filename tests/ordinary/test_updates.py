@@ -10,6 +10,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn, optim
 
+from both_sides import crossed
 from manyhands import Processes, RunView, Task, lab, train
 from manyhands.optim.optimizers import SGD, AdamW, FromTask
 from manyhands.strategies import STRATEGIES, FedAvg
@@ -104,8 +105,9 @@ def second_order():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["single", "local-sgd", "fedavg"])
-@pytest.mark.parametrize("make", [gan, sharp, private, second_order])
+@pytest.mark.parametrize(
+    ("make", "way"), crossed([gan, sharp, private, second_order], ["single", "local-sgd", "fedavg"], each=3)
+)
 def test_an_update_is_that_of_a_plain_loop_also_after_a_stop(make, way, tmp_path):
     task = make()
     with pytest.raises(KeyboardInterrupt):
@@ -127,6 +129,7 @@ def normed():
 GRADIENTS = {"all-reduce", "data-parallel", "parameter-server", "peer-gradients", "demo", "fedsgd", "post-local-sgd"}
 
 
+@pytest.mark.usefixtures("one_task")
 @pytest.mark.fast_cases("all-reduce")
 @pytest.mark.parametrize("name", [name for name, kind in STRATEGIES.items() if not kind.algorithm])
 def test_every_strategy_takes_the_usual_update_like_its_own_step_or_refuses_it(name, tmp_path):
@@ -160,6 +163,7 @@ def test_an_update_follows_the_options_of_the_run(fields, options, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.both_sides
 def test_an_average_of_the_weights_follows_each_step(tmp_path):
     def update(model, optimizer, batch):
         loss = usual(model[0], optimizer, batch)
@@ -178,6 +182,7 @@ def test_an_average_of_the_weights_follows_each_step(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.both_sides
 def test_two_passes_count_twice_on_the_simulated_clock():
     tasks = Task(model=mlp, update=usual, **DATA), sharp()
     one, two = (lab.prepare(specify(), task).task.profile.passes.typical.cost.forward_flops for task in tasks)
@@ -230,12 +235,14 @@ def test_a_method_that_changes_nothing_is_fedavg(method, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.both_sides
 def test_fedsam_is_fedavg_with_a_sharpness_aware_optimizer(tmp_path):
     found = trained(federated(EXAMPLES["FedSAM"](rho=0.5)), Task(model=mlp, optimizer=momentum, **DATA), tmp_path)
     assert_same(found, loop_of_updates(specify("fedavg"), sharp()))
 
 
 @pytest.mark.slow
+@pytest.mark.both_sides
 def test_distillation_is_that_of_a_plain_loop(tmp_path):
     def update(model, optimizer, batch):
         teacher = vars(optimizer).setdefault("teacher", deepcopy(model))

@@ -47,6 +47,7 @@ def trained(name="", task=None):
 
 
 @pytest.mark.parametrize("target", ["label", "dose"])
+@pytest.mark.both_sides
 def test_a_reordered_file_gets_the_score_of_the_run(target, capsys):
     last = trained(f"a.csv/logistic:test=a.csv,targets={target}")
     assert "categories ward (a, b)" in capsys.readouterr().err
@@ -81,6 +82,7 @@ def test_excel_and_manyhands_can_read_predictions(note, begin, monkeypatch):
         assert pd.read_csv(name).set_index("ID").note.dropna().to_dict() == {2: note}
 
 
+@pytest.mark.both_sides
 def test_predictions_follow_from_the_saved_files_and_text_stays_text(capsys):
     trained("a.csv/logistic")
     Path("new.csv").write_text("ward,id,dose\nb,007,3.0\nc,=1+1,\n")
@@ -120,6 +122,7 @@ def test_a_file_without_a_header_can_lack_its_target():
 
 
 @pytest.mark.parametrize("labels", [VISITS.label, ROWS % 2])
+@pytest.mark.both_sides
 def test_your_own_model_needs_only_its_code(labels):
     table = VISITS.assign(label=labels)
     last = trained(task=Task(model=nn.LazyLinear(2), train=table, test=table))
@@ -143,6 +146,7 @@ def test_a_file_is_not_trusted_because_a_module_has_its_bare_name(monkeypatch):
     test_the_code_that_a_folder_names_needs_trust()
 
 
+@pytest.mark.both_sides
 def test_each_client_has_its_model(capsys):
     Path("sites").mkdir()
     VISITS.to_csv("sites/north.csv")
@@ -156,6 +160,7 @@ def test_each_client_has_its_model(capsys):
     assert losses[0] == pytest.approx(losses[1], rel=1e-5) != losses[2]
 
 
+@pytest.mark.both_sides
 def test_a_folder_of_images_with_or_without_classes():
     from PIL import Image
 

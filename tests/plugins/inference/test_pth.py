@@ -60,6 +60,7 @@ def reported_by(folder):
 
 
 @pytest.mark.parametrize("options", ["--strategy all-reduce", "--strategy fedavg", "--lora rank=2,layers=first"])
+@pytest.mark.both_sides
 def test_the_file_scores_what_was_reported(options, capsys):
     assert main(f"{TRAIN} {options} --out run".split()) == 0
     assert main(["export", "run", "--to", "pth"]) == 0

@@ -22,6 +22,7 @@ def write(file: Path, columns: dict[str, Any]) -> Path:
 
 
 @pytest.mark.slow
+@pytest.mark.both_sides
 def test_hospitals_learn_a_diagnosis_and_the_saved_model_takes_plain_rows(tmp_path: Path) -> None:
     from sklearn.datasets import load_breast_cancer
 
@@ -57,6 +58,7 @@ def test_regression_reaches_least_squares_in_the_units_of_the_file(tmp_path: Pat
     assert RunFolder(run).read_last_row()["test_RMSE"] == pytest.approx(np.sqrt(np.mean(errors**2)), rel=1e-4)
 
 
+@pytest.mark.both_sides
 def test_only_training_rows_scale_and_fill_in(tmp_path: Path) -> None:
     file = write(tmp_path / "a.csv", {"x": [1, "NA", 3, 8], "same": [0.1] * 4, "note": "abcd", "label": [0, 1, 0, 1]})
     test = write(tmp_path / "b.csv", {"label": [1, 1], "same": [5, 5], "x": [1000, ""]})
@@ -68,6 +70,7 @@ def test_only_training_rows_scale_and_fill_in(tmp_path: Path) -> None:
     assert state["inputs.std"].tolist() == pytest.approx([np.std([1, 4, 3, 8]), 1])
 
 
+@pytest.mark.both_sides
 def test_the_rows_for_the_test_do_not_scale_either(tmp_path: Path) -> None:
     file = write(tmp_path / "a.csv", {"x": np.arange(30) ** 2, "target": np.arange(30) / 4})
     task = load_task(f"{file}/mlp")
@@ -91,6 +94,7 @@ def test_the_rows_for_the_test_do_not_scale_either(tmp_path: Path) -> None:
         ("cnn", "use logistic or mlp"),
     ],
 )
+@pytest.mark.both_sides
 def test_what_does_not_fit_is_named(rest: str, words: str, tmp_path: Path) -> None:
     columns = {"x": [3, 4, 6] * 4, "gap": [*range(11), ""], "site": "ab" * 6, "label": [0, 1] * 6}
     with pytest.raises(UserError, match=words):
