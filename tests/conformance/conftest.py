@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from pool import ProcessPool
 
 sys.path.insert(0, str(Path(__file__).parent))
+pytest.register_assert_rewrite("table")
 
 
 @pytest.fixture(scope="module")

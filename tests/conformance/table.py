@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Iterable, Iterator
-from dataclasses import replace
+from dataclasses import fields, replace
 from math import cos, pi
 from pathlib import Path
 from typing import Any
@@ -23,6 +23,7 @@ from manyhands.studies.conformance import runs
 from manyhands.studies.conformance.runs import distance as distance
 from manyhands.studies.conformance.runs import flat as flat
 from manyhands.studies.conformance.trials import Interrupt as Interrupt
+from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.runtime import Runtime
@@ -87,6 +88,8 @@ ON_DATA = [name for name, strategy in STRATEGIES.items() if not strategy.algorit
 VARIANTS = [*ON_DATA, *(f"{name}:{options}" for name, several in EXTRA.items() for options in several)]
 TYPICAL = ("all-reduce", "gossip", "diloco", "fedavg", "scaffold", "parameter-server:consistency=async")
 """one variant of each family"""
+ALIKE_ROUNDS = ("alone", "ditto", "fedbn", "feddyn", "fednova", "fedopt", "fedprox", "fedrep", "fedsgd", "moon")
+"""methods that differ from fedavg, scaffold or fedper only in what clients and server compute"""
 SYNCHRONOUS = [variant for variant in VARIANTS if not parse_strategy(variant).order_matters]
 LOOSE = {"all-reduce:compression=bf16": 1e-2, "all-reduce:compression=powersgd:2": 1e-3}
 """synchronous variants of which the last bit depends on the backend's order of summing: how far apart they may end"""
@@ -116,6 +119,30 @@ def task_of(variant: str, model: type[nn.Module] = Plain, samples: int = 240) ->
     return toy(model, samples)
 
 
+def harsh(variant: str, length: int, **options: Any) -> Specification:
+    """Everything that has a state: momentum, a warm-up, jitter, a straggler, a slow network and unequal parts."""
+    strategy = parse_strategy(variant)
+    defaults = {
+        f"{strategy.unit}s": length,
+        "batch_size": 9,
+        "cluster": Simulated(jitter=0.3, slow=("0:3",), threads=1, bandwidth="10Mbit/s"),
+        "optimizer": craft(variant),
+        "warm_up": 1.5,
+        "partition": PARTITIONS.parse("iid" if traits_of(strategy).pools_data else "dirichlet:0.7"),
+    }
+    return specify(variant, workers=4, **(defaults | options))
+
+
+def harsh_task(variant: str) -> Task:
+    """With norms and dropout. A divided model gets fewer samples, because its steps take many messages."""
+    return task_of(variant, Dropped, 80 if traits_of(parse_strategy(variant)).divided_axis else 120)
+
+
+def empty_subclass(strategy: Strategy) -> Strategy:
+    kind = type("Subclass", (type(strategy),), {"__module__": __name__})
+    return kind(**{option.name: getattr(strategy, option.name) for option in fields(strategy)})
+
+
 class Run(runs.TrainedRun):
     """With the files that only built-in strategies are held to."""
 
@@ -131,9 +158,36 @@ class Run(runs.TrainedRun):
         clients = ["clients.jsonl"] if (self.folder / "clients.jsonl").exists() else []
         return {name: (self.folder / name).read_bytes() for name in (*names, *clients)}
 
+    def files_without_census(self) -> dict[str, Any]:
+        """The `files`, without the memory that is counted in more steps, and more fully, for code of your own."""
+        ledger = json.loads((self.folder / "ledger.json").read_text())
+        for node in ledger["nodes"]:
+            node.pop("memory_in_step", None)
+            node["memory"].pop("kept", None)
+        return self.files() | {"ledger.json": ledger}
+
 
 def train(specification: Specification, task: Task, folder: Path, **options: Any) -> Run:
     return Run(lab.train(specification, task=task, out=folder, **options))
+
+
+def assert_is_predicted(run: Run, specification: Specification, task: Task) -> None:
+    """A dry run has the run's times, bytes and ledgers, in which every moment of a node is booked."""
+    result, ledgers = lab.dry_run(specification, task=task), {node["rank"]: node for node in run.ledger["nodes"]}
+    assert result.seconds == run.ledger["seconds"] == run.ledger["wall_seconds"] == run.history[-1]["seconds"] > 0
+    rows = [(row["completed"], row["seconds"], row["bytes"]) for row in run.history]
+    assert [tuple(row) for row in result.rows] == rows
+    assert result.samples == run.history[-1]["samples"]
+    assert result.ledgers.keys() == ledgers.keys()
+    for rank, node in ledgers.items():
+        predicted = json.loads(json.dumps(result.ledgers[rank].to_json()))
+        assert predicted == {key: value for key, value in node.items() if key not in ("rank", "role", "memory_in_step")}
+        seconds = node["seconds"]
+        nanoseconds = [round(seconds[part] * 1e9) for part in seconds if part != "hidden_communication"]
+        assert len(nanoseconds) == 5
+        assert sum(nanoseconds) == round(run.ledger["seconds"] * 1e9), node
+        assert min(seconds.values()) >= 0
+        assert seconds["evaluation"] == 0
 
 
 def initial_module(specification: Specification, task: Task) -> nn.Module:

@@ -30,10 +30,12 @@ REFUSED = {
 }
 """why they cannot learn from actions: actor and critic have a last layer each, and one model chooses the actions"""
 NAMES = [name for name in STRATEGIES if not isinstance(parse_strategy(name), DividedModel) and name not in REFUSED]
-SYNCHRONOUS = [name for name in NAMES if not parse_strategy(name).order_matters]
+SYNCHRONOUS = ["all-reduce", "data-parallel", "parameter-server", "gossip", "streaming-diloco", "fedsgd", "scaffold"]
+"""one for each way in which a worker's weights reach its actor"""
 HALTING = "fedavg:over_selection=0.5,fraction=0.6"
 """the server stops one of three clients in each round"""
-ASYNCHRONOUS = [name for name in NAMES if name not in SYNCHRONOUS] + ["parameter-server:consistency=async", HALTING]
+ASYNCHRONOUS = [name for name in NAMES if parse_strategy(name).order_matters]
+ASYNCHRONOUS += ["parameter-server:consistency=async", HALTING]
 
 
 def walking() -> Task:

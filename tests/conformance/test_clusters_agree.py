@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache
-from itertools import islice
+from itertools import cycle, islice, product
 from pathlib import Path
 
 import plain_ddp
@@ -11,6 +11,7 @@ import pytest
 import torch
 from pool import CLUSTER, ProcessPool
 from table import (
+    ALIKE_ROUNDS,
     LOOSE,
     SYNCHRONOUS,
     VARIANTS,
@@ -39,7 +40,7 @@ from manyhands.utils.system import shared_memory
 STEPS = 20
 TRANSPORTS = ("shared-memory", "gloo") if shared_memory.free_bytes() else ("gloo",)
 GetPool = Callable[[int], ProcessPool]
-RunProcesses = Callable[[str], Run]
+RunProcesses = Callable[[str, str], Run]
 
 
 def shared(name: str) -> Specification:
@@ -49,19 +50,34 @@ def shared(name: str) -> Specification:
     )
 
 
-@pytest.fixture(scope="module", params=TRANSPORTS)
-def run_processes(request, tmp_path_factory: pytest.TempPathFactory, pool: GetPool) -> RunProcesses:
-    """Each strategy is run once with each transport for all the tests here."""
+@pytest.fixture(scope="module")
+def run_processes(tmp_path_factory: pytest.TempPathFactory, pool: GetPool) -> RunProcesses:
+    """Each variant is run at most once with each transport for all the tests here."""
 
     @cache
-    def run(name: str) -> Run:
+    def run(name: str, transport: str) -> Run:
         folder, specification = tmp_path_factory.mktemp("processes") / "run", shared(name)
-        transport = "gloo" if request.param == "gloo" else "auto"
-        trained = pool(specification.nodes).train(specification, task_of(name, Normed), folder, transport)
-        assert RunFolder(trained.folder).read_run().get("transport") == (None if name == "single" else request.param)
+        asked = "gloo" if transport == "gloo" else "auto"
+        trained = pool(specification.nodes).train(specification, task_of(name, Normed), folder, asked)
+        assert RunFolder(trained.folder).read_run().get("transport") == (None if name == "single" else transport)
         return trained
 
     return run
+
+
+@pytest.fixture(scope="module")
+def simulate(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Run]:
+    return cache(lambda name: train(shared(name), task_of(name, Normed), tmp_path_factory.mktemp("simulated")))
+
+
+def with_transports(variants: list[str]) -> list[tuple[str, str]]:
+    """Each strategy with both transports, and its other variants with one, in turn.
+
+    A federated method that sends as another does has only its other variants.
+    """
+    strategies = [name for name in variants if ":" not in name and name not in ALIKE_ROUNDS]
+    others = [name for name in variants if ":" in name]
+    return [*product(strategies, TRANSPORTS), *zip(others, cycle(TRANSPORTS))]
 
 
 def assert_same_accounts(ours: Run, theirs: Run) -> None:
@@ -125,24 +141,25 @@ def assert_same_clients(ours: Run, theirs: Run) -> None:
 FAST = ("all-reduce", "gossip", "diloco", "fedavg", "parameter-server", "pipeline")
 
 
-@pytest.mark.fast_cases(*(f"{transport}-{name}" for transport in TRANSPORTS for name in FAST))
-@pytest.mark.parametrize("name", [variant for variant in SYNCHRONOUS if variant not in LOOSE])
+@pytest.mark.fast_cases(*(f"{name}-{transport}" for transport in TRANSPORTS for name in FAST))
+@pytest.mark.parametrize(("name", "transport"), with_transports([one for one in SYNCHRONOUS if one not in LOOSE]))
 def test_processes_end_with_the_simulated_weights_and_bytes(
-    name: str, run_processes: RunProcesses, tmp_path: Path
+    name: str, transport: str, simulate: Callable[[str], Run], run_processes: RunProcesses
 ) -> None:
-    simulated, real = train(shared(name), task_of(name, Normed), tmp_path / "simulated"), run_processes(name)
+    simulated, real = simulate(name), run_processes(name, transport)
     assert simulated.history[-1]["samples"] >= STEPS * 24 // (2 if "fraction" in name else 1)
     assert not difference(simulated, real, 1e-6)
     assert_same_accounts(simulated, real)
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("transport", TRANSPORTS)
 @pytest.mark.parametrize("name", LOOSE)
 def test_where_sums_are_rounded_processes_end_near_the_simulated_weights(
-    name: str, run_processes: RunProcesses, tmp_path: Path
+    name: str, transport: str, simulate: Callable[[str], Run], run_processes: RunProcesses
 ) -> None:
     """The last bit of a sum decides which way a number is rounded, and with it much of what is sent later."""
-    simulated, real = train(shared(name), task_of(name, Normed), tmp_path / "simulated"), run_processes(name)
+    simulated, real = simulate(name), run_processes(name, transport)
     assert distance(simulated.weights, real.weights) <= LOOSE[name]
     sent = [[node["bytes_sent"] for node in run.ledger["nodes"]] for run in (simulated, real)]
     assert sent[0] == sent[1]
@@ -152,11 +169,11 @@ ASYNCHRONOUS = [variant for variant in VARIANTS if variant not in SYNCHRONOUS]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ASYNCHRONOUS)
+@pytest.mark.parametrize(("name", "transport"), with_transports(ASYNCHRONOUS))
 def test_replayed_in_simulation_an_asynchronous_run_ends_with_the_same_weights(
-    name: str, run_processes: RunProcesses, tmp_path: Path
+    name: str, transport: str, run_processes: RunProcesses, tmp_path: Path
 ) -> None:
-    real = run_processes(name)
+    real = run_processes(name, transport)
     order = RunFolder(real.folder).read_rows("order.jsonl")
     assert [row["completed"] for row in order] == [0, 1, 2]
     assert sum(len(outcomes) for row in order for outcomes in row["nodes"].values()) >= 6
@@ -167,8 +184,15 @@ def test_replayed_in_simulation_an_asynchronous_run_ends_with_the_same_weights(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in ASYNCHRONOUS if "decoupled" not in name])  # it trains on meanwhile
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("ad-psgd", "elastic-averaging", "fedasync", "fedbuff"),
+        *(f"parameter-server:{options}" for options in ("consistency=async", "servers=2,consistency=ssp:1")),
+    ],
+)
 def test_one_asynchronous_worker_leaves_nothing_to_chance(name: str, pool: GetPool, tmp_path: Path) -> None:
+    """That does not hold for decoupled-diloco, which trains on meanwhile."""
     specification = specify(name, workers=1, optimizer=SGD(momentum=0.9))
     simulated = train(specification, toy(Normed), tmp_path / "simulated")
     real = pool(specification.nodes).train(specification, toy(Normed), tmp_path / "real")
@@ -177,7 +201,10 @@ def test_one_asynchronous_worker_leaves_nothing_to_chance(name: str, pool: GetPo
 
 
 @pytest.mark.slow
-def test_all_reduce_is_distributed_data_parallel(run_processes: RunProcesses, pool: GetPool, tmp_path: Path) -> None:
+@pytest.mark.parametrize("transport", TRANSPORTS)
+def test_all_reduce_is_distributed_data_parallel(
+    transport: str, run_processes: RunProcesses, pool: GetPool, tmp_path: Path
+) -> None:
     specification, task = shared("all-reduce"), toy(Normed)
     given = {
         "module": initial_module(specification, task),
@@ -192,7 +219,7 @@ def test_all_reduce_is_distributed_data_parallel(run_processes: RunProcesses, po
     pool(world).call(plain_ddp.loop, tmp_path)
     states = [torch.load(tmp_path / f"{rank}.pt") for rank in range(world)]
     plain = torch.stack([flat(state) for state in states]).mean(0)  # batch statistics are each process's own
-    assert distance(plain, run_processes("all-reduce").weights) <= 1e-6
+    assert distance(plain, run_processes("all-reduce", transport).weights) <= 1e-6
 
 
 @pytest.mark.slow
@@ -210,7 +237,7 @@ def test_resumed_processes_end_with_the_weights_of_an_uninterrupted_run(
     assert len(RunFolder(tmp_path / "run").read_history()) == 2
     saved, _ = next(RunFolder(tmp_path / "run").read_checkpoints())
     assert saved["completed"] <= 1  # whether the checkpoint of the row that was seen is written yet
-    resumed = Run(lab.resume(tmp_path / "run", task=task))
+    resumed = Run(lab.resume(tmp_path / "run", task=task, unchanged=True))  # its model reads the variable
     assert (resumed.folder / "model.safetensors").read_bytes() == (whole.folder / "model.safetensors").read_bytes()
     assert [row["test_loss"] for row in resumed.history] == [row["test_loss"] for row in whole.history]
     assert resumed.history[-1]["bytes"] == whole.history[-1]["bytes"]
@@ -230,7 +257,7 @@ def test_resumed_asynchronous_processes_start_their_work_anew(
         train(specification, task, tmp_path / "run", observer=Interrupt(1))
     monkeypatch.delenv(HALT)
     before = RunFolder(tmp_path / "run").read_history()
-    resumed = Run(lab.resume(tmp_path / "run", task=task))
+    resumed = Run(lab.resume(tmp_path / "run", task=task, unchanged=True))  # its model reads the variable
     assert resumed.history[:1] == before[:1]
     assert [row["completed"] for row in resumed.history] == list(range(7))
     # What workers had computed since they last reported is lost, and not counted.

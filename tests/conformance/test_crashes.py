@@ -173,7 +173,7 @@ def test_fedavg_averages_the_clients_that_are_there(tmp_path: Path) -> None:
 def test_corrections_of_a_client_that_is_away_do_not_stay_with_the_server(name: str, back: str, tmp_path: Path) -> None:
     """With whole batches and different data, clients end at the minimum for all who are there."""
     faults = (FAULTS.parse(f"crash:0@round:5{back}"),)
-    options: dict[str, Any] = {"rounds": 120, "batch_size": 240, "lr": 0.2, "faults": faults}
+    options: dict[str, Any] = {"rounds": 120, "batch_size": 240, "lr": 0.2, "faults": faults, "evaluate_every": 120}
     specification = specify(name, workers=3, partition=PARTITIONS.parse("dirichlet:0.3"), **options)
     run = train(specification, task := toy(Linear), tmp_path / "run")
     experiment, module = lab.prepare(specification, task), Linear()

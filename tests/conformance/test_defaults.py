@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 import torch
 import torch.nn.functional as F
-from table import VARIANTS, distance, specify, task_of, train
+from table import TYPICAL, distance, specify, task_of, train
 from torch.testing import assert_close
 from toys import Normed, Plain, toy
 
@@ -38,10 +38,11 @@ def with_module(task):
         return replace(task, model=task.model())
 
 
-@pytest.mark.parametrize("variant", VARIANTS)
+@pytest.mark.parametrize("variant", TYPICAL)
 def test_a_strategy_gives_the_same_bits(variant, tmp_path):
+    """``test_variants`` shows it for all others."""
     task = with_module(task_of(variant, Normed, samples=96))
-    assert_same_run(specify(variant, workers=2 if "pipeline" in variant else 4, epochs=1), lambda: task, tmp_path)
+    assert_same_run(specify(variant, workers=4, epochs=1), lambda: task, tmp_path)
 
 
 OPTIONS = {

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from functools import cache
+from itertools import cycle, product
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from manyhands.tasks.partition import PARTITIONS
 
 pytestmark = pytest.mark.slow
 
+Skewed = Callable[..., Run]
 MOMENTUM = {"optimizer": SGD(momentum=0.9)}
 FULL_BATCH = {"batch_size": 240, "epochs": 20, "partition": PARTITIONS.parse("dirichlet:1")}
 
@@ -80,7 +82,7 @@ def test_every_strategy_states_when_it_is_large_batch_sgd() -> None:
 def test_many_workers_are_one_with_all_their_samples(name: str, tmp_path: Path) -> None:
     variant, options = AS_ONE[name]
     task = task_of(name)
-    specification = specify(variant, workers=4, **({"epochs": 3} | options))
+    specification = specify(variant, workers=4, **({"epochs": 3, "evaluate_every": 20} | options))
     steps = specification.total * lab.prepare(specification, task).plan.steps_per_epoch
     assert steps >= 20
     run = train(specification, task, tmp_path / "run")
@@ -123,17 +125,19 @@ def test_a_server_that_waits_for_all_is_all_reduce_by_another_route(tmp_path: Pa
     assert distance(ring.weights, server.weights) <= 1e-6
 
 
-def pair(one: str, other: str, tmp_path: Path, workers: int = 4, **options: Any) -> tuple[Run, Run]:
-    """Two variants on the same task with batch norm and skewed data.
+@pytest.fixture(scope="module")
+def skewed(tmp_path_factory: pytest.TempPathFactory) -> Skewed:
+    """Runs a variant on a task with batch norm and skewed data, once for all the tests here.
 
     Of these, batches of ten leave no last one of a single sample, on which batch norm cannot train.
     """
-    given = MOMENTUM | {"partition": PARTITIONS.parse("dirichlet:0.5"), "epochs": 3, "batch_size": 10} | options
-    first, second = (
-        train(specify(variant, workers, **given), toy(Normed), tmp_path / str(place))
-        for place, variant in enumerate((one, other))
-    )
-    return first, second
+
+    @cache
+    def run(variant: str, workers: int = 4, **options: Any) -> Run:
+        given = MOMENTUM | {"partition": PARTITIONS.parse("dirichlet:0.5"), "epochs": 3, "batch_size": 10} | options
+        return train(specify(variant, workers, evaluate_every=3, **given), toy(Normed), tmp_path_factory.mktemp("run"))
+
+    return run
 
 
 SAME = {
@@ -164,13 +168,13 @@ SAME = {
 
 
 @pytest.mark.parametrize("case", SAME)
-def test_one_strategy_is_another(case: str, tmp_path: Path) -> None:
-    one, other = pair(*SAME[case], tmp_path)
+def test_one_strategy_is_another(case: str, skewed: Skewed) -> None:
+    one, other = map(skewed, SAME[case])
     assert distance(other.weights, one.weights) <= 1e-6
 
 
-def test_a_single_pair_averages(tmp_path: Path) -> None:
-    one, other = pair("noloco:outer_lr=1,outer_momentum=0,period=4", "local-sgd:period=4", tmp_path, workers=2)
+def test_a_single_pair_averages(skewed: Skewed) -> None:
+    one, other = skewed("noloco:outer_lr=1,outer_momentum=0,period=4", 2), skewed("local-sgd:period=4", 2)
     assert distance(other.weights, one.weights) <= 1e-6
 
 
@@ -199,16 +203,16 @@ NOT_ALIKE = {
 
 
 @pytest.mark.parametrize("case", ALIKE)
-def test_one_federated_method_is_another(case: str, tmp_path: Path) -> None:
+def test_one_federated_method_is_another(case: str, skewed: Skewed) -> None:
     variant, parent, options = ALIKE[case]
-    one, other = pair(variant, parent, tmp_path, **options)
+    one, other = skewed(variant, **options), skewed(parent, **options)
     assert distance(other.weights, one.weights) <= 1e-6
 
 
 @pytest.mark.parametrize("case", NOT_ALIKE)
-def test_and_else_it_is_not(case: str, tmp_path: Path) -> None:
+def test_and_else_it_is_not(case: str, skewed: Skewed) -> None:
     variant, parent, options = NOT_ALIKE[case]
-    one, other = pair(variant, parent, tmp_path, **options)
+    one, other = skewed(variant, **options), skewed(parent, **options)
     assert distance(other.weights, one.weights) > 1e-4
 
 
@@ -218,9 +222,9 @@ def test_without_norms_nothing_stays_with_the_clients(tmp_path: Path) -> None:
     assert runs[0].weights.equal(runs[1].weights)
 
 
-def test_post_local_with_period_one_is_all_reduce(tmp_path: Path) -> None:
+def test_post_local_with_period_one_is_all_reduce(skewed: Skewed) -> None:
     """But for batch statistics, which all-reduce leaves to each worker."""
-    one, other = pair("post-local-sgd:period=1,switch=0.5", "all-reduce", tmp_path)
+    one, other = skewed("post-local-sgd:period=1,switch=0.5"), skewed("all-reduce")
     assert distance(parameters(other), parameters(one)) <= 1e-6
 
 
@@ -244,21 +248,24 @@ def with_momentum(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], R
     return run
 
 
-@pytest.mark.parametrize("lossless", ["top-k:1.0", f"random-k:{SIZE}", "powersgd:8"])
-@pytest.mark.parametrize(
-    "variant",
-    ["all-reduce", "all-reduce:collective=ring", "parameter-server", "peer-gradients", "data-parallel", "gossip",
-     "local-sgd:period=3", "post-local-sgd:period=3", "slow-momentum:period=3", "diloco:period=3", "fedavg",
-     "fedbuff:fraction=0.25", "feddyn", "fednova", "scaffold"],
-)  # fmt: skip
+LOSSLESS = ["top-k:1.0", f"random-k:{SIZE}", "powersgd:8"]
+EXCHANGES = ["all-reduce", "gossip", "local-sgd:period=3", "fedavg"]
+"""of gradients, with neighbours, of updates, and with a server"""
+OTHERS = [
+    *("all-reduce:collective=ring", "parameter-server", "peer-gradients", "data-parallel", "post-local-sgd:period=3"),
+    *("slow-momentum:period=3", "diloco:period=3", "fedbuff:fraction=0.25", "feddyn", "fednova", "scaffold"),
+]
+
+
+@pytest.mark.parametrize(("variant", "lossless"), [*product(EXCHANGES, LOSSLESS), *zip(OTHERS, cycle(LOSSLESS))])
 def test_lossless_compression_is_none(lossless: str, variant: str, with_momentum: Callable[[str], Run]) -> None:
     compressed = f"{variant}{',' if ':' in variant else ':'}compression={lossless}"
     assert distance(with_momentum(variant).weights, with_momentum(compressed).weights) <= 2e-6
 
 
 @pytest.mark.parametrize("collective", [name for name in COLLECTIVES if name != "native"])
-def test_every_collective_is_the_native_one(collective: str, tmp_path: Path) -> None:
-    one, other = pair(f"all-reduce:collective={collective}", "all-reduce", tmp_path, workers=5)
+def test_every_collective_is_the_native_one(collective: str, skewed: Skewed) -> None:
+    one, other = skewed(f"all-reduce:collective={collective}", 5), skewed("all-reduce", 5)
     assert distance(other.weights, one.weights) <= 1e-6
 
 

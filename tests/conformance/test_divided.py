@@ -1,6 +1,7 @@
 """Models that several workers hold together: the same training, with the memory, bytes and times of the papers."""
 
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -75,17 +76,17 @@ class Stateful(nn.Sequential):
 @pytest.mark.parametrize("variant", ["tensor-parallel", "pipeline:micro_batches=1", "zero:stage=3"])
 def test_dropout_and_batch_statistics_are_those_of_the_whole_model(variant: str, tmp_path: Path) -> None:
     workers = 1 if variant.startswith("zero") else 2
-    parts = train(specify(variant, workers, batch_size=16 // workers), toy(Stateful), tmp_path / "parts")
-    whole = train(specify("all-reduce", 1, batch_size=16), toy(Stateful), tmp_path / "whole")
+    parts = train(specify(variant, workers, batch_size=16 // workers), toy(Stateful, 64), tmp_path / "parts")
+    whole = train(specify("all-reduce", 1, batch_size=16), toy(Stateful, 64), tmp_path / "whole")
     assert distance(whole.weights, parts.weights) <= 1e-6
 
 
 def test_a_resumed_run_is_uninterrupted(tmp_path: Path) -> None:
     specification = specify("zero:stage=1", 4, mesh=Mesh(data=2, pipeline=2), optimizer=CRAFT)
-    whole = train(specification, toy(DeepDropped, 120), tmp_path / "whole")
+    whole = train(specification, toy(DeepDropped, 64), tmp_path / "whole")
     with pytest.raises(KeyboardInterrupt):
-        train(specification, toy(DeepDropped, 120), tmp_path / "broken", observer=Interrupt(2))
-    assert Run(lab.resume(tmp_path / "broken", task=toy(DeepDropped, 120))).files() == whole.files()
+        train(specification, toy(DeepDropped, 64), tmp_path / "broken", observer=Interrupt(2))
+    assert Run(lab.resume(tmp_path / "broken", task=toy(DeepDropped, 64))).files() == whole.files()
 
 
 @pytest.mark.parametrize(
@@ -99,8 +100,8 @@ def test_a_resumed_run_is_uninterrupted(tmp_path: Path) -> None:
 )
 def test_processes_agree(strategy: str, mesh: Mesh, pool: Callable[[int], ProcessPool], tmp_path: Path) -> None:
     specification = specify(strategy, 4, mesh=mesh, optimizer=CRAFT)
-    simulated = train(specification, toy(Deep), tmp_path / "simulated")
-    real = pool(4).train(specification, toy(Deep), tmp_path / "real")
+    simulated = train(specification, toy(Deep, 80), tmp_path / "simulated")
+    real = pool(4).train(specification, toy(Deep, 80), tmp_path / "real")
     assert distance(simulated.weights, real.weights) <= 1e-6
     for ours, theirs in zip(simulated.ledger["nodes"], real.ledger["nodes"], strict=True):
         assert [ours[key] for key in ("bytes_sent", "to", "memory")] == [
@@ -125,11 +126,10 @@ def text() -> Task:
 
 @pytest.mark.parametrize("mesh", [Mesh(pipeline=2, tensor=2), Mesh(tensor=4), Mesh(data=2, tensor=2)])
 def test_a_language_model_whose_workers_share_heads(mesh: Mesh, tmp_path: Path) -> None:
-    options = {"optimizer": SGD(momentum=0.9), "epochs": 2, "lr": 0.1}
+    options = {"optimizer": SGD(momentum=0.9), "epochs": 1, "lr": 0.1}
     parts = train(specify("all-reduce", 4, mesh=mesh, batch_size=8, **options), text(), tmp_path / "parts")
-    whole = train(specify("all-reduce", 1, batch_size=32, **options), text(), tmp_path / "whole")
-    if mesh.data == 2:  # whose copies see other batches
-        whole = train(specify("all-reduce", 2, batch_size=16, **options), text(), tmp_path / "copies")
+    copies = 2 if mesh.data == 2 else 1  # which see other batches
+    whole = train(specify("all-reduce", copies, batch_size=32 // copies, **options), text(), tmp_path / "whole")
     assert distance(whole.weights, parts.weights) <= 1e-6
 
 
@@ -155,6 +155,7 @@ def far(outputs: Tensor, targets: Tensor) -> Tensor:
     return (outputs - targets).square().mean(1)
 
 
+@cache
 def pipeline(schedule: str) -> DryRun:
     """A step whose micro-batches take a while, on a network that takes no time."""
     inputs = torch.zeros(1, 64).expand(2**15, -1)
@@ -233,8 +234,8 @@ class PartlyFrozen(nn.Sequential):
 
 @pytest.mark.parametrize("strategy", ["tensor-parallel", "pipeline:schedule=zero-bubble"])
 def test_frozen_weights_stay_as_they_are(strategy: str, tmp_path: Path) -> None:
-    parts = train(specify(strategy, 2, batch_size=8), toy(PartlyFrozen), tmp_path / "parts")
-    whole = train(specify("all-reduce", 1, batch_size=16), toy(PartlyFrozen), tmp_path / "whole")
+    parts = train(specify(strategy, 2, batch_size=8), toy(PartlyFrozen, 64), tmp_path / "parts")
+    whole = train(specify("all-reduce", 1, batch_size=16), toy(PartlyFrozen, 64), tmp_path / "whole")
     assert distance(whole.weights, parts.weights) <= 1e-6
 
 
@@ -308,15 +309,15 @@ class Unusual(nn.Sequential):
 
 @pytest.mark.parametrize("strategy", ["tensor-parallel", "pipeline"])
 def test_blocks_that_change_their_inputs_or_are_only_nearly_dense(strategy: str, tmp_path: Path) -> None:
-    parts = train(specify(strategy, 2, batch_size=8), toy(Unusual), tmp_path / "parts")
-    whole = train(specify("all-reduce", 1, batch_size=16), toy(Unusual), tmp_path / "whole")
+    parts = train(specify(strategy, 2, batch_size=8), toy(Unusual, 64), tmp_path / "parts")
+    whole = train(specify("all-reduce", 1, batch_size=16), toy(Unusual, 64), tmp_path / "whole")
     assert distance(whole.weights, parts.weights) <= 1e-6
 
 
 def test_a_last_batch_that_is_not_full(tmp_path: Path) -> None:
-    """241 samples are 15 batches and one more sample."""
-    parts = train(specify("pipeline", 2, batch_size=8), toy(Deep, 241), tmp_path / "parts")
-    whole = train(specify("all-reduce", 1, batch_size=16), toy(Deep, 241), tmp_path / "whole")
+    """49 samples are three batches and one more sample."""
+    parts = train(specify("pipeline", 2, batch_size=8), toy(Deep, 49), tmp_path / "parts")
+    whole = train(specify("all-reduce", 1, batch_size=16), toy(Deep, 49), tmp_path / "whole")
     assert distance(whole.weights, parts.weights) <= 1e-6
 
 

@@ -123,14 +123,22 @@ DIVIDED = {
 }
 
 
+ACCOUNTS = ("bytes_sent", "messages_sent", "memory")
+
+
 @pytest.mark.parametrize("case", DIVIDED)
 def test_a_decoder_trains_as_in_a_plain_loop(case: str, tmp_path: Path) -> None:
-    """The loop computes each batch at once, so every token counts the same."""
+    """The loop computes each batch at once, so every token counts the same. A dry run has the run's accounts."""
     model, specification = built(Decoder), DIVIDED[case]
     run = train(specification, texts(model), tmp_path / "run")
     assert_trained_like(run, plain_loop(model, of_texts, specification, copies_in(specification)), 1e-4)
     assert torch.equal(run.tensors["unused.weight"], model.state_dict()["unused.weight"])
     assert torch.equal(run.tensors["head.weight"], run.tensors["words.weight"])
+    if case in ("zero 1", "zero 3", "pipeline", "late gradients"):
+        dry = lab.dry_run(specification, task=texts(model))
+        assert dry.seconds == pytest.approx(run.history[-1]["seconds"], rel=1e-9)
+        for ours, ledger in zip(run.ledger["nodes"], dry.ledgers.values(), strict=True):
+            assert [ours[key] for key in ACCOUNTS] == [getattr(ledger, key) for key in ACCOUNTS]
 
 
 @pytest.mark.parametrize(("variant", "workers"), [("pipeline", 2), ("zero", 1)])
@@ -167,18 +175,6 @@ def test_a_run_that_began_with_one_block_goes_on_with_it(tmp_path: Path, monkeyp
     stopped = RunFolder(tmp_path / "broken")
     as_of_release(stopped.path, "0.1.0")
     assert Run(lab.resume(stopped.path, task=task)).files() == whole.files()
-
-
-ACCOUNTS = ("bytes_sent", "messages_sent", "memory")
-
-
-@pytest.mark.parametrize("case", ["zero 1", "zero 3", "pipeline", "late gradients"])
-def test_a_dry_run_has_the_times_bytes_and_memory_of_the_run(case: str, tmp_path: Path) -> None:
-    task = texts(built(Decoder))
-    run, dry = train(DIVIDED[case], task, tmp_path / "run"), lab.dry_run(DIVIDED[case], task=task)
-    assert dry.seconds == pytest.approx(run.history[-1]["seconds"], rel=1e-9)
-    for ours, ledger in zip(run.ledger["nodes"], dry.ledgers.values(), strict=True):
-        assert [ours[key] for key in ACCOUNTS] == [getattr(ledger, key) for key in ACCOUNTS]
 
 
 def test_what_workers_send_and_hold() -> None:

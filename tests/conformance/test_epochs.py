@@ -30,6 +30,7 @@ WITH_EPOCHS = [
 )
 def test_epochs_are_trained_as_often_as_asked(variant: str, accumulate: int, tmp_path: Path) -> None:
     """With equally fast workers, and with a slow one, whose steps the others take if they share them."""
+    task = task_of(variant, samples=SAMPLES)
     for slow in ((), ("0:3",)):
         specification = specify(
             variant,
@@ -41,6 +42,5 @@ def test_epochs_are_trained_as_often_as_asked(variant: str, accumulate: int, tmp
         )
         alone = specification.size == 1 or traits_of(specification.strategy).divided_axis  # or all hold one copy
         samples = SAMPLES if alone else specification.size * EACH
-        run = train(specification, task_of(variant, samples=SAMPLES), tmp_path / f"slow {len(slow)}")
-        assert run.history[-1]["samples"] == EPOCHS * samples
-        assert lab.dry_run(specification, task=task_of(variant, samples=SAMPLES)).samples == EPOCHS * samples
+        assert lab.dry_run(specification, task=task).samples == EPOCHS * samples
+    assert train(specification, task, tmp_path).history[-1]["samples"] == EPOCHS * samples

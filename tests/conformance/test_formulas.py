@@ -1,13 +1,11 @@
 """What every strategy says that it sends is what the simulated ledger counts, to the byte."""
 
-from pathlib import Path
-from typing import Any
-
 import pytest
-from table import VARIANTS, specify, task_of, train
+from table import VARIANTS, specify, task_of
 from toys import Normed
 
 from manyhands import lab
+from manyhands.nodes.ledger import Ledger
 from manyhands.strategies import STRATEGIES, formula, parse_strategy
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.specification import Specification
@@ -38,14 +36,14 @@ def symbols(experiment: Experiment) -> dict[str, float]:
     return common | traits_of(specification.strategy).symbols(layout, workers, steps)
 
 
-def sent(specification: Specification, nodes: list[dict[str, Any]]) -> dict[str, int]:
+def sent(specification: Specification, ledgers: dict[int, Ledger]) -> dict[str, int]:
     """By role the bytes that its nodes sent; the root is the worker that conducts the others."""
     coordinators = specification.strategy.coordinators(range(specification.size), range(0))
     roots = coordinators if len(coordinators) < specification.size else range(0)
     by_role: dict[str, int] = {}
-    for node in nodes:
-        role = "root" if node["rank"] in roots else node["role"]
-        by_role[role] = by_role.get(role, 0) + node["bytes_sent"]
+    for rank, ledger in ledgers.items():
+        role = "root" if rank in roots else "worker" if rank < specification.size else "server"
+        by_role[role] = by_role.get(role, 0) + ledger.bytes_sent
     return by_role
 
 
@@ -59,10 +57,11 @@ def stated(experiment: Experiment, nodes: int, role: str) -> float:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("variant", WHOLE)
-def test_what_is_said_is_what_is_sent(variant: str, tmp_path: Path) -> None:
+def test_what_is_said_is_what_is_sent(variant: str) -> None:
+    """``test_variants`` shows that a dry run has the ledgers of the run."""
     specification, task = specify(variant, WORKERS, batch_size=BATCH), task_of(variant, Normed, SAMPLES)
     experiment = lab.prepare(specification, task)
-    found = sent(specification, train(specification, task, tmp_path / "run").ledger["nodes"])
+    found = sent(specification, lab.dry_run(specification, task=task).ledgers)
     roles = formula.read(specification.strategy.sends)
     assert roles.keys() <= found.keys()
     for role, size in found.items():

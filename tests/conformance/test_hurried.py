@@ -3,6 +3,7 @@
 import json
 from collections.abc import Callable
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +41,7 @@ VARIANTS = [*DEADLINES, "fedavg:fraction=0.5,over_selection=0.5", "fedprox:fract
 ROUNDS = 5
 
 
+@cache
 def specification(variant: str, **options: Any) -> Specification:
     """A deadline is six tenths of what a round takes without one, and a day is ten times as long."""
     common: dict[str, Any] = {

@@ -268,10 +268,12 @@ def test_compressed_messages_are_as_long_as_they_should_be(compression: str, tmp
 
 
 @pytest.mark.parametrize("variant", [one for one in SYNCHRONOUS if one != "single" and "compression=" not in one])
-def test_fast_workers_wait_for_the_slow_one(variant: str, tmp_path: Path) -> None:
+def test_fast_workers_wait_for_the_slow_one(variant: str) -> None:
     specification = specify(variant, WORKERS, cluster=Simulated(slow=("1:10",)))
-    ledger = train(specification, task_of(variant, Normed, SAMPLES), tmp_path / "run").ledger
-    waiting = [node["seconds"]["waiting"] for node in ledger["nodes"][:WORKERS]]
+    ledgers = lab.dry_run(
+        specification, task=task_of(variant, Normed, SAMPLES)
+    ).ledgers  # those of a run: test_variants
+    waiting = [ledgers[rank].to_json()["seconds"]["waiting"] for rank in range(WORKERS)]
     if "fraction" not in variant:  # with it the slow one also rests while it is not invited
         assert min(waiting) == waiting[1]
     assert parse_strategy(variant).servers == 0 or max(waiting) > 0

@@ -5,40 +5,27 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from table import VARIANTS, Run, craft, specify, task_of, train
+from table import ON_DATA, TYPICAL, Run, harsh, harsh_task, task_of, train
 from toys import Dropped
 
 from manyhands.optim.schedule import Constant
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
-from manyhands.tasks.partition import PARTITIONS
-from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.specification import Specification
-from manyhands.trainer.traits import traits_of
 from manyhands.utils.errors import UserError
 
 pytestmark = pytest.mark.slow
 
 PERIODS = ["local-sgd:period=5", "eager-diloco:period=5", "streaming-diloco:period=5,fragments=2,overlap=2"]
 """that do not divide the 8 steps of the shorter run"""
-ASYNCHRONOUS = [variant for variant in VARIANTS if parse_strategy(variant).evaluates_while_training]
-PLANNED = [variant for variant in VARIANTS if variant.startswith("post-local-sgd")]
-GROWING = [variant for variant in VARIANTS if variant not in (*ASYNCHRONOUS, *PLANNED)]
+GROWING = [variant for variant in TYPICAL if not parse_strategy(variant).evaluates_while_training]
+"""``test_variants`` lets all others grow"""
+REFUSED = [name for name in ON_DATA if parse_strategy(name).evaluates_while_training]
+REFUSED += ["parameter-server:consistency=async", "parameter-server:consistency=ssp:2", "post-local-sgd"]
 
 
-def harsh(variant: str, length: int, **options: Any) -> Specification:
-    """Everything that has a state: momentum, a warm-up, jitter, a straggler, unequal parts, norms and dropout."""
-    strategy = parse_strategy(variant)
-    defaults = {
-        f"{strategy.unit}s": length,
-        "batch_size": 9,
-        "cluster": Simulated(jitter=0.3, slow=("0:3",), threads=1),
-        "optimizer": craft(variant),
-        "schedule": Constant(),
-        "warm_up": 1.5,
-        "partition": PARTITIONS.parse("iid" if traits_of(strategy).pools_data else "dirichlet:0.7"),
-    }
-    return specify(variant, workers=4, **(defaults | options))
+def steady(variant: str, length: int, **options: Any) -> Specification:
+    return harsh(variant, length, **{"schedule": Constant()} | options)
 
 
 def assert_is_uninterrupted(grown: Run, whole: Run) -> None:
@@ -50,20 +37,20 @@ def assert_is_uninterrupted(grown: Run, whole: Run) -> None:
 
 @pytest.mark.parametrize("variant", [*GROWING, *PERIODS, "post-local-sgd:period=5,switch=0"])
 def test_two_and_then_three_is_three_at_once(variant: str, tmp_path: Path) -> None:
-    task = task_of(variant, Dropped, 80 if traits_of(parse_strategy(variant)).divided_axis else 120)
-    whole = train(harsh(variant, 3), task, tmp_path / "whole")
-    train(harsh(variant, 2), task, tmp_path / "grown")
+    task = harsh_task(variant)
+    whole = train(steady(variant, 3), task, tmp_path / "whole")
+    train(steady(variant, 2), task, tmp_path / "grown")
     rows: list[dict[str, Any]] = []
-    assert_is_uninterrupted(train(harsh(variant, 3), task, tmp_path / "grown", observer=rows.append), whole)
+    assert_is_uninterrupted(train(steady(variant, 3), task, tmp_path / "grown", observer=rows.append), whole)
     assert [row["completed"] for row in rows] in ([3], [2, 3])
 
 
-@pytest.mark.parametrize("variant", [*ASYNCHRONOUS, *PLANNED])
+@pytest.mark.parametrize("variant", REFUSED)
 def test_the_others_are_refused_by_name(variant: str, tmp_path: Path) -> None:
     task, name = task_of(variant, Dropped, 120), parse_strategy(variant).name
-    before = train(harsh(variant, 3), task, tmp_path).files()
+    before = train(steady(variant, 3), task, tmp_path).files()
     with pytest.raises(UserError, match=f"because {name} (is asynchronous|plans its steps).*--pretrained"):
-        train(harsh(variant, 4), task, tmp_path)
+        train(steady(variant, 4), task, tmp_path)
     assert Run(tmp_path).files() == before
 
 
@@ -79,7 +66,7 @@ def test_the_others_are_refused_by_name(variant: str, tmp_path: Path) -> None:
 )
 def test_crashes_and_returns_happen_as_in_the_longer_run(variant: str, fault: str, tmp_path: Path) -> None:
     task = task_of(variant, samples=120)
-    short, long = (harsh(variant, length, faults=[fault]) for length in (2, 4))
+    short, long = (steady(variant, length, faults=[fault]) for length in (2, 4))
     train(short, task, tmp_path / "grown")
     assert_is_uninterrupted(train(long, task, tmp_path / "grown"), train(long, task, tmp_path / "whole"))
 
@@ -87,7 +74,7 @@ def test_crashes_and_returns_happen_as_in_the_longer_run(variant: str, fault: st
 @pytest.mark.parametrize("variant", ["local-sgd:period=5", "scaffold:fraction=0.5"])
 def test_an_exponential_schedule_lets_a_run_go_on(variant: str, tmp_path: Path) -> None:
     task = task_of(variant, Dropped, 120)
-    short, long = (harsh(variant, length, schedule="exponential:0.7") for length in (3, 7))
+    short, long = (steady(variant, length, schedule="exponential:0.7") for length in (3, 7))
     train(short, task, tmp_path / "grown")
     assert_is_uninterrupted(train(long, task, tmp_path / "grown"), train(long, task, tmp_path / "whole"))
 
@@ -95,7 +82,7 @@ def test_an_exponential_schedule_lets_a_run_go_on(variant: str, tmp_path: Path) 
 @pytest.mark.parametrize("variant", ["local-sgd:period=5", "scaffold:fraction=0.5"])
 def test_real_processes_go_on_too(variant: str, tmp_path: Path) -> None:
     task = task_of(variant, Dropped, 120)
-    short, long = (replace(harsh(variant, length, cluster="processes"), workers=2) for length in (2, 3))
+    short, long = (replace(steady(variant, length, cluster="processes"), workers=2) for length in (2, 3))
     whole = train(long, task, tmp_path / "whole")
     train(short, task, tmp_path / "grown")
     grown = train(long, task, tmp_path / "grown")

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from small_llama import llama_task
-from table import SYNCHRONOUS, craft, specify, task_of
+from table import ALIKE_ROUNDS, SYNCHRONOUS, craft, specify, task_of
 from toys import Normed
 
 from manyhands import lab
@@ -46,9 +46,15 @@ def tab(browser: Any) -> Any:
     return page
 
 
-@pytest.mark.parametrize("variant", [one for one in SYNCHRONOUS if "compression" not in one or "," in one])
+DISTINCT = [variant for variant in SYNCHRONOUS if variant.partition(":")[0] not in ALIKE_ROUNDS or ":" not in variant]
+"""without the options of federated methods whose rounds are like those of others"""
+
+
+@pytest.mark.parametrize("variant", [one for one in DISTINCT if "compression" not in one or "," in one])
 def test_the_page_and_the_package_agree(variant: str, tab: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    if ":" in variant:  # recording many workers takes most of the time: once for each strategy and graph
+    if (
+        ":" in variant or variant in ALIKE_ROUNDS
+    ):  # recording many workers takes most of the time: once for each strategy and graph
         others = COMPARED if "topology" in variant or "collective" in variant else COMPARED[:1]
         monkeypatch.setattr("manyhands.clusters.simulated.operations.WORKERS", others)
     task, specification = task_of(variant, Normed, 192), specify(variant, workers=4, optimizer=craft(variant))
@@ -79,7 +85,7 @@ def test_a_run_is_not_playable_if_only_fewer_workers_can_be_recorded(monkeypatch
     assert record_operations(outline, ModelInfo.of(outline)).keys() == {"unplayable"}
 
 
-@pytest.mark.parametrize("variant", SYNCHRONOUS)
+@pytest.mark.parametrize("variant", DISTINCT)
 def test_operations_for_any_seed_are_those_of_another_seed(variant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("manyhands.clusters.simulated.operations.WORKERS", ())
     task, specification = task_of(variant, Normed, 64), specify(variant, workers=4, optimizer=craft(variant))

@@ -4,7 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from table import VARIANTS, Interrupt, Run, craft, specify, task_of, train
+from table import TYPICAL, VARIANTS, Interrupt, Run, harsh, harsh_task, specify, task_of, train
 from toys import Dropped, toy
 
 from manyhands import lab
@@ -13,37 +13,27 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 from manyhands.studies.conformance.runs import difference
 from manyhands.studies.conformance.trials import VariantRuns
-from manyhands.tasks.partition import PARTITIONS, Iid
+from manyhands.tasks.partition import Iid
 from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.specification import Specification
-from manyhands.trainer.traits import traits_of
 
 pytestmark = pytest.mark.slow
 
 
-def harsh(variant: str, epochs: int = 4) -> Specification:
-    """Everything that has a state: momentum, schedule, jitter, a straggler, unequal parts, norms and dropout."""
-    return specify(
-        variant,
-        workers=4,
-        epochs=epochs,
-        batch_size=9,
-        cluster=Simulated(jitter=0.3, slow=("0:3",), threads=1),  # their number changes nothing: test_determinism
-        optimizer=craft(variant),
-        schedule=Cosine(),
-        warm_up=1,
-        partition=PARTITIONS.parse("iid" if traits_of(parse_strategy(variant)).pools_data else "dirichlet:0.7"),
-    )
+def with_cosine(variant: str, epochs: int = 4) -> Specification:
+    return harsh(variant, epochs, schedule=Cosine(), warm_up=1)
 
 
 ASYNCHRONOUS = [variant for variant in VARIANTS if parse_strategy(variant).evaluates_while_training]
 
 
-@pytest.mark.parametrize("variant", [variant for variant in VARIANTS if variant not in ASYNCHRONOUS])
+@pytest.mark.parametrize("variant", [variant for variant in TYPICAL if variant not in ASYNCHRONOUS])
 def test_resumed_again_and_again_is_uninterrupted(variant: str, tmp_path: Path) -> None:
-    """Interrupted before the first epoch or round was saved, before the second, and before the last."""
-    samples = 80 if traits_of(parse_strategy(variant)).divided_axis else 120  # their steps take many messages
-    task, specification = task_of(variant, Dropped, samples), harsh(variant, epochs=3)
+    """Interrupted before the first epoch or round was saved, before the second, and before the last.
+
+    ``test_variants`` resumes all others.
+    """
+    task, specification = harsh_task(variant), with_cosine(variant, epochs=3)
     trials = VariantRuns(specification, task, tmp_path)
     whole, resumed = Run(trials.reference.folder), Run(trials.resumed([1, 2, specification.total]).folder)
     assert not difference(whole, resumed)
@@ -57,7 +47,9 @@ def test_resumed_again_and_again_is_uninterrupted(variant: str, tmp_path: Path) 
 def test_what_nodes_owe_for_hidden_communication_is_resumed_too(variant: str, cpus: float, tmp_path: Path) -> None:
     profile = Path(__file__).parents[1] / "advice" / "predict" / "recorded" / "lenet5-profile.json"
     task = task_of(variant, Dropped, 120)
-    specification = replace(harsh(variant), cluster=Simulated(profile=str(profile), cpus=cpus, bandwidth="10Mbit/s"))
+    specification = replace(
+        with_cosine(variant), cluster=Simulated(profile=str(profile), cpus=cpus, bandwidth="10Mbit/s")
+    )
     whole = train(specification, task, tmp_path / "whole")
     with pytest.raises(KeyboardInterrupt, match="broken"):
         train(specification, task, tmp_path / "broken", observer=Interrupt(3))
@@ -67,7 +59,7 @@ def test_what_nodes_owe_for_hidden_communication_is_resumed_too(variant: str, cp
 @pytest.mark.parametrize("variant", ASYNCHRONOUS)
 def test_work_under_way_at_asynchronous_workers_starts_anew(variant: str, tmp_path: Path) -> None:
     """Until the checkpoint, all is the same. From then on, the server uses as many updates as without the stop."""
-    task, specification = task_of(variant, Dropped, 120), harsh(variant)
+    task, specification = task_of(variant, Dropped, 120), with_cosine(variant)
     whole = train(specification, task, tmp_path / "whole")
     with pytest.raises(KeyboardInterrupt):
         train(specification, task, tmp_path / "broken", observer=Interrupt(3))
@@ -84,7 +76,7 @@ def test_work_under_way_at_asynchronous_workers_starts_anew(variant: str, tmp_pa
     "variant", ["fedasync:fraction=0.25", "fedbuff:fraction=0.25,buffer=2", "parameter-server:consistency=async"]
 )
 def test_with_one_asynchronous_worker_at_a_time_nothing_is_under_way(variant: str, tmp_path: Path) -> None:
-    task, specification = task_of(variant, Dropped, 120), harsh(variant)
+    task, specification = task_of(variant, Dropped, 120), with_cosine(variant)
     if "fraction" not in variant:
         specification = replace(specification, workers=1, partition=Iid())
     whole = train(specification, task, tmp_path / "whole")

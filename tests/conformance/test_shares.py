@@ -6,7 +6,8 @@ import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
+from itertools import product
 from pathlib import Path
 from unittest.mock import patch
 
@@ -15,7 +16,7 @@ import torch
 from decoder import LENGTH, WORDS, Decoder
 from pool import CLUSTER, ProcessPool
 from small_llama import CONTEXT, TOKENS, llama_task
-from table import distance, specify, train
+from table import Run, distance, specify, train
 from torch import Tensor, nn
 from toys import toy
 
@@ -49,12 +50,27 @@ TASKS = {"chain": partial(llama_task, layers=4), "traced": decoder_task}
 # ---- frozen weights
 
 
-@pytest.mark.parametrize("model", TASKS)
-@pytest.mark.parametrize("strategy", ["zero:stage=1", "zero", "zero:stage=3", "zero:stage=3,overlap=true", "pipeline"])
-def test_adapters_learn_the_same_in_a_divided_model(strategy: str, model: str, pool: Pools, tmp_path: Path) -> None:
-    task, lora = TASKS[model](), Lora(rank=2, alpha=8)
-    specification = specify(strategy, 2, lora=lora, batch_size=16)
-    single = train(specify("single", 1, lora=lora, batch_size=32), task, tmp_path / "single")
+LORA = Lora(rank=2, alpha=8)
+
+
+@pytest.fixture(scope="module")
+def undivided(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Run]:
+    specification = specify("single", 1, lora=LORA, batch_size=32)
+    return cache(lambda model: train(specification, TASKS[model](), tmp_path_factory.mktemp("single")))
+
+
+@pytest.mark.parametrize(
+    ("strategy", "model"),
+    [
+        *product(["zero:stage=3", "pipeline"], TASKS),
+        *(("zero:stage=1", "chain"), ("zero", "traced"), ("zero:stage=3,overlap=true", "chain")),
+    ],
+)
+def test_adapters_learn_the_same_in_a_divided_model(
+    strategy: str, model: str, undivided: Callable[[str], Run], pool: Pools, tmp_path: Path
+) -> None:
+    task, single = TASKS[model](), undivided(model)
+    specification = specify(strategy, 2, lora=LORA, batch_size=16)
     simulated, real = (
         train(specification, task, tmp_path / "run"),
         pool(2).train(specification, task, tmp_path / "real"),

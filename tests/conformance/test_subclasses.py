@@ -1,9 +1,9 @@
 """An empty subclass is its parent. So what watches your own code refuses nothing, and counts no time twice."""
 
-from dataclasses import fields, replace
+from dataclasses import replace
 
 import pytest
-from table import VARIANTS, Run, specify, task_of
+from table import TYPICAL, Run, empty_subclass, specify, task_of
 from toys import Normed
 
 from manyhands import Node
@@ -11,25 +11,20 @@ from manyhands.studies.conformance import checks
 from manyhands.studies.conformance.trials import VariantRuns
 
 pytestmark = pytest.mark.slow
-MORE = [
-    "fedavg:aggregation=krum:0",
-    "fedavg:aggregation=median,bucket=2",
-    "fedavg:aggregation=uniform,secure=true",
-    "fedavg:cohort=weighted,fraction=0.5,over_selection=0.5",
-    "fedavg:aggregation=median,deadline=1us",
-    "fedbuff:aggregation=median,buffer=6",
-    "parameter-server:aggregation=median,bucket=2",
-]
 
 
-@pytest.mark.parametrize("variant", [*VARIANTS, *MORE])
+@pytest.mark.parametrize("variant", TYPICAL)
 def test_an_empty_subclass_has_the_same_files_however_often_it_evaluates(variant, tmp_path):
+    """``test_variants`` shows it for all others."""
     specification = specify(variant, workers=4)
     parent = specification.strategy
-    kind = type("Subclass", (type(parent),), {"__module__": __name__})
-    subclass = kind(**{option.name: getattr(parent, option.name) for option in fields(parent)})
-    trials = VariantRuns(replace(specification, strategy=subclass), task_of(variant, Normed, 96), tmp_path)
-    assert Run(trials.reference.folder).files() == Run(trials.train(strategy=parent).folder).files()
+    trials = VariantRuns(
+        replace(specification, strategy=empty_subclass(parent)), task_of(variant, Normed, 96), tmp_path
+    )
+    assert (
+        Run(trials.reference.folder).files_without_census()
+        == Run(trials.train(strategy=parent).folder).files_without_census()
+    )
     verdict = checks.ignores_evaluations(trials)
     assert verdict.status != "failed", verdict.detail
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from pool import ProcessPool
-from table import SYNCHRONOUS, VARIANTS, Interrupt, Run, distance, specify, task_of, train
+from table import ALIKE_ROUNDS, SYNCHRONOUS, VARIANTS, Interrupt, Run, distance, specify, task_of, train
 from toys import Dawdling, Normed, toy
 
 from manyhands import lab
@@ -20,6 +20,11 @@ pytestmark = pytest.mark.slow
 GetPool = Callable[[int], ProcessPool]
 CHOSEN = [variant for variant in VARIANTS if ":" not in variant or variant.startswith("parameter-server")]
 """without options that do not matter for the end of a run"""
+ON_PROCESSES = [
+    *("single", "all-reduce", "data-parallel", "gossip", "eager-diloco", "streaming-diloco", "streaming-sgd"),
+    *("parameter-server", "parameter-server:servers=3", "fedavg", "fedper", "pipeline", "zero"),
+]
+"""synchronous ones that differ in who leads, in who holds the model, or in what is under way at an evaluation"""
 SAMPLES = 96
 """four steps in an epoch"""
 
@@ -51,7 +56,7 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Stopped
     return run
 
 
-@pytest.mark.parametrize("variant", CHOSEN)
+@pytest.mark.parametrize("variant", [variant for variant in CHOSEN if variant not in ALIKE_ROUNDS])
 def test_the_simulation_stops_there(variant: str, stopped: Callable[[str], Stopped]) -> None:
     run, rows = stopped(variant).run, stopped(variant).rows
     record = RunFolder(run.folder).read_run()
@@ -64,7 +69,7 @@ def test_the_simulation_stops_there(variant: str, stopped: Callable[[str], Stopp
     assert RunFolder(run.folder).read_json("evaluation.json")["accuracy"] == rows[-1]["test_accuracy"]
 
 
-@pytest.mark.parametrize("variant", [variant for variant in CHOSEN if variant in SYNCHRONOUS])
+@pytest.mark.parametrize("variant", ON_PROCESSES)
 def test_processes_stop_at_the_same_row(
     variant: str, pool: GetPool, stopped: Callable[[str], Stopped], tmp_path: Path
 ) -> None:

@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Container
+from collections.abc import Callable, Container
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
@@ -85,6 +85,17 @@ class ShallowDropped(Deep):
 
     def __init__(self) -> None:
         super().__init__(0.2, pairs=1)
+
+
+def in_float32(model: Callable[[], nn.Module]) -> nn.Module:
+    """Build a model with the same weights, whatever the defaults of torch are."""
+    before = torch.get_default_dtype()
+    torch.set_default_dtype(torch.float32)
+    try:
+        with torch.device("cpu"):
+            return model()
+    finally:
+        torch.set_default_dtype(before)
 
 
 def toy(model: type[nn.Module] = Plain, samples: int = 240) -> Task:
