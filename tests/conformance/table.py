@@ -29,6 +29,7 @@ from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.specification import Specification
 from manyhands.trainer.traits import traits_of
+from manyhands.updates.compression import Uncompressed
 
 EXTRA = {
     "ad-psgd": ["topology=star", "compression=int8"],
@@ -179,8 +180,12 @@ def assert_is_predicted(run: Run, specification: Specification, task: Task) -> N
     assert [tuple(row) for row in result.rows] == rows
     assert result.samples == run.history[-1]["samples"]
     assert result.ledgers.keys() == ledgers.keys()
+    strategy = specification.strategy
+    compresses = strategy.name == "streaming-sgd" or not isinstance(strategy.compression, Uncompressed)
     for rank, node in ledgers.items():
         predicted = json.loads(json.dumps(result.ledgers[rank].to_json()))
+        if compresses:  # a dry run codes nothing, so it lacks what a compression keeps
+            assert predicted["memory"].pop("kept", 0) <= node["memory"].pop("kept", 0)
         assert predicted == {key: value for key, value in node.items() if key not in ("rank", "role", "memory_in_step")}
         seconds = node["seconds"]
         nanoseconds = [round(seconds[part] * 1e9) for part in seconds if part != "hidden_communication"]
