@@ -115,8 +115,9 @@ def check_native(model, loss, specification, folder, images=IMAGES, targets=Y):
     def step(net, rows):
         return (loss or F.cross_entropy)(net(images[rows]), targets[rows]).mean()
 
+    sums = getattr(loss, "reduction", None) == "sum"
     task = Task(model=model, loss=loss, train=(images[:48], targets[:48]), test=(images[48:], targets[48:]))
-    assert_same(trained(specification, task, folder), own_loop(specification, task, model, step))
+    assert_same(trained(specification, task, folder), own_loop(specification, task, model, step, sums=sums))
     assert entry(folder, "kernels")["chosen"] == "native"
 
 
