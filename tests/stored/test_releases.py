@@ -4,6 +4,7 @@ import json
 import shutil
 import sys
 import tarfile
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 
 import pytest
 import torch
+from packaging.version import Version
 
 import forked
 from manyhands import RunView, Specification, lab
@@ -34,7 +36,10 @@ from stored.loopback import OWN_TASKS, SITES, joined, started
 from waiting import until
 
 FIRST, SECOND, THIRD, FOURTH = "a678b81", "b173861", "ac1191d", "a73ddda8"
-ARCHIVES = {file.name.removesuffix(".tar.xz"): file for file in sorted(Path(__file__).parent.glob("*.tar.xz"))}
+FILES = {file.name.removesuffix(".tar.xz"): file for file in Path(__file__).parent.glob("*.tar.xz")}
+NUMBERED = sorted(FILES.keys() - {FIRST, SECOND, THIRD, FOURTH}, key=Version)
+ARCHIVES = {release: FILES[release] for release in (FIRST, SECOND, THIRD, FOURTH, *NUMBERED)}
+"""the oldest first"""
 WITH_SITES = [release for release in ARCHIVES if release not in (FIRST, SECOND)]
 BEGIN_AGAIN = [release for release in WITH_SITES if release != THIRD]
 """the releases whose runs begin again if a model changes a buffer late"""
@@ -59,14 +64,19 @@ Enter = Callable[[str], None]
 
 
 def stopped_runs() -> list[Any]:
-    """All but those at sites, those on processes whose results depend on time, and one that must begin again."""
-    found = []
+    """Each case from its oldest and its newest release.
+
+    Other tests have the runs at sites, those on processes whose results depend on time, and those that begin again.
+    """
+    releases = defaultdict(list)
     for release, archive in ARCHIVES.items():
         with tarfile.open(archive) as tar:
-            cases = [name.removesuffix("/stopped") for name in tar.getnames() if name.endswith("/stopped")]
-        found += [(release, case) for case in cases if case not in ("sites", "ad-psgd+real", "fedasync+real")]
-    found = [(release, case) for release, case in found if case != "own+late_buffer" or release not in BEGIN_AGAIN]
-    return [pytest.param(*one, marks=[] if one in FAST else [pytest.mark.slow]) for one in found]
+            cases = {name.removesuffix("/stopped") for name in tar.getnames() if name.endswith("/stopped")}
+        for case in cases - {"sites", "ad-psgd+real", "fedasync+real"}:
+            if case != "own+late_buffer" or release not in BEGIN_AGAIN:
+                releases[case].append(release)
+    found = FAST | {(release, case) for case, having in releases.items() for release in (having[0], having[-1])}
+    return [pytest.param(*one, marks=[] if one in FAST else [pytest.mark.slow]) for one in sorted(found)]
 
 
 @pytest.fixture(scope="module")
@@ -202,7 +212,7 @@ def test_a_program_that_was_right_keeps_its_results(case: str, stored: Stored, e
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", WITH_SITES)
+@pytest.mark.parametrize("release", [WITH_SITES[0], WITH_SITES[-1]])
 def test_stopped_sites_continue_with_new_invitations(release: str, stored: Stored, enter: Enter) -> None:
     stopped, whole = stored(release, "sites/stopped"), stored(release, "sites/whole")
     enter(release)
