@@ -7,6 +7,7 @@ import logging
 import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cache
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Annotated, ClassVar, NamedTuple
 
@@ -164,6 +165,11 @@ def epsilon(noise: float, rate: float, rounds: int, delta: float) -> float:
 
 def epsilon_of_rounds(phases: Sequence[NoisyRounds], delta: float) -> float:
     """The ε after all these rounds."""
+    return _epsilon_of_rounds(tuple(phases), delta)
+
+
+@cache  # it takes a fifth of a second, and all seeds of a study ask the same
+def _epsilon_of_rounds(phases: tuple[NoisyRounds, ...], delta: float) -> float:
     import dp_accounting
     from dp_accounting.rdp import RdpAccountant
 
