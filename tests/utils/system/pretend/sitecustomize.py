@@ -39,6 +39,11 @@ def is_ours(names: dict[str, Any] | None) -> bool:
     return str((names or {}).get("__name__")).startswith("manyhands")
 
 
+def minds_the_system(names: dict[str, Any]) -> bool:
+    """Whether a module has other code for Windows. Here it runs that for Linux, which deletes open files."""
+    return str(names.get("__name__")).startswith("filelock")
+
+
 # ---- modules
 
 
@@ -139,7 +144,7 @@ def watch_files(event: str, arguments: tuple[Any, ...]) -> None:
         if SYSTEM == "win32" and path.startswith(HOME):
             if FORBIDDEN_NAME.search(path, len(HOME) - 1):
                 raise OSError(errno.EINVAL, os.strerror(errno.EINVAL), path)
-            if event not in ("open", "os.mkdir") and is_in_use(path):
+            if event not in ("open", "os.mkdir") and is_in_use(path) and not minds_the_system(caller()):
                 raise PermissionError(errno.EACCES, "The file is being used", path)
 
 
