@@ -36,15 +36,20 @@ def kernel(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kernel]:
         yield kernel
 
 
+def shortened(code: str) -> str:
+    """With the small settings of the course, and with other trainings of at most two rounds or one epoch."""
+    code = re.sub(rf"(?m)^({'|'.join(SMALL)}) = .*@param.*", lambda line: f"{line[1]} = {SMALL[line[1]]!r}", code)
+    code = re.sub(r"(?m)^( +epochs)=\d+,$", r"\1=1,", code)
+    return re.sub(r"\brounds=\d+", "rounds=2", code)
+
+
 def take(lesson: Path, kernel: Kernel) -> str:
     """Run all cells without the names of earlier lessons; returns what they have displayed."""
     kernel.run("%reset -f")
     shown = ""
     for cell in nbformat.read(CONVERTER["file_of"](lesson), 4).cells:
         if cell.cell_type == "code":
-            small = re.sub(
-                rf"(?m)^({'|'.join(SMALL)}) = .*@param.*", lambda line: f"{line[1]} = {SMALL[line[1]]!r}", cell.source
-            )
+            small = shortened(cell.source)
             output = kernel.run(small)
             assert not output.error, f"{small}\n{output.printed}\n{output.error}"
             shown += str(output.displayed).replace(r"\xa0", " ")

@@ -13,8 +13,9 @@ CODE = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), flags=re.MULTILINE
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("cluster", ["Simulated()", "Processes(threads=1)"])
-def test_the_example_learns_on_both_clusters(cluster: str, tmp_path: Path) -> None:
+def test_the_example_learns_on_real_processes_too(tmp_path: Path) -> None:
+    """``tests/docs`` runs it as it stands."""
+    cluster = "Processes(threads=1)"
     code = CODE.replace("Simulated()", cluster).replace("RunView, Simulated,", "Processes, RunView, Simulated,")
     assert cluster in code
     (tmp_path / "random_pairs.py").write_text(code)

@@ -26,7 +26,10 @@ def missing_modules(block: Block) -> set[str]:
 
 
 def cases(names: list[str]) -> Iterator[object]:
-    """Each page with its blocks. Fine-tuning has a case for each section, because all together could time out."""
+    """Each page with its blocks.
+
+    Fine-tuning downloads real pretrained models. It has a case for each section, because all together could time out.
+    """
     by_name = {name(page): page for page in RUN}
     for page in map(by_name.__getitem__, names):
         if page.stem != "fine-tune":
@@ -36,7 +39,7 @@ def cases(names: list[str]) -> Iterator[object]:
         for block in runnable(page):
             sections[page.read_text().count("\n## ", 0, block.start)].append(block)
         for number, section in sections.items():
-            yield pytest.param(page, section, id=f"{name(page)}-{number}")
+            yield pytest.param(page, section, id=f"{name(page)}-{number}", marks=pytest.mark.real_data)
 
 
 def check_page(page: Path, chosen: list[Block], folder: Path) -> None:
