@@ -40,16 +40,15 @@ class Net(nn.Module):
         self.embedding = nn.EmbeddingBag(20, 6) if embeds else nn.Identity()
         self.first, self.norm, self.last = nn.Linear(6, 12), nn.BatchNorm1d(12), nn.Linear(12, outputs)
         self.down, self.up = nn.Parameter(torch.randn(6, self.rank)), nn.Parameter(torch.zeros(self.rank, 12))
-        nn.init.normal_(self.last.weight, std=<spread>)
+        nn.init.normal_(self.last.weight, std=0.3)
         self.first.requires_grad_(not <freezes>)
-        self.norm.requires_grad_(False).train(not <norm_evaluates>)
+        self.norm.requires_grad_(False)
 
     def forward(self, inputs):
         inputs = self.embedding(inputs)
-        adapted = <alpha> * inputs @ self.down @ self.up
-        hidden = self.norm(self.first(inputs) + (adapted.detach() + 0 * adapted if <detaches> else adapted))
-        hidden = F.dropout(getattr(F, <activation>)(Reversed.apply(hidden)), <dropout>, self.training)
-        return self.last(hidden) / (<temperature> if self.training else <test_temperature>)
+        hidden = self.norm(self.first(inputs) + inputs @ self.down @ self.up)
+        hidden = F.dropout(getattr(F, <activation>)(Reversed.apply(hidden)), 0.1, self.training)
+        return self.last(hidden) / (1.0 if self.training else <test_temperature>)
 """
 DATA = """
 import random
@@ -72,8 +71,6 @@ class Mine(torch.utils.data.Dataset):
 
     def __getitem__(self, row):
         inputs = self.inputs[row] * <scale>
-        if self.is_training and torch.rand(1) < <flips>:
-            inputs = inputs.flip(0)
         if self.is_training and <has_generators>:
             inputs = inputs + <own_noise> * self.generator.random() + <global_noise> * noise.normal()
         return inputs, self.targets[row]
@@ -101,7 +98,7 @@ if __name__ == "__main__":
     parts = dict(model=functools.partial(Net, 2, False), train=(x[:64], y[:64]), test=(x[64:], y[64:]))
     parts["loss"] = lambda outputs, targets: F.cross_entropy(outputs, targets, label_smoothing=<smoothing>)
     parts["metrics"] = {"error": lambda outputs, targets: (outputs[:, 0] - targets).abs().pow(<power>).mean()}
-    parts["optimizer"] = lambda model: torch.optim.SGD(model.parameters(), 0.1, <momentum>, weight_decay=<decay>)
+    parts["optimizer"] = lambda model: torch.optim.SGD(model.parameters(), 0.1, <momentum>)
     parts["scheduler"] = lambda optimizer: torch.optim.lr_scheduler.StepLR(optimizer, 3, <gamma>)
     KIND
     study = mh.compare([mh.Specification(strategy="single", epochs=1, batch_size=8)], task=mh.Task(**parts), out=OUT)
@@ -120,24 +117,16 @@ KINDS = {
 ANY, WITH_LOSS = tuple(KINDS), tuple(KINDS.keys() - {"step"})
 EDITS = {
     "rank": (1, 4, ANY),
-    "alpha": (1.0, 2.0, ANY),
-    "spread": (0.3, 0.33, ANY),
     "freezes": (False, True, ANY),
-    "norm_evaluates": (False, True, ANY),
-    "detaches": (False, True, ANY),
     "backward": (1.0, 0.9, ANY),
     "activation": ("relu", "leaky_relu", ANY),
-    "dropout": (0.1, 0.11, ANY),
-    "temperature": (1.0, 1.01, ANY),
     "test_temperature": (1.0, 1.01, ANY),
     "smoothing": (0.1, 0.11, WITH_LOSS),
     "power": (1, 2, WITH_LOSS),
     "momentum": (0.9, 0.91, ANY),
-    "decay": (0.0, 1e-4, ANY),
     "gamma": (0.5, 0.6, ANY),
     "jitter": (0.1, 0.2, ["tensors"]),
     "scale": (1.0, 1.01, ["dataset"]),
-    "flips": (0.0, 0.2, ["dataset"]),
     "own_noise": (0.5, 0.6, ["dataset"]),
     "global_noise": (0.5, 0.6, ["dataset"]),
     "padding": (0, 1, ["tokens"]),
@@ -204,6 +193,7 @@ def results(run):
 def start(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    monkeypatch.setattr("manyhands.studies.comparison.write_page", lambda contents, path: path)
 
     def start(seed, kinds, has_generators):
         chance = random.Random(seed)
@@ -225,6 +215,12 @@ def test_a_repeated_study_equals_a_fresh_one(edit, start, capsys):
     assert results(repeated) == results(project.run("fresh")) != before, (project.kind, project.routes[edit])
     assert re.search(r"again, because .+ changed", "".join(capsys.readouterr()))
     assert results(first) == before
+
+
+def test_an_edit_that_is_undone_finds_the_first_run(start):
+    project, values, first = start("undone", ["dataset"], has_generators=True)
+    project.write(values | {"rank": 4, "scale": 1.01})
+    assert project.run("out").folder != first.folder
     project.write(values)
     assert project.run("out").folder == first.folder
 

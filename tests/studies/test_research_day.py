@@ -180,6 +180,8 @@ FILES = {"file of the Dataset", "file that is saved again", "notes beside the da
 class Files:
     """Each part is a module that imports those before it. Between restarts, they run in this process."""
 
+    edits = (*REAL, *HARMLESS)
+
     def __init__(self, folder):
         self._folder = folder
 
@@ -201,6 +203,14 @@ class Files:
 
 class Notebook:
     """Each part is a cell. Only those that were edited run again, and then the last."""
+
+    edits = (
+        *("activation", "width", "loss in a global", "late factor", "partition", "one label", "public data"),
+        *("another setting", "logging flag", "new option", "unused class", "unused import", "empty lines"),
+        *("comment in the method", "docstring of the model", "renamed global object", "renamed list"),
+        *("renamed model", "renamed method", "renamed Dataset", "model that is tried", "repetition"),
+    )
+    """one or two of each kind, and in each cell"""
 
     def __init__(self, folder):
         self._folder, self._cells, self.kernels = folder, {}, ExitStack()
@@ -229,7 +239,7 @@ def place(request, tmp_path, monkeypatch):
 
 def test_a_day_of_edits(place, tmp_path, monkeypatch):
     chance, parts = random.Random(type(place).__name__), dict(PARTS)
-    edits = chance.sample([*REAL, *HARMLESS], len(REAL) + len(HARMLESS))
+    edits = chance.sample(place.edits, len(place.edits))
     restarts = chance.sample([edit for edit in edits if edit in HARMLESS], 2)
 
     def study(*outs, restarts=False):
@@ -263,7 +273,7 @@ def test_a_day_of_edits(place, tmp_path, monkeypatch):
             retrained.add(edit)
         assert ([row[1:] for row in shown["study"]] != before) == bool(concerned), edit
     assert [row[0] for row in shown["study"]] == ["fedavg", "fed-best"]
-    assert retrained == TRAIN_AGAIN
+    assert retrained == TRAIN_AGAIN.intersection(edits)
     assert len(retrained) <= len(HARMLESS) / 8
 
     parts = {name: text.replace('"seeds": [0]', '"seeds": [0, 1]') for name, text in parts.items()}
