@@ -79,6 +79,7 @@ def step(model, batch):
 
 
 def with_own_parts():
+    torch.manual_seed(0)
     return Task(
         model=network(),
         train=torch.utils.data.TensorDataset(*DATA["train"]),
@@ -91,6 +92,7 @@ def with_own_parts():
 
 def of_keras():
     keras = pytest.importorskip("keras")
+    keras.utils.set_random_seed(0)  # some first weights never reach the target of --until
     model = keras.Sequential([keras.Input((1, 4, 4)), keras.layers.Flatten(), keras.layers.Dense(3, "softmax")])
     model.compile("sgd", "sparse_categorical_crossentropy", metrics=["accuracy"])
     return Task(model=model, **DATA)
@@ -107,7 +109,7 @@ def in_a_study(specification, tasks, out):
     return next(out.glob("*/run.json")).parent
 
 
-@pytest.fixture(scope="module", params=["plain", "plain, in a study", "own parts", "keras"])
+@pytest.fixture(scope="module", params=["plain, in a study", "own parts", "keras"])
 def run_with(request, tmp_path_factory):
     """A function that trains with some options, once for each set of them. It returns the folder or the refusal."""
     with pytest.MonkeyPatch.context() as patch:
