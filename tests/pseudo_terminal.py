@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+import forked
+
 ESCAPE = re.compile(r"\x1b(\[[0-9;?]*[A-Za-z]|\].*?\x07)")
 STYLE = re.compile(r"\x1b\[[0-9;]*m")
 HIDE, SHOW = "\x1b[?25l", "\x1b[?25h"
@@ -20,7 +22,7 @@ def in_a_terminal(
     folder: Path,
     *,
     columns: int = 80,
-    interrupt: Callable[[str], bool] = lambda sent: False,
+    interrupt: Callable[[str], bool] | None = None,
     status: int = 0,
     **environment: str,
 ) -> str:
@@ -33,8 +35,9 @@ def in_a_terminal(
     termios.tcsetwinsize(child, (24, columns))
     names = ("PATH", "HOME", "PYTHONPATH", "MANYHANDS_DATA")
     env = {name: os.environ[name] for name in names if name in os.environ} | {"TERM": "xterm"} | environment
+    python = [sys.executable] if interrupt else forked.python()
     process = subprocess.Popen(
-        [sys.executable, *argv], stdin=child, stdout=child, stderr=child, cwd=folder, env=env, start_new_session=True,
+        [*python, *argv], stdin=child, stdout=child, stderr=child, cwd=folder, env=env, start_new_session=True,
         preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0),
     )  # fmt: skip
     os.close(child)
@@ -47,7 +50,7 @@ def in_a_terminal(
         if not chunk:
             break
         chunks.append(chunk)
-        if not pressed and interrupt(b"".join(chunks).decode(errors="replace")):
+        if interrupt and not pressed and interrupt(b"".join(chunks).decode(errors="replace")):
             os.write(parent, b"\x03")
             pressed = True
     os.close(parent)

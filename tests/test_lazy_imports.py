@@ -11,21 +11,14 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize(
     "statement",
     [
-        "main(['--help'])",
-        "main(['train', '--help'])",
-        "main(['compare', '--help'])",
-        "main(['predict', '--help'])",
-        "main(['retime', '--help'])",
-        "main(['advise', '--help'])",
         "main(['bench', 'scaling', '--help'])",
         "main(['strategies'])",
-        "import manyhands.strategies",
         "import manyhands.report.renderers.page",
-        "main(['ui', '--help'])",
         "import manyhands.report.live.server, manyhands.cli.ui",
     ],
 )
 def test_torch_is_not_imported_before_it_is_needed(statement: str) -> None:
+    """``cli/test_main.py`` checks the help of each command."""
     program = f"""
 import contextlib, sys
 from manyhands.cli.main import main

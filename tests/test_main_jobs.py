@@ -3,7 +3,6 @@
 import json
 import os
 import subprocess
-import sys
 
 import pytest
 import torch
@@ -91,7 +90,7 @@ def test_an_unchanged_ddp_script_learns_as_one_process_with_the_whole_batch(tmp_
     (tmp_path / "train.py").write_text(DDP_SCRIPT)
     launch = "-m manyhands launch --hosts 1 --per-host 2 --strategy all-reduce --out run train.py"
     without_gpus = os.environ | {"CUDA_VISIBLE_DEVICES": "-1"}
-    subprocess.run([sys.executable, *launch.split()], cwd=tmp_path, env=without_gpus, check=True)
+    subprocess.run([*forked.python(), *launch.split()], cwd=tmp_path, env=without_gpus, check=True)
 
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     for x, y in zip(inputs, targets, strict=True):

@@ -2,12 +2,12 @@
 
 import re
 import subprocess
-import sys
 from itertools import accumulate
 from pathlib import Path
 
 import pytest
 
+import forked
 from manyhands import RunView
 from manyhands.studies.reproduction import last_results, reproductions
 from manyhands.studies.reproduction_tables import summary
@@ -31,7 +31,7 @@ def test_the_first_plain_block_has_the_two_commands_that_continuous_integration_
 @pytest.mark.slow
 def test_the_first_command_compares_three_strategies_with_one_worker(tmp_path: Path) -> None:
     """With one of its three seeds, to save time. ``.ci/run`` runs the command as it stands."""
-    command = [sys.executable, "-m", "manyhands", "compare", "--seed", "0"]
+    command = [*forked.python(), "-m", "manyhands", "compare", "--seed", "0"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, encoding="utf-8")
     assert done.returncode == 0, done.stderr
     assert (tmp_path / done.stdout.splitlines()[-1]).read_text(encoding="utf-8").startswith("<!doctype html>")

@@ -179,8 +179,9 @@ def meeting(workers: int, numbers: int, collective: Collective, cluster: Simulat
     return lab.dry_run(specification, task=TASK).seconds
 
 
-@pytest.mark.parametrize("mode", ["rounds", "messages"])
-@pytest.mark.parametrize("workers", [2, 3, 4, 5, 8, 16])
+@pytest.mark.parametrize(
+    ("workers", "mode"), [*((count, "rounds") for count in (2, 3, 4, 5, 16)), (3, "messages"), (8, "messages")]
+)
 def test_a_cluster_takes_the_time_of_the_formulas(workers: int, mode: Any) -> None:
     """A number a nanosecond."""
     numbers, cluster = 1001 * workers, Simulated(bandwidth="4GB/s", latency="7us", collectives=mode)

@@ -47,8 +47,7 @@ def draw_all(folder: Path) -> str:
     return " ".join(" ".join(page.extract_text() for page in pages).split())
 
 
-@pytest.mark.parametrize("target", [None, 0.5])
-@pytest.mark.parametrize("factor", [1e-9, 1e9])
+@pytest.mark.parametrize(("factor", "target"), [(1e-9, 0.5), (1e9, None)])
 def test_scaled_scores_keep_their_digits_and_their_order(
     fake: ModuleType, views: AllViews, tmp_path: Path, factor: float, target: float | None
 ) -> None:

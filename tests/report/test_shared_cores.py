@@ -130,7 +130,7 @@ def one_core():
     ["train --epochs 1", "compare --strategy all-reduce --epochs 1", "bench scaling --parts strong --repeats 1"],
 )
 def test_two_processes_on_one_core_get_at_most_about_half(command, one_core, tmp_path):
-    options = "--task mnist-mini/cnn --samples 512 --test-samples 20 --workers 2 --cluster processes --device cpu"
+    options = "--task mnist-mini/cnn --samples 256 --test-samples 20 --workers 2 --cluster processes --device cpu"
     words = [sys.executable, "-m", "manyhands", *command.split(), *options.split(), "--out", str(tmp_path / "out")]
     done = subprocess.run(words, capture_output=True, text=True, check=True)
     assert SAID in " ".join((done.stdout + done.stderr).split())

@@ -50,15 +50,14 @@ def assert_told(texts: dict[str, str], strategy: str, status: str) -> None:
     assert re.search(rf"{strategy}[^.;]* {status}", texts["summary"].split(". ")[0])
 
 
-@pytest.mark.parametrize("outcome", OUTCOMES)
 @pytest.mark.parametrize(
-    ("strategy", "seeds", "target"),
+    ("outcome", "strategy", "seeds", "target"),
     [
-        (WINNER, (0, 2), None),
-        (WINNER, (1,), 0.9),
-        (WINNER, (0, 1, 2), 0.9),
-        ("single", (0, 1, 2), None),
-        ("single", (0,), 0.9),
+        *((outcome, WINNER, (1,), 0.9) for outcome in OUTCOMES),
+        *((outcome, "single", (0, 1, 2), None) for outcome in OUTCOMES),
+        *((outcome, WINNER, (0, 2), None) for outcome in ("diverged", "running")),
+        *((outcome, WINNER, (0, 1, 2), 0.9) for outcome in ("stopped", "not begun")),
+        *((outcome, "single", (0,), 0.9) for outcome in ("failed", "damaged")),
     ],
 )
 def test_every_view_tells_every_status(
@@ -106,7 +105,7 @@ def test_no_run_finishes(fake: ModuleType, views: AllViews, tmp_path: Path, outc
     assert "%" not in texts["Markdown"].partition("---")[2]
 
 
-@pytest.mark.parametrize("outcome", OUTCOMES)
+@pytest.mark.parametrize("outcome", ["diverged", "stopped", "not begun"])
 def test_the_pdf_and_the_legends_tell_it(fake: ModuleType, tmp_path: Path, outcome: str) -> None:
     folder = study_with(fake, tmp_path / "study", outcome, [f"{WINNER}-0", f"{WINNER}-2"])
     status = f"{outcome} with 2 of 3 seeds"

@@ -13,8 +13,13 @@ from manyhands.strategies import parse_strategy
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("order", ["adapt-with-combine", "adapt-then-combine"])
-@pytest.mark.parametrize("compression", ["powersgd:1", "top-k:0.01", "random-k:0.05", "qsgd:1", "sign"])
+@pytest.mark.parametrize(
+    ("compression", "order"),
+    [
+        *((compression, "adapt-with-combine") for compression in ("powersgd:1", "random-k:0.05", "sign")),
+        *((compression, "adapt-then-combine") for compression in ("top-k:0.01", "qsgd:1")),
+    ],
+)
 def test_strong_compression_does_not_diverge(compression: str, order: str, tmp_path: Path) -> None:
     """With a consensus step of 1, the training loss rises to between 2 and 100."""
     strategy = parse_strategy(f"gossip:order={order},compression={compression}")

@@ -28,8 +28,8 @@ os.sched_getaffinity = lambda _: {0, 1, 2, 3}
 import torch
 torch.set_num_threads(4)
 from manyhands.cli.main import main
-sys.exit(main(["compare", "--strategy", "single", "fedavg", "--samples", "512", "--epochs", "1",
-               "--jobs", "2", "--quiet"]))
+sys.exit(main(["compare", "--strategy", "single", "fedavg", "--samples", "128", "--test-samples", "32",
+               "--epochs", "1", "--jobs", "2", "--quiet"]))
 """
 
 

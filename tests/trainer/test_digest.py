@@ -1,12 +1,14 @@
 """The digest of your code: each edit changes it and is named, and nothing else does."""
 
 import importlib
+import json
 import os
 import subprocess
 import sys
 
 import pytest
 
+import forked
 from manyhands.trainer.recognition.digest import digest_of_code
 
 pytestmark = pytest.mark.slow
@@ -180,19 +182,31 @@ OBJECTS = {
 }
 
 
-@pytest.mark.parametrize("library", [pytest.param(name, marks=pytest.mark.needs(name)) for name in OBJECTS])
-def test_objects_of_libraries_have_the_same_digest_in_each_process(library, tmp_path):
-    program = f"""
+DIGESTS = """
+import json, sys
 from manyhands.trainer.recognition.digest import digest_of_code
-for VALUE in (0.1, 0.2, 0.1):
-    exec({HEAD + "torch.manual_seed(0)" + OBJECTS[library].replace(chr(10) + 8 * " ", chr(10))!r})
-    record = digest_of_code("the root", root).record
-    print(record.get("unknown") or record["digest"])"""
 
-    def digests(salt):
-        variables = os.environ | {"PYTHONHASHSEED": salt, "KERAS_BACKEND": "torch"}
-        return subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, env=variables, text=True).split()
+digests = {}
+for library, program in json.loads(sys.argv[1]).items():
+    for VALUE in (0.1, 0.2, 0.1):
+        exec(program)
+        record = digest_of_code("the root", root).record
+        digests.setdefault(library, []).append(record.get("unknown") or record["digest"])
+print(json.dumps(digests))
+"""
 
-    first, edited, again = digests("1")
-    assert digests("2") == [first, edited, again]
-    assert first == again != edited
+
+@pytest.mark.needs(*OBJECTS)
+def test_objects_of_libraries_have_the_same_digest_in_each_process(tmp_path):
+    start = f"{HEAD}torch.manual_seed(0)"
+    programs = {name: start + text.replace("\n        ", "\n") for name, text in OBJECTS.items()}
+
+    def digests(python, **variables):
+        variables = os.environ | variables | {"KERAS_BACKEND": "torch"}
+        command = [*python, "-c", DIGESTS, json.dumps(programs)]
+        return json.loads(subprocess.check_output(command, cwd=tmp_path, env=variables))
+
+    found = digests([sys.executable], PYTHONHASHSEED="1")
+    assert digests(forked.python()) == found  # its hash seed is random
+    for library, (first, edited, again) in found.items():
+        assert first == again != edited, library

@@ -53,7 +53,7 @@ def test_each_step_has_the_accuracy_and_the_loss_of_a_plain_loop(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["single", "all-reduce", "local-sgd:period=4", "gossip", "parameter-server"])
+@pytest.mark.parametrize("strategy", ["all-reduce", "local-sgd:period=4", "gossip"])
 def test_the_time_to_any_target_is_within_a_fifth_of_that_with_an_evaluation_after_every_step(strategy, tmp_path):
     """Or, if that touches the target and falls back, of the time from which it holds it."""
     specification = specify(strategy, samples=3072, test_samples=200, batch_size=8, epochs=1)

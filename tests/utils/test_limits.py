@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+import forked
 from manyhands.cli.main import main
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedAvg, Gossip
@@ -93,7 +94,9 @@ def test_every_command_refuses_within_a_gigabyte(stored: Path, tmp_path: Path) -
     shutil.copytree(stored, tmp_path / "huge")
     os.truncate(tmp_path / "huge" / "history.jsonl", 2**43)  # sparse: it takes no space
     commands = json.dumps(list(TOO_LARGE))
-    done = subprocess.run([sys.executable, "-c", CAPPED], input=commands, cwd=tmp_path, capture_output=True, text=True)
+    done = subprocess.run(
+        [*forked.python(), "-c", CAPPED], input=commands, cwd=tmp_path, capture_output=True, text=True
+    )
     (tmp_path / "huge" / "history.jsonl").unlink()
     results = dict(zip(TOO_LARGE, map(json.loads, done.stdout.splitlines()), strict=False))
     assert len(results) == len(TOO_LARGE), f"{list(TOO_LARGE)[len(results)]}: {done.stderr}"

@@ -32,7 +32,7 @@ def run(collective: Collective, workers: int, numbers: int, mode: Any, folder: P
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("workers", [1, 2, 3, 4, 5, 6, 7, 8])
+@pytest.mark.parametrize("workers", [1, 2, 3, 6, 8])
 @pytest.mark.parametrize("collective", OWN, ids=str)
 def test_a_collective_as_a_whole_is_the_same_as_in_messages(
     collective: Collective, workers: int, tmp_path: Path

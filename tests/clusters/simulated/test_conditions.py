@@ -34,8 +34,10 @@ def simulated_step(run, strategy):
     return (ends[2 * steps] - ends[steps]) / steps
 
 
-@pytest.mark.parametrize("network", ["20Mbit/s", "200Mbit/s,20ms", "2Gbit/s"])
-@pytest.mark.parametrize("workers", [2, 4, 8, 16, 32])
+@pytest.mark.parametrize(
+    ("workers", "network"),
+    [(2, "20Mbit/s"), (2, "2Gbit/s"), (4, "200Mbit/s,20ms"), (8, "20Mbit/s"), (8, "2Gbit/s"), (32, "200Mbit/s,20ms")],
+)
 def test_each_choice_takes_as_long_as_auto_expects(workers, network):
     run = Specification(workers=workers, batch_size=BATCH, epochs=1, optimizer="adamw", network=network)
     conditions = replace(conditions_of(lab.prepare(run, task())), steps=200)

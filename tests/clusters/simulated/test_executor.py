@@ -16,6 +16,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+import forked
 from manyhands import lab
 from manyhands.cli.main import main
 from manyhands.clusters.simulated.executor import Executor
@@ -121,14 +122,11 @@ def test_where_processes_are_impossible_they_are_refused_in_one_line(
 )
 def test_any_number_of_threads_or_processes_gives_the_same_bits(options: dict[str, Any], tmp_path: Path) -> None:
     contents = set()
-    for executor in ("threads", "processes"):
-        for cores in (1, 3) if executor == "processes" else (2,):
-            out = lab.train(
-                specify(executor, cores, **options), task=images(normed), out=tmp_path / f"{executor}{cores}"
-            )
-            names = ("model.safetensors", "history.jsonl", "ledger.json")
-            contents.add(b"".join((out / name).read_bytes() for name in names))
-            assert json.loads((out / "run.json").read_text())["executor"]["name"] == executor
+    for executor, cores in (("threads", 2), ("processes", 1 if "accumulate" in options else 3)):
+        out = lab.train(specify(executor, cores, **options), task=images(normed), out=tmp_path / executor)
+        names = ("model.safetensors", "history.jsonl", "ledger.json")
+        contents.add(b"".join((out / name).read_bytes() for name in names))
+        assert json.loads((out / "run.json").read_text())["executor"]["name"] == executor
     assert len(contents) == 1
 
 
@@ -239,7 +237,7 @@ def test_no_process_outlives_the_simulation(tmp_path: Path) -> None:
         "print(*[helper._process.pid for helper in executor._helpers], flush=True)\n"
         "time.sleep(1000)\n"
     )
-    simulation = subprocess.Popen([sys.executable, script], stdout=subprocess.PIPE, text=True)
+    simulation = subprocess.Popen([*forked.python(), script], stdout=subprocess.PIPE, text=True)
     assert simulation.stdout
     helpers = [int(number) for number in simulation.stdout.readline().split()]
     assert len(helpers) == 2

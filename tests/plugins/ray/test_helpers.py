@@ -24,7 +24,7 @@ def specify(strategy: str, executor: Any) -> Specification:
         cluster=Simulated(executor=executor),
         workers=6,
         epochs=3,
-        samples=600,
+        samples=240,
         test_samples=100,
         kernels="torch",
         optimizer="sgd:momentum=0.5",

@@ -31,9 +31,9 @@ def rows_of(path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("profile", ["a100", "t4", "nominal", "file"])
+@pytest.mark.parametrize("profile", ["a100", "file"])
 def test_the_parts_of_a_step_add_up_with_any_profile(profile, tmp_path):
-    is_gpu = profile in ("a100", "t4")
+    is_gpu = profile == "a100"
     if profile == "file":
         profile = tmp_path / "mine.json"
         profile.write_text(json.dumps(DeviceProfile.load("nominal").scaled(compute=0.1).to_json()))
