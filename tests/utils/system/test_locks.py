@@ -130,6 +130,19 @@ def test_the_lease_of_a_host_that_has_died_ends(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("short_lease")
+@pytest.mark.parametrize("host", [HOST, "node7"], ids=["this host", "another host"])
+def test_it_also_ends_on_a_file_system_that_cannot_swap_files(
+    host: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in ("filelock._soft", "filelock._util"):
+        monkeypatch.setattr(f"{module}.exchange_names", lambda *_: False, raising=False)
+    with owner(tmp_path, host) as other:
+        other.kill()
+    assert_free(tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("short_lease")
 def test_a_copy_of_a_busy_folder_becomes_free(tmp_path: Path) -> None:
     with locks.locked(tmp_path / "busy") as claim:
         assert_free(shutil.copytree(tmp_path / "busy", tmp_path / "copy"))

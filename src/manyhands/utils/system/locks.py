@@ -3,6 +3,7 @@
 The system's own locks are not enough. On some file systems of clusters they end at the host, or do nothing. So the
 lock is a lease of filelock: a file in the folder that names its owner, who renews it every second. On its own host, the
 folder of a killed owner is free at once. Another host takes the folder when it has seen no renewal for `LEASE` seconds.
+So does the same host on a file system that cannot swap two files, such as NFS.
 """
 
 import os
@@ -100,7 +101,7 @@ def _acquire(lease: "SoftFileLease", folder: Path) -> None:
             if _is_held_here(lease) or _renewed_at(folder) not in (0, renewed_at):
                 raise BusyError(f"another command is working on {folder}: wait until it has ended") from None
         waited = time.monotonic() - start
-        if waited > LEASE and not lease.owner:  # a power cut can leave the file empty, and filelock would wait forever
+        if waited > LEASE + RENEWAL:  # filelock would wait forever on NFS, or if a power cut has left the file empty
             (folder / _FILE).unlink(missing_ok=True)
         if waited > 3 * RENEWAL and not has_told:
             terminal.tell(f"the command that had {folder} seems to have died: waiting {LEASE - waited:.0f} s for it")
