@@ -58,6 +58,7 @@ FLOORS = {
 """the arguments of Python, by name"""
 
 LEFT_OUT = {
+    "grade": "it takes as long as the submissions that it runs",
     "validate": "it needs root for its emulated hosts, and calibrates for minutes before its first run",
 }
 
