@@ -5,7 +5,7 @@ from types import ModuleType
 import pytest
 
 from manyhands.report.charts.figure import ACTIVITIES, DASHES
-from manyhands.report.charts.memory import PURPOSES
+from manyhands.report.charts.time import PURPOSES
 from manyhands.report.colours import COLOURS, INK
 from manyhands.report.results.rows import Row
 from manyhands.report.results.series import Series, collect_series, strategy_colours

@@ -8,6 +8,7 @@ from manyhands.report.charts.adjusting import on_one_scale
 from manyhands.report.charts.axes import Axis
 from manyhands.report.charts.failures import or_note
 from manyhands.report.charts.figure import BarSegment, Bin, bars, histogram
+from manyhands.report.charts.time import PURPOSES
 from manyhands.report.document import Figure
 from manyhands.report.results.series import Series, as_key, has_own_strategy
 from manyhands.report.results.sharding import fullest_worker, is_sharded, measured_memory
@@ -16,15 +17,6 @@ from manyhands.runs.reading import RunView
 from manyhands.utils.grouping import group_by
 
 MEMORY = Axis(title="memory", unit="B", write=numbers.size)
-PURPOSES = {
-    "weights": "#2c7a2c",
-    "optimizer": "#93cb8a",
-    "gradients": "#e3c04f",
-    "activations": "#8fb8de",
-    "messages": "#e3a0c0",
-    "kept": "#8c6d4f",
-}
-"""what a node needs memory for, and its colour"""
 USUAL = ("weights", "gradients", "optimizer", "activations")
 """the purposes that are shown even if they need nothing"""
 KEPT_WORDS = " Kept: all else that the strategy holds."

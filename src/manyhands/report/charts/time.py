@@ -25,6 +25,15 @@ SHARE = Axis(title="share of the time", unit="share", write=lambda share: number
 EFFICIENCY = Axis(title=BY_KEY["efficiency"].heading, unit="share", write=lambda share: numbers.percent(share, 1))
 WORKERS = Axis(key="workers", title="workers", scale="steps", write=numbers.exact)
 MOST_BINS = 40
+PURPOSES = {
+    "weights": "#2c7a2c",
+    "optimizer": "#93cb8a",
+    "gradients": "#e3c04f",
+    "activations": "#8fb8de",
+    "messages": "#e3a0c0",
+    "kept": "#8c6d4f",
+}
+"""what a node needs memory for, and its colour. Users' copies of the lessons import it from here"""
 
 
 @or_note("Where the workers’ time goes")

@@ -3,7 +3,8 @@
 from collections.abc import Sequence
 
 from manyhands.report import numbers
-from manyhands.report.charts.memory import KEPT_WORDS, PURPOSES, USUAL, memory_by_purpose
+from manyhands.report.charts.memory import KEPT_WORDS, USUAL, memory_by_purpose
+from manyhands.report.charts.time import PURPOSES
 from manyhands.report.document import Table
 from manyhands.report.findings.shared_cores import core_shares
 from manyhands.runs.files import BYTES
