@@ -31,7 +31,7 @@ CHANGES = {
     "seed": (1, {}),
     "epochs": (1, {}),
     "rounds": (1, {"strategy": "fedavg", "epochs": None, "rounds": 2}),
-    "until": (0.01, {}),
+    "until": (0.01, {"test_samples": 100}),  # of eight, a model may get none right
     "validation": (0.25, {}),
     "patience": (1, STALLS),
     "keep": ("best", STALLS),
@@ -92,7 +92,7 @@ def with_own_parts():
 
 def of_keras():
     keras = pytest.importorskip("keras")
-    keras.utils.set_random_seed(0)  # some first weights never reach the target of --until
+    keras.utils.set_random_seed(0)
     model = keras.Sequential([keras.Input((1, 4, 4)), keras.layers.Flatten(), keras.layers.Dense(3, "softmax")])
     model.compile("sgd", "sparse_categorical_crossentropy", metrics=["accuracy"])
     return Task(model=model, **DATA)
