@@ -5,14 +5,17 @@ import re
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
 import pytest
 import torch
 import torch.nn.functional as F
 from pages import ROOT, blocks
 
+import forked
 from hosts import emulated_hosts
 from launches import forking_commands
 from manyhands import RunView, load_task
@@ -84,7 +87,11 @@ class Machine:
         os.mkfifo(self.disk / "checkpoints" / "rank-0.partial")
 
     def power_off(self) -> None:
+        copies = forked.family_of(self.shell) if self.shell and self.shell.poll() is None else []
         self._hosts.power_off(self._number)
+        for process in copies:  # they are in the host's network, but not in its control group
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
         if self.shell:
             self.shell.wait()
 
