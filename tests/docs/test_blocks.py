@@ -4,6 +4,7 @@ import ast
 import importlib
 import re
 import shlex
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -79,6 +80,8 @@ def parse(command: str) -> None:
 @pytest.mark.parametrize("page", [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *PAGES], ids=lambda page: page.stem)
 def test_commands_can_be_parsed(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
+    if page.stem == "sharding":  # its reader works in this folder
+        shutil.copytree(ROOT / "examples/exercises", tmp_path, dirs_exist_ok=True)
     for block in blocks(page):
         if block.file:
             Path(block.file).write_text(block.content)
