@@ -226,6 +226,7 @@ def record_with(strategy=(), source=(), understood=(), weights=7850, buffers=0, 
         ("secret", {"strategy": {"privacy": "dp-sgd:3"}}, {"strategy": {"privacy": "none"}}),
         ("Gymnasium", {"understood": {"environment": {"name": "Mine-v0"}}}, {"understood": {"environment": None}}),
         ("Mac's GPU", {"device": "mps", "buffers": 8}, {"device": "mps"}),
+        ("its own copy", {"source": {"names": {"strategy": "Mine"}}}, {"source": {"names": {"task": "mine"}}}),
     ],
 )
 def test_a_correction_spares_the_runs_that_were_surely_right(words, concerned, spared):

@@ -102,6 +102,13 @@ def _had_statistics_on_mps(run: Json) -> bool:
     return bool(run.get("device", {}).get("chosen") == "mps" and run["model"]["buffers"])
 
 
+def _may_have_changed_shared_result(run: Json) -> bool:
+    """Simulated workers got one tensor from a collective operation. Methods with a server have none of these."""
+    options = run["specification"]
+    has_only_workers = len(run["nodes"]) == options["workers"] > 1
+    return "strategy" in run["source"]["names"] and options["cluster"]["name"] == "simulated" and has_only_workers
+
+
 CORRECTIONS = (
     Correction("has made corrections up to version 0.6.0 that may concern the run", lambda run: not _is_basic(run)),
     Correction("has corrected its differential privacy, so the stored ε may be too small", _is_private),
@@ -110,5 +117,6 @@ CORRECTIONS = (
     Correction("now keeps the noise of differential privacy secret, unless the data are public", _had_seeded_noise),
     Correction("now seeds your own Gymnasium environment", _may_have_had_own_environment),
     Correction("now gives batch norm on a Mac's GPU tensors of its own", _had_statistics_on_mps),
+    Correction("now gives each worker of your own strategy its own copy of a mean", _may_have_changed_shared_result),
 )
 """the oldest first. Runs store a position in this list, so only append to it"""

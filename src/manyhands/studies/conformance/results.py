@@ -27,7 +27,7 @@ class Verdict:
         return cls("failed", f"{difference}. Likely cause: {cause}")
 
     def line(self, check: str) -> str:
-        status = "FAILED" if self.status == "failed" else self.status
+        status = {"failed": "FAILED", "skipped": "partly" if self.points else "skipped"}.get(self.status, self.status)
         earned = f" ({round(self.points, 2):g} of {self.most:g})" if self.most else ""
         text = f"{status:8} {check}{earned}: {self.detail}".removesuffix(": ")
         return textwrap.fill(text, 100, subsequent_indent=" " * 9, break_long_words=False, break_on_hyphens=False)
