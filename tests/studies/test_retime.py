@@ -37,6 +37,7 @@ def moved(cluster: Simulated = Simulated(), network: NetworkKind = SLOW) -> Simu
     ("strategy", "options"),
     [
         ("all-reduce", {}),
+        ("zero:stage=3", {}),
         ("parameter-server", {"evaluate_every": 2}),
         ("fedavg:fraction=0.7", {"partition": PARTITIONS.parse("dirichlet:0.5")}),
         ("gossip", {"cluster": Simulated(slow=("1:2",), jitter=0.1)}),

@@ -9,7 +9,7 @@ repeat the run's own bytes and times.
 """
 
 import shutil
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from math import isclose
 from pathlib import Path
@@ -21,6 +21,7 @@ from manyhands.clusters.simulated.dry_run import DryRun, Follow, ModelInfo, dry_
 from manyhands.clusters.simulated.operations import write_operations
 from manyhands.clusters.simulated.outline import Outline
 from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.nodes.ledger import Ledger
 from manyhands.runs.client_models import CLIENT_MODELS
 from manyhands.runs.corrections import corrections_in_words
 from manyhands.runs.environment import hardware, revision, versions
@@ -136,6 +137,7 @@ def retime(
             for row in early:
                 if row["step"] in result.steps:  # a run that has stopped may have gone beyond its last epoch
                     folder.append_row(EARLY, row | {"seconds": result.steps[row["step"]]})
+            _keep_memory(original, result.ledgers)
             write_ledger(folder, result.ledgers, "simulated", there.size, result.seconds)
             write_trace(folder, result.traces, "simulated", there.size)
             write_operations(folder, experiment, model)
@@ -144,6 +146,16 @@ def retime(
         folder.discard()
         raise
     return folder.path
+
+
+def _keep_memory(original: RunFolder, ledgers: Mapping[int, Ledger]) -> None:
+    """Give the ledgers of a dry run what only the real tensors have shown. The network does not change it."""
+    accounts = original.read_json("ledger.json")["nodes"] if (original.path / "ledger.json").exists() else []
+    for account in accounts:
+        if account.get("memory_in_step"):
+            ledger = ledgers[account["rank"]]
+            ledger.memory, ledger.memory_in_step = account["memory"], account["memory_in_step"]
+            ledger.passed = account.get("passed", {})
 
 
 def retime_for(run: RunFolder, cluster: Simulated, task: Task, out: Path) -> None:
