@@ -19,6 +19,7 @@ def test_no_two_pages_use_the_same_folder() -> None:
         for path in used_by(page):
             users[path].append(name(page))
     assert users["runs/my-model"] == ["README"]
+    assert users.pop("runs/project2") == ["how-to/reports", "tutorials/projects"], "the one reports on the other's runs"
     assert {path: pages for path, pages in users.items() if len(pages) > 1} == {}
 
 
