@@ -31,7 +31,7 @@ def test_all_examples_are_copied():
 def test_each_exercise_has_a_starting_file_that_gives_nothing_away():
     main(["examples"])
     starts = contents(Path("examples/exercises"))
-    assert starts.keys() == contents(ROOT / "src/manyhands/exercises").keys() - {"__init__.py"}
+    assert starts.keys() == {file.name for file in ROOT.glob("src/manyhands/exercises/[!_]*.py")}
     assert not [name for name, text in starts.items() if b"..." not in text or b"hidden=" in text]
 
 

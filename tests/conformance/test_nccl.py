@@ -204,7 +204,7 @@ def test_bench_scaling_trains_the_weights_of_the_processor(gpus, tmp_path, monke
         measure_scaling(bench, plan, task, NotedProgress())
     assert gpus.call(faults) == [[]] * 4
     assert [table.key for table in result.tables if table.rows] == ["strong", "overlap"]
-    found = Run(tmp_path / "bench/runs/strong-all-reduce-2-0")
+    found = Run(tmp_path / "bench/runs/strong-all-reduce-2-torch-0")
     wanted = train(replace(plan.strong(base.strategy, 2), cluster=Simulated(), device="cpu"), task, tmp_path / "cpu")
     assert RunFolder(found.folder).read_run()["device"]["chosen"] == "cuda"
     assert distance(wanted.weights, found.weights) < 1e-5

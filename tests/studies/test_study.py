@@ -241,7 +241,7 @@ def test_values_with_commas_stay_whole(topology: str) -> None:
     assert resolve_strategies([f"gossip:topology={topology},fedavg"], "mnist-mini/lenet5") == wanted
 
 
-@pytest.mark.parametrize("words", [["gosip"], ["gossip,"], [""], ["gossip:period=3"], ["fraction=0.5"]])
+@pytest.mark.parametrize("words", [["gosip"], [","], [""], ["gossip:period=3"], ["fraction=0.5"]])
 def test_strategies_that_do_not_exist(words: list[str]) -> None:
     with pytest.raises(UserError):
         resolve_strategies(words, "mnist-mini/lenet5")

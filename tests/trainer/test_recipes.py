@@ -15,6 +15,7 @@ from manyhands.cli.ui import forms
 from manyhands.learner.loss import CrossEntropy
 from manyhands.optim.optimizers import OPTIMIZERS
 from manyhands.optim.schedule import Constant
+from manyhands.report.live.stored import StoredCommand
 from manyhands.report.results.settings import command
 from manyhands.runs.reading import RunView
 from manyhands.studies.grid import resolve_strategies
@@ -35,7 +36,7 @@ def compared(options: str) -> tuple[Specification, ...]:
 
 
 def test_the_recipe_gives_the_defaults() -> None:
-    assert read() == Specification(task=TASK) == forms()["train"].read({"--task": TASK}).value
+    assert read() == Specification(task=TASK) == read(" ".join(forms()["train"].read({"--task": TASK}).words[1:]))
     run = read().resolved()
     assert (run.epochs, run.optimizer, run.lr) == (RECIPE.epochs, RECIPE.optimizer, 0.012)
     assert (run.schedule, run.loss.label_smoothing) == (RECIPE.schedule, RECIPE.label_smoothing)
@@ -75,9 +76,9 @@ def test_a_stated_value_wins_even_if_it_is_the_general_default() -> None:
 
 def test_the_form_states_general_defaults() -> None:
     form, run = forms()["train"], read("--batch-size 32 --schedule constant --no-augment --evaluate-early")
-    reading = form.read(form.fill(run.to_json()))
-    assert reading.value == read(" ".join(reading.words[1:])) == run
-    assert "not both" in form.read({"--augment": "true", "--no-augment": "true"}).errors["--augment"]
+    reading = form.read(form.fill(StoredCommand("train", {}, run.to_json())))
+    assert read(" ".join(reading.words[1:])) == run
+    assert "not both" in form.read({"--augment": "true", "--no-augment": "true"}).errors["--no-augment"]
 
 
 def test_workers_divide_the_batch() -> None:
