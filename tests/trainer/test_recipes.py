@@ -78,7 +78,7 @@ def test_the_form_states_general_defaults() -> None:
     form, run = forms()["train"], read("--batch-size 32 --schedule constant --no-augment --evaluate-early")
     reading = form.read(form.fill(StoredCommand("train", {}, run.to_json())))
     assert read(" ".join(reading.words[1:])) == run
-    assert "not both" in form.read({"--augment": "true", "--no-augment": "true"}).errors["--no-augment"]
+    assert "not both" in form.read({"--augment": "true", "--no-augment": "true"}).errors["--augment"]
 
 
 def test_workers_divide_the_batch() -> None:

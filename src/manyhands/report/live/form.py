@@ -74,6 +74,9 @@ class Form:
                     arguments |= _restoring_default(option, flag)
             except UserError as error:
                 errors[flag] = str(error)
+        for option in self._options:
+            if option.flag in arguments and option.opposite_flag in arguments:  # the command would take the last
+                errors[option.flag] = f"use {option.flag} or {option.opposite_flag}, not both"
         if starts_from_run and "--optimizer" in arguments and "--lr" in texts:  # or --from would drop the shown rate
             arguments["--lr"] = [texts["--lr"]]
 
