@@ -13,7 +13,6 @@ from manyhands.cli.main import main
 from manyhands.studies.grading.gradebook import unused_folder
 from manyhands.studies.grading.submissions import main_file, submissions_in
 from manyhands.utils.system import confined
-from manyhands.utils.system.machine_memory import used_memory
 
 EXERCISE = """
 from manyhands.exercises import Exercise, RealProcesses, SameWeights, WithinBudget
@@ -88,7 +87,7 @@ def graded(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
         patch.setattr("manyhands.studies.grading.grader._GRACE", 0.2)
-        assert main(["grade", "class", "--exercise", "mean.py", "--jobs", "2", "--memory", "8GB"]) == 0
+        assert main(["grade", "class", "--exercise", "mean.py", "--jobs", "2"]) == 0
     return folder
 
 
@@ -153,7 +152,7 @@ def test_a_system_without_copies_gives_the_same_points(tmp_path, monkeypatch, ca
     monkeypatch.setattr(confined, "why_no_fork", lambda: "only Linux copies processes safely")
     hand_in(tmp_path, {"work/mean.py": RIGHT, "spawned.py": EXERCISE})
     shutil.make_archive("class/ann", "zip", "work")
-    assert main(["grade", "class", "--exercise", "spawned.py", "--json", "--memory", "8GB"]) == 0
+    assert main(["grade", "class", "--exercise", "spawned.py", "--json"]) == 0
     assert [(one["student"], one["points"]) for one in json.loads(capsys.readouterr().out)["students"]] == [("ann", 10)]
 
 
@@ -167,7 +166,7 @@ def fills(size, allow):
 @pytest.mark.slow
 @pytest.mark.linux
 def test_a_job_that_fills_the_memory_is_killed():
-    (end,) = confined.run_confined(fills, [200_000_000], at_once=1, most_bytes=used_memory() + 1e7)
+    (end,) = confined.run_confined(fills, [200_000_000], at_once=1, most_bytes=1e7)
     assert end.result == "begun"
     assert "GB of memory" in end.problem
 
@@ -212,6 +211,6 @@ def test_an_empty_folder_takes_the_results(tmp_path):
 def test_a_mistake_of_the_teacher_is_one_line_and_no_grade(command, change, words, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     hand_in(tmp_path, {"class/ann.py": RIGHT, "wrong.py": EXERCISE.replace(*change) if change else ""})
-    assert main(["grade", "--memory", "8GB", *command.split()]) == 2
+    assert main(["grade", *command.split()]) == 2
     assert words in capsys.readouterr().err.splitlines()[-1]
     assert not Path("grades").exists()

@@ -17,6 +17,7 @@ DESCRIPTION = """Grade the solutions of an exercise. Write grades.csv, and a fil
 
 The folder has a file, a zip file or a folder for each student, as Moodle and Canvas give them. Each submission runs in
 its own process, with limits on time and memory. This is no sandbox: the students' code runs with your permissions."""
+LEAST_MEMORY = "500MB"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,7 +35,7 @@ class Grading:
     jobs: Count | None = None
     """how many submissions run at once; default: one for each core, as far as the memory allows"""
     memory: str = "2GB"
-    """the most that a process of a submission may hold"""
+    """the most that a process of a submission may hold, besides manyhands and PyTorch"""
     json: AsJson = False
     quiet: bool = False
     """print only errors and the table's file"""
@@ -44,7 +45,8 @@ def run(argv: Sequence[str]) -> int:
     options = parse(Grading, argv, "manyhands grade", DESCRIPTION)
     if not options.exercise:
         raise UserError("name the exercise: add --exercise ring, or --exercise FILE.py")
-    most_bytes = bytes_of(options.memory)
+    if (most_bytes := bytes_of(options.memory)) < bytes_of(LEAST_MEMORY):
+        raise UserError(f"--memory {options.memory} is too little for a right solution: give {LEAST_MEMORY} or more")
     hide_gpus()
     from manyhands.report.files import check_writable
     from manyhands.studies.conformance.exercises import load_exercise
@@ -58,11 +60,7 @@ def run(argv: Sequence[str]) -> int:
     exercise, out = load_exercise(options.exercise), unused_folder(options.out)
     submissions = submissions_in(options.folder, without=[*loaded_files(), out])
     check_writable(out / TABLE)
-    if most_bytes < (needed := 2 * used_memory()):
-        raise UserError(
-            f"--memory {options.memory} is too little for a right solution: give {needed / 1e9:.1f}GB or more"
-        )
-    jobs = options.jobs or max(1, min(available_cores(), int(free_memory() // most_bytes)))
+    jobs = options.jobs or max(1, min(available_cores(), int(free_memory() // (used_memory() + most_bytes))))
     by_submission = {}
     with terminal.bar("grading", len(submissions), "submissions") as bar:
         for grade in grades_of(submissions, options.exercise, jobs=jobs, most_bytes=most_bytes):

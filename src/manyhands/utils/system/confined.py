@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import psutil
 
 from manyhands.utils.system.forks import why_no_fork
+from manyhands.utils.system.machine_memory import used_memory
 from manyhands.utils.system.processes import adopt_orphans, cause_of_end, end_with_parent
 
 Work = Callable[[Any, Callable[[float], None]], Iterator[Any]]
@@ -35,8 +36,9 @@ class JobEnd(NamedTuple):
 def run_confined(work: Work, jobs: Sequence[Any], *, at_once: int, most_bytes: float) -> Iterator[JobEnd]:
     """Do each job in a new process without input or output, and yield how each one ends.
 
-    A job is killed if one of its processes holds more than ``most_bytes``, or if its time is up. Only the time counts
-    in which its processes compute or all wait, so other programs cannot use it up. No process of a job outlives it.
+    A job is killed if one of its processes holds ``most_bytes`` more than this process, or if its time is up. Only the
+    time counts in which its processes compute or all wait, so other programs cannot use it up. No process of a job
+    outlives it.
     """
     waiting, running = deque(jobs), list[_ConfinedJob]()
     try:
@@ -57,7 +59,7 @@ def run_confined(work: Work, jobs: Sequence[Any], *, at_once: int, most_bytes: f
 
 class _ConfinedJob:
     def __init__(self, work: Work, job: Any, most_bytes: float) -> None:
-        self._job, self._most_bytes = job, most_bytes
+        self._job, self._most_bytes, self._own_bytes = job, most_bytes, used_memory()
         self._result: Any = None
         self._is_done, self._seconds_left = False, _START
         context: Any = get_context("spawn" if why_no_fork() else "fork")
@@ -77,7 +79,7 @@ class _ConfinedJob:
             problem = ""
         elif status is not None:
             problem = f"its process ends early ({cause_of_end(status)})"
-        elif self._measure() > self._most_bytes:
+        elif self._measure() > self._own_bytes + self._most_bytes:
             problem = f"it needs more than {self._most_bytes / 1e9:g} GB of memory"
         elif self._seconds_left < 0:
             problem = "it takes too long, perhaps in a loop that never ends"
