@@ -12,6 +12,8 @@ from pathlib import Path
 DOCS = Path(__file__).resolve().parent
 ROOT = DOCS.parent
 HOME, CONTENTS = ROOT / "README.md", DOCS / "index.md"
+EXAMPLES = ROOT / "examples"
+"""its Markdown files are texts for a report, whose source the site shows"""
 STRATEGIES = DOCS / "reference/strategies/index.md"
 ADDRESSES = {
     "README.md": "index",
@@ -29,7 +31,15 @@ ADDRESSES = {
     "studies/README.md": "notes/studies",
 }
 """the addresses that do not follow from a file's path. People may have linked to them, so do not change them"""
-LANGUAGES = {".cff": "yaml", ".cpp": "cpp", ".json": "json", ".py": "python", ".toml": "toml", ".yaml": "yaml"}
+LANGUAGES = {
+    ".cff": "yaml",
+    ".cpp": "cpp",
+    ".json": "json",
+    ".md": "text",
+    ".py": "python",
+    ".toml": "toml",
+    ".yaml": "yaml",
+}
 """by the suffix of a source file that the site shows. Other files, such as notebooks, are downloads"""
 LINKED_FILE = re.compile(r"(?<=\]\()[^():#\s]+(?=[#)])")
 MENU_ENTRY = re.compile(r"^( *)- \[.*?\]\((.*?\.md)\)", flags=re.MULTILINE)
@@ -109,12 +119,12 @@ class Site:
 
     def _add(self, file: Path) -> str:
         """Add a file unless the site has it, and return its path."""
-        is_page = file.suffix == ".md" or file.suffix in LANGUAGES
+        is_page = file.suffix in LANGUAGES
         path = f"{address(file)}.md" if is_page else address(file)
         if path in self.files:
             return path
         self.files[path] = b""  # pages link to each other
-        if file.suffix == ".md":
+        if file.suffix == ".md" and not file.is_relative_to(EXAMPLES):
             self.files[path] = self._page(file).encode()
         elif is_page:
             self.files[path] = source_page(file).encode()

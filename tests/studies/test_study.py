@@ -531,6 +531,9 @@ def test_several_commands_share_a_study_and_take_over_from_one_that_is_killed(tm
     doomed.kill()
     doomed.wait()
     assert [command.wait() for command in (alone, *others)] == [0, 0, 0]
+    for lease in tmp_path.glob("study/*/.lease.lock"):  # the others cannot see a death in another container
+        os.utime(lease, (1, 1))  # so they have left its run, until its lease ends
+        assert start("study").wait() == 0
     names = json.loads((tmp_path / "alone" / "study.json").read_text())["runs"]
     assert len(names) == 4
     for name in names:
