@@ -1,5 +1,5 @@
 # The README's commands on Linux, macOS and Windows, each in the shell that people have there, the checkers,
-# and the fixed core of the slow tests.
+# and all tests.
 name: tests
 
 on:
@@ -49,9 +49,9 @@ jobs:
       - run: pytest -n 2
 
   check:
-    name: checkers and core tests
+    name: checkers and all tests
     runs-on: ubuntu-latest
-    timeout-minutes: 30
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
         with:
@@ -69,7 +69,5 @@ jobs:
         run: lint-imports
       - name: Check the types
         run: mypy src/manyhands tests/utils/config/typed_words.py
-      - name: Run the fast tests with all libraries
-        run: pytest -n 2 --require-libraries
-      - name: Run the fixed core
-        run: python tests/suite.py core --require-libraries
+      - name: Run all tests
+        run: pytest -n auto -m "slow or not slow" --require-libraries
