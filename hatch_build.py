@@ -1,4 +1,4 @@
-"""Compiles the C++ files in `src/manyhands/plugins/kernels/` when the package is built; see docs/architecture.md.
+"""Compiles the C++ files in `src/manyhands/kernels/` when the package is built; see docs/architecture.md.
 
     python hatch_build.py          compile the kernels for this machine into the source tree
     python hatch_build.py wheels   build the wheels of a release for all platforms, in dist/
@@ -26,7 +26,7 @@ try:
 except ModuleNotFoundError:  # it is not needed to compile for this machine
     BuildHookInterface = object
 
-FOLDER = Path(__file__).parent / "src" / "manyhands" / "plugins" / "kernels"
+FOLDER = Path(__file__).parent / "src" / "manyhands" / "kernels"
 FLAGS = (  # never -ffast-math: it may lose the NaN by which a run notices that it has diverged
     *("-std=c++17", "-O2", "-shared", "-fPIC", "-ffreestanding", "-fno-exceptions", "-fno-rtti"),
     "-ffp-contract=off",  # the code says where products and sums are fused, so that every compiler gives the same bits
@@ -197,7 +197,7 @@ class KernelsHook(BuildHookInterface):
         # The source is read-only, as on Kaggle. The folder goes when the hook does.
         self._scratch = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
         self._compile(out := Path(self._scratch.name), build_data)
-        package = FOLDER.relative_to(FOLDER.parents[2])
+        package = FOLDER.relative_to(FOLDER.parents[1])
         for file in (*out.glob("kernels-*.so"), *out.glob(FAILURE), *out.glob(UNTOLD)):
             build_data["force_include"][str(file)] = (package / file.name).as_posix()
 
@@ -222,7 +222,7 @@ def build_wheels() -> None:
 
     for target in PLATFORMS:
         os.environ[TARGET] = target
-        print(*WheelBuilder(str(FOLDER.parents[2])).build(versions=["standard"]))
+        print(*WheelBuilder(str(Path(__file__).parent)).build(versions=["standard"]))
 
 
 if __name__ == "__main__":

@@ -24,8 +24,8 @@ import torch
 
 from advice_scripts import SCRIPTS, Timing, timed
 from manyhands import Processes, advise
-from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.worker_process import ProcessRank
+from manyhands.clusters.processes.start.pool import ProcessPool
+from manyhands.clusters.processes.start.worker_process import ProcessRank
 from manyhands.utils.config.units import bytes_per_second
 
 FAST, SLOW = NETWORKS = ("1Gbit/s", "100Mbit/s")

@@ -22,8 +22,8 @@ import torch
 
 import manyhands as mh
 from manyhands.plugins.zoo.models import build
-from manyhands.trainer.checkpoint import Checkpoint
-from manyhands.trainer.checkpoint_pace import CheckpointPace
+from manyhands.trainer.results.checkpoint import Checkpoint
+from manyhands.trainer.results.checkpoint_pace import CheckpointPace
 
 CLIENTS, SHAPE, CLASSES = 100, (3, 32, 32), 10
 

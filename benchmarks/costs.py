@@ -25,9 +25,9 @@ from transformers import GPT2Config, GPT2Model
 from exchange import with_torchft
 from manyhands import Processes, RunView, distribute
 from manyhands.clusters.emulated_hosts.counters import read_counters
-from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.worker_process import ProcessRank
-from manyhands.utils.system import machine_memory
+from manyhands.clusters.processes.start.pool import ProcessPool
+from manyhands.clusters.processes.start.worker_process import ProcessRank
+from manyhands.utils.machine import machine_memory
 
 sys.path.append(str(Path(__file__).parents[1] / "tests"))
 from allocations import counting_allocations, counting_on_gpu

@@ -26,8 +26,8 @@ from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGP
 
 from manyhands import lab
 from manyhands.clusters.processes.driver import Driver
-from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.worker_process import ProcessRank
+from manyhands.clusters.processes.start.pool import ProcessPool
+from manyhands.clusters.processes.start.worker_process import ProcessRank
 from manyhands.learner.parallel.splitting import modules_of
 from manyhands.optim.optimizers import SGD
 from manyhands.plugins.zoo.models.text import gpt
@@ -35,10 +35,10 @@ from manyhands.strategies import parse_strategy
 from manyhands.tasks.next_token import next_character
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Processes
+from manyhands.trainer.options.cluster import Processes
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
-from manyhands.utils.system.machine_memory import keep_freed_memory
+from manyhands.utils.machine.machine_memory import keep_freed_memory
 
 PROCESSES, LR, CONTEXT, CHARACTERS, MICRO_BATCHES, WARM_UP = 2, 0.1, 64, 65, 8, 3
 

@@ -28,8 +28,8 @@ from torch.optim import SGD
 
 from exchange_cpu import compare_with
 from manyhands import Processes, distribute
-from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.worker_process import ProcessRank
+from manyhands.clusters.processes.start.pool import ProcessPool
+from manyhands.clusters.processes.start.worker_process import ProcessRank
 from manyhands.utils.config.units import bytes_per_second
 
 LAYERS, WIDTH = 24, 1024

@@ -24,7 +24,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from manyhands import distribute
-from manyhands.utils.system.network import loopback_interface
+from manyhands.utils.machine.network import loopback_interface
 
 CHECKOUT = Path(__file__).parents[1]
 Ranks = list[subprocess.Popen[str]]

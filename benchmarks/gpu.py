@@ -31,7 +31,7 @@ import gpu_norms
 import gpu_speed
 from gpu_checks import Check
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.device import read_device
+from manyhands.utils.pytorch.device import read_device
 
 START = 45.0
 """seconds for a new process to import torch and to find the GPU"""

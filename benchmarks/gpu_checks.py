@@ -19,8 +19,8 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from manyhands import lab
 from manyhands.clusters.processes import heartbeat
 from manyhands.clusters.processes.exchanges import add_up, nccl_group
-from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.worker_process import ProcessRank
+from manyhands.clusters.processes.start.pool import ProcessPool
+from manyhands.clusters.processes.start.worker_process import ProcessRank
 from manyhands.learner.mesh import Mesh
 from manyhands.optim.optimizers import SGD
 from manyhands.plugins.zoo.models.llama import GroupedAttention
@@ -28,11 +28,11 @@ from manyhands.runs.environment import hardware, versions
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import STRATEGIES, Single, parse_strategy
 from manyhands.tasks.task import Augmentation, Samples, Task
-from manyhands.trainer.cluster import Processes, Simulated
-from manyhands.trainer.hardware import choose_hardware
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.choices.hardware import choose_hardware
+from manyhands.trainer.options.cluster import Processes, Simulated
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.system.device import cuda_settings, gpu_count, repeatable
+from manyhands.utils.pytorch.device import cuda_settings, gpu_count, repeatable
 
 sys.path.append(str(Path(__file__).parents[1] / "tests" / "conformance"))
 from scenarios import SCENARIOS, prepare

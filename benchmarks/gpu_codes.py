@@ -13,7 +13,7 @@ from coding import SHAPES
 from gpu_checks import Check, Failed, Found
 from manyhands.updates import eden_codes, signs
 from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
-from manyhands.utils.system.device import synchronize
+from manyhands.utils.pytorch.device import synchronize
 
 REPEATS = 7
 Coding = Callable[[Tensor], Tensor]

@@ -19,7 +19,7 @@ from typing import Any
 import torch
 
 from gpu_checks import Check, Failed, Found, within
-from manyhands.utils.system.device import gpu_count
+from manyhands.utils.pytorch.device import gpu_count
 
 PYTHON = (sys.executable,)
 SCRIPT = Path(__file__).with_name("gpu_script.py")

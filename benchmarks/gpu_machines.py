@@ -21,10 +21,10 @@ from torch.distributed.tensor import DTensor
 
 from gpu_checks import WEIGHTS, Check, Failed, Found, Skipped, own_gpus, pool, processes, within
 from manyhands import Processes, distribute
-from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.worker_process import ProcessRank
-from manyhands.own_loop.choosing import ROOM_FOR_CHUNKS
-from manyhands.utils.system.device import gpu_count
+from manyhands.clusters.processes.start.pool import ProcessPool
+from manyhands.clusters.processes.start.worker_process import ProcessRank
+from manyhands.scripts.distribute.choosing import ROOM_FOR_CHUNKS
+from manyhands.utils.pytorch.device import gpu_count
 
 PERIOD, STEPS, LAYERS = 2, 4, 32
 DILOCO = f"diloco:period={PERIOD}"

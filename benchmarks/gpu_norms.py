@@ -13,7 +13,7 @@ from torch import nn
 
 from gpu_checks import Check, Failed, Found, Skipped, within
 from manyhands import Specification, Task, lab
-from manyhands.plugins.kernels.cuda_graph import Recording
+from manyhands.kernels.cuda_graph import Recording
 from manyhands.runs.folder import RunFolder
 
 KERAS = """

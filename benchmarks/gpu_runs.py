@@ -1,4 +1,4 @@
-"""Compares `manyhands plan` with published runs on GPUs, and fits the constants of `clusters/simulated/gpus.py`.
+"""Compares `manyhands plan` with published runs on GPUs, and fits the constants of `clusters/simulated/hardware/gpus.py`.
 
 The runs are not part of this project; ``published_runs.md`` says where they are from. FOLDER has
 ``llm-foundry-a100.csv`` and ``nanotron-h100.csv``. A checksum of its model and layout puts each run into one of two
@@ -29,9 +29,9 @@ from manyhands.advice.plan.model import PlannedModel
 from manyhands.advice.plan.search import TIGHT
 from manyhands.advice.plan.step import StepModel
 from manyhands.advice.plan.transformer import SHAPES, Transformer, gpt, llama
-from manyhands.clusters.simulated.gpus import GPUS, USABLE, Efficiency
-from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.trainer.networks import parse_network
+from manyhands.clusters.simulated.hardware.gpus import GPUS, USABLE, Efficiency
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
+from manyhands.trainer.options.networks import parse_network
 
 MPT = {
     "125m": (12, 768, 12),

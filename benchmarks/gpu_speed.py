@@ -19,10 +19,10 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import Single, parse_strategy
 from manyhands.studies.bench.timed_steps import RepeatedAction, TimedSteps
 from manyhands.tasks.task import Samples, Task
-from manyhands.trainer.cluster import Processes, Simulated
-from manyhands.trainer.hardware import choose_hardware
+from manyhands.trainer.choices.hardware import choose_hardware
+from manyhands.trainer.options.cluster import Processes, Simulated
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import UserError
 
 AUTO = 1.3

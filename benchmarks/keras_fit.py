@@ -20,7 +20,7 @@ import keras
 from keras import layers
 
 import manyhands as mh
-from manyhands.utils.system.terminal import silenced
+from manyhands.utils.terminal.terminal import silenced
 from side_by_side import compare
 
 EXAMPLE = runpy.run_path(str(Path(__file__).parents[1] / "examples" / "keras_mnist.py"))

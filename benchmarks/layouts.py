@@ -15,14 +15,14 @@ from scipy.stats import kendalltau
 from manyhands import lab
 from manyhands.advice.predict.calibrate import as_simulated, calibrate, write_profile
 from manyhands.advice.predict.validate import step_seconds
-from manyhands.clusters.processes.pool import ProcessPool
+from manyhands.clusters.processes.start.pool import ProcessPool
 from manyhands.learner.mesh import Mesh
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import AllReduce, Strategy
 from manyhands.strategies.zero import Zero
 from manyhands.tasks.registry import load_task
-from manyhands.trainer.cluster import Cluster, Processes
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Cluster, Processes
+from manyhands.trainer.options.specification import Specification
 
 TASK, WORKERS, BATCH, STEPS = "addition/gpt:layers=4,width=128,heads=4", 4, 32, 6
 HOSTS = Processes(hosts=WORKERS, network="300Mbit/s", cpus=0.3, threads=1)

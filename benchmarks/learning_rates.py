@@ -21,7 +21,7 @@ from manyhands.runs.reading import RunView
 from manyhands.runs.targets import crossing
 from manyhands.strategies import parse_strategy
 from manyhands.studies.grid import ADAMW_RATES, FIRST, until_first_target
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import RunError
 
 TRIED = (0.004, 0.002, 0.001, 0.008, 0.0005)

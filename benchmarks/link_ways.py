@@ -15,12 +15,12 @@ import torch.distributed as dist
 
 import manyhands
 from manyhands.advice.predict import links as calibration
-from manyhands.clusters.launch.probe import slower_direction
 from manyhands.clusters.link_speed import LinkProbe
-from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.worker_process import ProcessRank
-from manyhands.nodes.ledger import HEADERS, SEGMENT
-from manyhands.own_loop.drop_in.training import DropInTraining
+from manyhands.clusters.processes.start.pool import ProcessPool
+from manyhands.clusters.processes.start.worker_process import ProcessRank
+from manyhands.nodes.accounts.ledger import HEADERS, SEGMENT
+from manyhands.scripts.drop_in.training import DropInTraining
+from manyhands.scripts.launch.probe import slower_direction
 from manyhands.studies.bench.communication import link_limit
 from worth_ways import end_launched, launcher_variables
 

@@ -23,8 +23,8 @@ from tempfile import TemporaryDirectory
 
 import manyhands as mh
 from manyhands.clusters.processes.connected_node import ConnectedNode
-from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.shared.group import shared_group
+from manyhands.clusters.processes.start.pool import ProcessPool
 
 HERE = Path(__file__).parent
 RANKS = HERE / "one_machine_ranks.py"

@@ -15,8 +15,8 @@ from torch import nn
 import manyhands as mh
 from manyhands.clusters.processes.exchanges import add_up
 from manyhands.clusters.processes.shared.group import SharedGroup
-from manyhands.utils.system.machine_memory import keep_freed_memory
-from manyhands.utils.system.network import LOOPBACK, loopback_interface
+from manyhands.utils.machine.machine_memory import keep_freed_memory
+from manyhands.utils.machine.network import LOOPBACK, loopback_interface
 
 NUMBERS = (1000, 30_000, 250_000, 2_000_000, 11_000_000)
 STEPS = 40

@@ -31,12 +31,12 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 import manyhands
 from manyhands.clusters.emulated_hosts.counters import own_interface, read_counters
 from manyhands.clusters.emulated_hosts.hosts import here
-from manyhands.clusters.processes import mean_check
-from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.worker_process import ProcessRank
-from manyhands.own_loop.choosing import TRIAL_STEPS
-from manyhands.own_loop.drop_in.training import DropInTraining
-from manyhands.own_loop.watchers import slowed_passes
+from manyhands.clusters.processes.means import mean_check
+from manyhands.clusters.processes.start.pool import ProcessPool
+from manyhands.clusters.processes.start.worker_process import ProcessRank
+from manyhands.scripts.distribute.choosing import TRIAL_STEPS
+from manyhands.scripts.distribute.watchers import slowed_passes
+from manyhands.scripts.drop_in.training import DropInTraining
 from real_size_device import ModelOutline, SleepingModel, SleepingOptimizer, outline_of
 from worth_results import Results
 from worth_ways import POWERSGD_START, end_launched, launcher_variables

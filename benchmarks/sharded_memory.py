@@ -27,14 +27,14 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from manyhands import Specification, Task, lab
-from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.worker_process import ProcessRank
+from manyhands.clusters.processes.start.pool import ProcessPool
+from manyhands.clusters.processes.start.worker_process import ProcessRank
 from manyhands.optim.optimizers import AdamW
 from manyhands.plugins.zoo.models.llama import llama
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.next_token import next_character
-from manyhands.trainer.cluster import Processes
+from manyhands.trainer.options.cluster import Processes
 
 CONTEXT, CHARACTERS, LR, MIB = 16, 65, 1e-4, 2**20
 CLUSTER = Processes(threads=1)

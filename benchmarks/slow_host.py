@@ -17,8 +17,8 @@ import torch
 import transformers
 
 from manyhands import Processes
-from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.worker_process import ProcessRank
+from manyhands.clusters.processes.start.pool import ProcessPool
+from manyhands.clusters.processes.start.worker_process import ProcessRank
 from manyhands.integrations.transformers import Trainer
 from worth_ways import launcher_variables
 

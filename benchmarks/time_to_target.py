@@ -19,7 +19,7 @@ from manyhands import RunView, Specification, lab, train
 from manyhands.runs.targets import TOLERANCE, may_have_touched, seconds_to_target
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.registry import outline_task
-from manyhands.trainer.early import marked_steps
+from manyhands.trainer.results.early import marked_steps
 
 MODELS = ("logistic", "mlp", "lenet5")
 CASES = (("single", 1, 1), ("all-reduce", 8, 4), ("local-sgd:period=4", 4, 3))

@@ -15,7 +15,7 @@ import numpy as np
 import pandas
 
 import manyhands
-from manyhands.utils.system.terminal import silenced
+from manyhands.utils.terminal.terminal import silenced
 
 
 def write_table(file: Path, rows: int, columns: int) -> None:

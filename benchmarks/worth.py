@@ -33,11 +33,11 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from manyhands import Processes
-from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.worker_process import ProcessRank
-from manyhands.clusters.simulated.gpus import PAYLOAD
+from manyhands.clusters.processes.start.pool import ProcessPool
+from manyhands.clusters.processes.start.worker_process import ProcessRank
+from manyhands.clusters.simulated.hardware.gpus import PAYLOAD
 from manyhands.strategies.auto import CHOICES, TrainingConditions, choose
-from manyhands.trainer.cluster import RATES
+from manyhands.trainer.options.cluster import RATES
 from manyhands.utils.config.units import format_rate
 from worth_jobs import JOBS, Job, Training
 from worth_results import Results, draw_bars, steps_for_loss

@@ -16,7 +16,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 import manyhands
-from manyhands.trainer.specification import read_strategy
+from manyhands.trainer.options.specification import read_strategy
 from worth_device import SleepingDevice
 from worth_ways import UNCHANGED, WAYS, end_launched, launched, launcher_variables, way_of
 

@@ -24,11 +24,11 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import worth_simulated
 from manyhands import Processes
-from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.worker_process import ProcessRank
-from manyhands.clusters.simulated.gpus import PAYLOAD
+from manyhands.clusters.processes.start.pool import ProcessPool
+from manyhands.clusters.processes.start.worker_process import ProcessRank
+from manyhands.clusters.simulated.hardware.gpus import PAYLOAD
 from manyhands.strategies import parse_strategy
-from manyhands.trainer.networks import SHARED
+from manyhands.trainer.options.networks import SHARED
 from worth import FREE, Benchmark, Case, print_rows
 from worth_jobs import JOBS, Job, Training, with_batch_for
 from worth_results import Results

@@ -10,11 +10,11 @@ import torch
 
 from manyhands import Simulated, Task, lab
 from manyhands.clusters.simulated.dry_run import dry_run
-from manyhands.clusters.simulated.gpus import PAYLOAD
-from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile
+from manyhands.clusters.simulated.hardware.gpus import PAYLOAD
+from manyhands.clusters.simulated.hardware.profile import BackendCosts, DeviceProfile
 from manyhands.runs.folder import RunFolder
-from manyhands.trainer.specification import Specification
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.options.traits import traits_of
 from worth_jobs import Job, Training
 
 FEWEST_STEPS = 4

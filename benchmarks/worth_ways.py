@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 
 import manyhands
 from exchange import with_torchft
-from manyhands.own_loop.drop_in.training import DropInTraining
+from manyhands.scripts.drop_in.training import DropInTraining
 from manyhands.strategies import parse_strategy
 
 UNCHANGED = {"unchanged": "auto", **{f"eden:{bits}": f"all-reduce:compression=eden:{bits}" for bits in (1, 2, 4)}}

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from manyhands import lab
 from manyhands.cli import compare
-from manyhands.cli.flags import parse
+from manyhands.cli.parser.flags import parse
 from manyhands.cli.train import parse_specification
 from manyhands.report import numbers
 from manyhands.report.charts import run_figures, study_figures
@@ -35,7 +35,7 @@ from manyhands.strategies import STRATEGIES
 from manyhands.strategies.base import DividedModel
 from manyhands.studies.pooled import with_pooled_length
 from manyhands.studies.study import StudyTasks
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 
 PAGES = Path(__file__).parent / "reference" / "strategies"
 PICTURES = PAGES / "pictures"

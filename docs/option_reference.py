@@ -13,7 +13,7 @@ from markup import bullets, from_docstring, from_help
 
 from manyhands.cli import bench
 from manyhands.cli.main import COMMANDS, main
-from manyhands.cli.reader import explanation
+from manyhands.cli.parser.reader import explanation
 from manyhands.strategies import STRATEGIES
 from manyhands.utils.config.options import Option, alternatives, options_of
 from manyhands.utils.config.values import Component, Family, family_of, is_list, is_value, write
@@ -64,7 +64,7 @@ def command_lines() -> Iterator[list[str]]:
 @cache
 def parser_of(*words: str) -> tuple[ArgumentParser, type[Any]]:
     """Return the parser from which a command prints its ``--help-all``, and the dataclass of its options."""
-    with patch("manyhands.cli.help.print_help") as print_help:
+    with patch("manyhands.cli.parser.help.print_help") as print_help:
         assert main([*words, "--help-all"]) == 0
     parser, kind, *_ = print_help.call_args.args
     return parser, kind

@@ -24,7 +24,7 @@ ADDRESSES = {
     "benchmarks/results.md": "notes/results",
     "benchmarks/speed.md": "notes/speed",
     "benchmarks/worth_search.md": "notes/search",
-    "src/manyhands/own_loop/README.md": "notes/step",
+    "src/manyhands/scripts/distribute/README.md": "notes/step",
     "src/manyhands/nvflare/README.md": "notes/nvflare",
     "src/manyhands/plugins/zoo/datasets/mnist-mini/CARD.md": "notes/mnist-mini",
     "src/manyhands/runs/fields.md": "notes/fields",

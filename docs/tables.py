@@ -23,16 +23,16 @@ from markup import bullets, table, wrapped
 from manyhands import Specification
 from manyhands.cli.main import COMMANDS
 from manyhands.lab import dry_run
-from manyhands.nodes.ledger import Ledger
+from manyhands.nodes.accounts.ledger import Ledger
 from manyhands.optim.optimizers import OPTIMIZERS
-from manyhands.own_loop.suitability import Usage, check_usage, obstacle
 from manyhands.report.charts.memory import USUAL
 from manyhands.report.numbers import listed, size
+from manyhands.scripts.distribute.suitability import Usage, check_usage, obstacle
 from manyhands.strategies import STRATEGIES, Single, Strategy, formula, parse_strategy
 from manyhands.studies import reproduction
 from manyhands.studies.reproduction_tables import misses, summary, verdict_counts
 from manyhands.tasks.registry import outline_task
-from manyhands.trainer.networks import NETWORKS
+from manyhands.trainer.options.networks import NETWORKS
 from manyhands.utils.config.options import Option, options_of
 from manyhands.utils.config.refusals import Refusal, refusals_of
 from manyhands.utils.errors import UserError

@@ -20,8 +20,8 @@ from torch import Tensor, nn
 
 from manyhands import Simulated, Specification, Task, lab
 from manyhands.clusters.simulated.dry_run import ModelInfo, dry_run
+from manyhands.clusters.simulated.hardware.profile import SIZES, BackendCosts, DeviceProfile
 from manyhands.clusters.simulated.outline import Outline
-from manyhands.clusters.simulated.profile import SIZES, BackendCosts, DeviceProfile
 from manyhands.optim.optimizers import SGD
 from manyhands.strategies import parse_strategy
 from manyhands.studies.reproduction import Published

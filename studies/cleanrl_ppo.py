@@ -15,7 +15,7 @@ from manyhands.optim.optimizers import AdamW
 from manyhands.optim.schedule import Linear
 from manyhands.strategies import AllReduce
 from manyhands.studies.reproduction import Published
-from manyhands.trainer.cluster import Cluster
+from manyhands.trainer.options.cluster import Cluster
 
 NAME = "PPO: returns of CleanRL"
 CARTPOLE, ACROBOT = 488.75, -82.48

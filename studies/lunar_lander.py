@@ -15,7 +15,7 @@ from dataclasses import replace
 from manyhands import Simulated, Specification, Task, load_task
 from manyhands.strategies import parse_strategy
 from manyhands.studies.grid import Tuning
-from manyhands.tasks.sources import Samples
+from manyhands.tasks.samples.sources import Samples
 
 NAME = "LunarLander"
 TASK = "gym:LunarLander-v3/mlp:algorithm=v-trace,gamma=0.995,entropy=0.001,length=8"

@@ -11,8 +11,8 @@ our pipelines follow.
 
 from collections.abc import Mapping, Sequence
 
+from manyhands.strategies.helpers.pipeline_timeline import Durations, timeline
 from manyhands.strategies.pipeline_schedules import GPipe, Interleaved, OneForwardOneBackward, ZeroBubble
-from manyhands.strategies.pipeline_timeline import Durations, timeline
 from manyhands.studies.reproduction import Published
 
 NAME = "Pipelines: idle time"

@@ -14,7 +14,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from emulated_gpu import OnGPU, emulated_gpu
-from manyhands.own_loop.steps.node import ScriptNode
+from manyhands.scripts.distribute.steps.node import ScriptNode
 
 
 class Allocations:

@@ -27,10 +27,10 @@ from manyhands.learner.inspection import probe
 from manyhands.optim.optimizers import OPTIMIZERS
 from manyhands.plugins.zoo.datasets.catalogue import CARDS, TEXTS
 from manyhands.strategies import STRATEGIES
-from manyhands.trainer.cluster import CLUSTERS
-from manyhands.utils.config import own_files
-from manyhands.utils.config.loaded_source import is_edited
-from manyhands.utils.system import terminal
+from manyhands.trainer.options.cluster import CLUSTERS
+from manyhands.utils.terminal import terminal
+from manyhands.utils.user_code import own_files
+from manyhands.utils.user_code.loaded_source import is_edited
 
 os.environ["MANYHANDS_STATUS"] = "0"  # whether a script prints a status line depends on the machine's speed
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # two test processes would wait for each other's threads
@@ -40,7 +40,7 @@ settings.register_profile("patient", deadline=None, max_examples=50)
 settings.load_profile("patient")
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
-# Tests read and write UTF-8; tests/utils/system checks that the package does not rely on this.
+# Tests read and write UTF-8; tests/utils/test_rules.py checks that the package does not rely on this.
 if sys.platform == "win32":
     os.environ["PYTHONUTF8"] = "1"
     io.text_encoding = lambda encoding, stacklevel=2: encoding or "utf-8"
@@ -124,7 +124,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @pytest.fixture(scope="session", autouse=True)
 def imports_are_paid_once() -> None:
     """Real workers start with what most of them would import, such as torch._dynamo to average gradients."""
-    from manyhands.clusters.processes.pool import IMPORTED
+    from manyhands.clusters.processes.start.pool import IMPORTED
     from thresholds import LOWERED
 
     IMPORTED.extend(["torch._dynamo", "numpy.ma", "psutil", "manyhands.lab", "manyhands.trainer.starting_point"])
@@ -185,7 +185,7 @@ def _no_warning(*_: object) -> str:
 def results_are_not_judged(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Most tiny trainings learn nothing. A test that wants the warning about that has the fixture ``judged``."""
     if "judged" not in request.fixturenames and not request.node.nodeid.startswith("tests/docs/"):
-        monkeypatch.setattr("manyhands.trainer.baselines.poor_result", _no_warning)
+        monkeypatch.setattr("manyhands.trainer.checks.baselines.poor_result", _no_warning)
 
 
 @pytest.fixture(scope="session")
@@ -235,8 +235,8 @@ def _present(name: str) -> bool:
 @pytest.fixture(scope="session")
 def native_kernels() -> None:
     """Skips a test where the kernels are not compiled."""
+    from manyhands.kernels import native
     from manyhands.learner.fallback import Unsupported
-    from manyhands.plugins.kernels import native
 
     try:
         native.library()

@@ -38,10 +38,10 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 import manyhands
 from manyhands.clusters.processes import wire
-from manyhands.clusters.simulated.executor import Executor
-from manyhands.own_loop import checks
-from manyhands.own_loop.steps.node import ScriptNode
-from manyhands.plugins.kernels.gpu.exchange import forget_trials
+from manyhands.clusters.simulated.executors.executor import Executor
+from manyhands.kernels.gpu.exchange import forget_trials
+from manyhands.scripts.distribute import checks
+from manyhands.scripts.distribute.steps.node import ScriptNode
 
 Kind = Literal["cuda", "mps"]
 PACKAGE = Path(manyhands.__file__).parent

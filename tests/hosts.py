@@ -22,7 +22,7 @@ import torch
 import forked
 from manyhands.clusters.emulated_hosts import cgroups
 from manyhands.clusters.emulated_hosts.hosts import Hosts
-from manyhands.utils.system.network import loopback_interface
+from manyhands.utils.machine.network import loopback_interface
 from ports import free_port
 
 ENVIRONMENT = {

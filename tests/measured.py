@@ -1,7 +1,7 @@
 """The cost of a module, without a task."""
 
 from manyhands.learner.inspection.measurement import measure
-from manyhands.tasks.batches import tensors_in
+from manyhands.tasks.samples.batches import tensors_in
 
 
 def measure_cost(module, *inputs, samples=None):

@@ -23,10 +23,10 @@ import torch
 
 from manyhands.learner.inspection.model_factory import ModelFactory
 from manyhands.learner.inspection.profiling import profile_task
-from manyhands.tasks.sources import Indices, Samples, Source
-from manyhands.tasks.subsets import look_shuffled
+from manyhands.tasks.samples.sources import Indices, Samples, Source
+from manyhands.tasks.samples.subsets import look_shuffled
 from manyhands.tasks.task import Task
-from manyhands.utils.system.paging import is_paging
+from manyhands.utils.pytorch.paging import is_paging
 
 OUR_CODE = ("manyhands", "toys", "scenarios")
 """packages and modules whose models remember nothing outside themselves"""

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from packaging.tags import mac_platforms
 
+from manyhands.kernels import missing, native
 from manyhands.learner.fallback import Unsupported
-from manyhands.plugins.kernels import missing, native
-from manyhands.utils.system import packages
+from manyhands.utils.machine import packages
 
 ROOT = Path(__file__).parents[1]
 

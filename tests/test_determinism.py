@@ -13,9 +13,9 @@ from manyhands.optim.optimizers import SGD
 from manyhands.strategies import STRATEGIES, parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.specification import Specification
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.options.traits import traits_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_profiling")]
 

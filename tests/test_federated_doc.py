@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from manyhands.nodes.faults import FAULTS
-from manyhands.strategies.cohort import COHORTS
+from manyhands.strategies.helpers.cohort import COHORTS
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.updates.aggregation import AGGREGATIONS
 

@@ -16,9 +16,9 @@ from manyhands.runs.folder import ORDER, RunFolder
 from manyhands.strategies import FedAvg, parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.specification import Specification
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.options.traits import traits_of
 from manyhands.utils.errors import RunError, UserError
 
 FILES = {

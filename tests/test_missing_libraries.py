@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 
 WITHOUT_LIBRARIES = """
 import pytest
-from manyhands.utils.system.packages import optional
+from manyhands.utils.machine.packages import optional
 
 def test_import(): import absent
 def test_importorskip(): pytest.importorskip("absent")

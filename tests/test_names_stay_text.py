@@ -9,7 +9,7 @@ from sklearn.metrics import precision_recall_fscore_support
 
 from manyhands.cli.main import main
 from manyhands.studies.bench.results import ResultColumn, ResultTable
-from manyhands.utils.config.csv_text import csv_text
+from manyhands.utils.files.csv_text import csv_text
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ from packaging.specifiers import SpecifierSet
 from manyhands.cli import doctor
 from manyhands.runs import environment
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.packages import DISTRIBUTION, optional
+from manyhands.utils.machine.packages import DISTRIBUTION, optional
 
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]

@@ -22,8 +22,8 @@ from manyhands.runs.folder import RunFolder
 from manyhands.runs.run_summary import RunSummary, lines_of
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.partition import Dirichlet
-from manyhands.trainer.hardware import PLAIN_CPU
-from manyhands.trainer.understood import understood
+from manyhands.trainer.choices.hardware import PLAIN_CPU
+from manyhands.trainer.results.understood import understood
 
 INPUTS = torch.randn(40, 4, generator=torch.Generator().manual_seed(0))
 CLASSES = torch.arange(40) % 3

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from manyhands import Processes, distribute
-from manyhands.clusters.processes.pool import ProcessPool
+from manyhands.clusters.processes.start.pool import ProcessPool
 
 pytestmark = pytest.mark.slow
 

@@ -21,13 +21,14 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from manyhands.clusters.processes import ddp, pool
-from manyhands.clusters.processes.pool import serve
+from manyhands.clusters.processes.means import ddp
+from manyhands.clusters.processes.start import pool
+from manyhands.clusters.processes.start.pool import serve
 from manyhands.clusters.simulated import loop
 
 LOWERED: dict[str, dict[str, int]] = {
     # kernels, threads and batched workers
-    "plugins.kernels.choice": {
+    "kernels.choice": {
         "MOST_WEIGHTS": 0,
         "MOST_SENT_WEIGHTS": 0,
         "PANEL": 1,
@@ -38,25 +39,25 @@ LOWERED: dict[str, dict[str, int]] = {
         "FEWEST_LARGE_STEPS": 0,
         "MOST_RECORDED_FLOPS": 0,
     },
-    "plugins.kernels.cohorts": {"MOST_WORKERS": 2},
-    "plugins.kernels.dispatchers": {"LEAST_WORK": 1, "LEAST_NUMBERS": 0},
-    "plugins.kernels.images.relu": {"LEAST": 1},
-    "plugins.kernels.images.replay": {"LEAST": 1},
-    "plugins.kernels.learners": {"FETCHED": 1},
-    "plugins.kernels.transformer": {"SHORT_PASS": 1, "LONG_PASS": 1},
-    "clusters.simulated.executor_choice": {"FEW_BATCHES": 0},
+    "kernels.batched.cohorts": {"MOST_WORKERS": 2},
+    "kernels.batched.dispatchers": {"LEAST_WORK": 1, "LEAST_NUMBERS": 0},
+    "kernels.images.relu": {"LEAST": 1},
+    "kernels.images.replay": {"LEAST": 1},
+    "kernels.learners": {"FETCHED": 1},
+    "kernels.transformer": {"SHORT_PASS": 1, "LONG_PASS": 1},
+    "clusters.simulated.executors.executor_choice": {"FEW_BATCHES": 0},
     # chunks, buckets and messages
     "updates.aggregation": {"PART": 64},
     "updates.chunks": {"CHUNK": 64, "GPU_CHUNK": 64},
     "updates.compression": {"CHUNK": 64, "SAMPLE": 128},
     "updates.exchange": {"PART_PER_WORKER": 16, "LONGEST_PART": 1024},
     "updates.secret_noise": {"PIECE": 64},
-    "own_loop.steps.node": {"UNREAD_LOSSES": 3, "UNSETTLED": 3},
-    "own_loop.steps.flat": {"PIECE": 64, "GPU_PIECE": 64},
-    "own_loop.checkpoints.disks": {"CHUNK": 4096},
-    "own_loop.checkpoints.replicas": {"SMALL": 1},
-    "nodes.meter": {"READ_TOGETHER": 3},
-    "nodes.trace": {"LIMIT": 20},
+    "scripts.distribute.steps.node": {"UNREAD_LOSSES": 3, "UNSETTLED": 3},
+    "scripts.distribute.steps.flat": {"PIECE": 64, "GPU_PIECE": 64},
+    "scripts.distribute.checkpoints.disks": {"CHUNK": 4096},
+    "scripts.distribute.checkpoints.replicas": {"SMALL": 1},
+    "nodes.accounts.meter": {"READ_TOGETHER": 3},
+    "nodes.accounts.trace": {"LIMIT": 20},
     "clusters.payload": {"LARGE": 64, "MOST_SHARED": 3},
     "clusters.processes.account": {"UNBOOKED": 3},
     "clusters.processes.states": {"AT_ONCE": 64, "WINDOW": 64},
@@ -67,15 +68,15 @@ LOWERED: dict[str, dict[str, int]] = {
     "clusters.processes.exchanges": {"NCCL_BYTES": 256},
     "clusters.processes.shared.group": {"LARGEST_BOX": 1024, "SMALLEST_BOX": 64, "WHOLE_SUMS": 64},
     "clusters.processes.shared.mailbox": {"LARGEST_ARENA": 1024},
-    "clusters.simulated.helpers": {"NUMBERS": 1},
+    "clusters.simulated.executors.helpers": {"NUMBERS": 1},
     "learner.private_learner": {"AT_ONCE": 256},
     "tasks.next_token": {"MANY": 0},
     "tasks.partition.features": {"_AT_ONCE": 7},
-    "tasks.sources": {"AT_ONCE": 7},
+    "tasks.samples.sources": {"AT_ONCE": 7},
     # caches, and the memory of large models
     "clusters.processes.memory": {"LARGE_MODEL": 0, "LARGE_VECTOR": 64},
-    "clusters.simulated.executor": {"LARGE": 0, "SMALL": 0, "PREPARED_BYTES": 0},
-    "clusters.simulated.footprint": {"LARGE_WEIGHTS": 0, "WAITING_CLIENTS": 0},
+    "clusters.simulated.executors.executor": {"LARGE": 0, "SMALL": 0, "PREPARED_BYTES": 0},
+    "clusters.simulated.executors.footprint": {"LARGE_WEIGHTS": 0, "WAITING_CLIENTS": 0},
     "clusters.simulated.meta_tensors": {"LARGE": 64},
     "clusters.simulated.sharing": {"WORTH_SHARING": 0},
     "learner.inspection.models": {"SMALL": 0},
@@ -84,14 +85,14 @@ LOWERED: dict[str, dict[str, int]] = {
     "advice.plan.tracing": {"SMALL": 0},
     "optim.optimizers": {"WORTH_META": 0},
     "runs.tensor_file": {"WORTH_COMPARING": 64},
-    "utils.system.paging": {"ROOM": 0, "LEAST": 64, "WINDOW": 64},
-    "utils.system.spill": {"LEAST": 64, "FEW": 0, "BUSY": 0},
+    "utils.pytorch.paging": {"ROOM": 0, "LEAST": 64, "WINDOW": 64},
+    "utils.pytorch.spill": {"LEAST": 64, "FEW": 0, "BUSY": 0},
     # early evaluations
-    "trainer.early": {"CHEAP": 0, "HELD_BYTES": 4096},
+    "trainer.results.early": {"CHEAP": 0, "HELD_BYTES": 4096},
     # large tables
     "plugins.inference.new_data": {"_ROWS": 7, "_ITEMS": 3},
     "plugins.inference.predictions": {"_AT_ONCE": 7},
-    "plugins.tabular.delimited": {"_AT_ONCE": 7},
+    "plugins.tabular.reading.delimited": {"_AT_ONCE": 7},
     "plugins.tabular.encoding": {"_AT_ONCE": 32},
     "plugins.tabular.people": {"_SEARCHED_CELLS": 0},
     "plugins.zoo.datasets.fine_tuning": {"AT_ONCE": 7},

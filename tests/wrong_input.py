@@ -29,7 +29,8 @@ from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 from unittest import mock
 
 from briefed import without_summary
-from manyhands.cli import bench, flags, main
+from manyhands.cli import bench, main
+from manyhands.cli.parser import flags
 from manyhands.strategies import STRATEGIES
 from manyhands.utils.config.options import alternatives
 from manyhands.utils.config.values import is_value
@@ -55,7 +56,7 @@ START: dict[str, list[str]] = {
 }
 """a valid command line for each command, to which one wrong option is added; commands that are not here need none"""
 WORK = (
-    "manyhands.clusters.processes.pool.ProcessPool.__init__",
+    "manyhands.clusters.processes.start.pool.ProcessPool.__init__",
     "manyhands.studies.bench.results.bench_folder",
     "manyhands.report.live.server.serve",
     "manyhands.plugins.zoo.datasets.registry.fetch",

@@ -18,8 +18,8 @@ import torch
 import transformers
 
 from manyhands import Processes
-from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.worker_process import ProcessRank
+from manyhands.clusters.processes.start.pool import ProcessPool
+from manyhands.clusters.processes.start.worker_process import ProcessRank
 from manyhands.integrations.transformers import Trainer
 
 MODEL, LENGTH, BATCH, HELD_OUT = "distilbert/distilgpt2", 64, 2, 16

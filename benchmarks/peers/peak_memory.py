@@ -8,7 +8,7 @@ import sys
 import tempfile
 from dataclasses import replace
 
-from manyhands.utils.system.machine_memory import peak_memory
+from manyhands.utils.machine.machine_memory import peak_memory
 from work import WORKS, Work
 
 GRADIENTS = 20

@@ -23,7 +23,7 @@ from pfl.metrics import Metrics
 from pfl.model.pytorch import PyTorchModel
 from torch import Tensor, nn
 
-from manyhands.utils.system.machine_memory import keep_freed_memory
+from manyhands.utils.machine.machine_memory import keep_freed_memory
 from work import WORKS, Work, take_turns
 
 

@@ -10,7 +10,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from manyhands.utils.system.machine_memory import keep_freed_memory
+from manyhands.utils.machine.machine_memory import keep_freed_memory
 from work import CORES, OUTER_LR, OUTER_MOMENTUM, WEIGHT_DECAY, WORKS, Work, repeat_for, take_turns
 
 

@@ -13,22 +13,22 @@ from manyhands.runs.reading import RunPath
 from manyhands.tasks.task import Task
 from manyhands.trainer.backend import Backend
 from manyhands.trainer.callback import Observer
-from manyhands.trainer.cluster import Processes, Simulated
-from manyhands.trainer.evaluating import evaluate as evaluate
-from manyhands.trainer.own_strategy import runs_own_code
+from manyhands.trainer.checks.own_strategy import runs_own_code
+from manyhands.trainer.options.cluster import Processes, Simulated
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.preparation import prepare as prepare
 from manyhands.trainer.preparation import prepare_as
-from manyhands.trainer.replay import Replay
-from manyhands.trainer.run_record import stored_specification
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.results.evaluating import evaluate as evaluate
+from manyhands.trainer.results.run_record import stored_specification
+from manyhands.trainer.stored.replay import Replay
 from manyhands.trainer.trainer import Trainer
 from manyhands.utils.config.keywords import explaining_keywords
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
-from manyhands.utils.system.defaults import plain_modes
+from manyhands.utils.pytorch.defaults import plain_modes
+from manyhands.utils.terminal import terminal
 
 if TYPE_CHECKING:
-    from manyhands.clusters.processes.pool import ProcessPool
+    from manyhands.clusters.processes.start.pool import ProcessPool
 
 
 @explaining_keywords

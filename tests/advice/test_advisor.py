@@ -25,7 +25,7 @@ from manyhands.advice.step import MeasuredStep
 from manyhands.advice.throughput import ThroughputModel
 from manyhands.advice.trials import Trial, TrialOutcome, Trials
 from manyhands.cli.main import main
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.report.builders.advice import advice_sheet
 from manyhands.report.document import Table
 from manyhands.report.live.index import Index
@@ -33,7 +33,7 @@ from manyhands.runs.corrections import CORRECTIONS, Correction
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.targets import seconds_to_target
 from manyhands.studies.bench.timed_steps import TimedSteps
-from manyhands.trainer.networks import parse_network
+from manyhands.trainer.options.networks import parse_network
 from manyhands.trainer.trainer import Trainer
 from manyhands.utils.errors import UserError
 from this_system import words_of
@@ -280,7 +280,7 @@ def test_a_correction_ends_the_use_of_a_stored_answer_and_of_its_trials(advice, 
 
     assert [has_answer(), has_answer()] == [False, True]
     assert (before := folder_of_trial()) == folder_of_trial()
-    for module in ("runs.corrections", "trainer.run_record", "advice.folder"):
+    for module in ("runs.corrections", "trainer.results.run_record", "advice.folder"):
         later = (*CORRECTIONS, Correction("now counts better", lambda run: True))
         monkeypatch.setattr(f"manyhands.{module}.CORRECTIONS", later)
     assert before != folder_of_trial() == folder_of_trial()

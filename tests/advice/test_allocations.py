@@ -22,24 +22,24 @@ from manyhands.advice.plan.machines import Machines
 from manyhands.advice.plan.methods import among_machines
 from manyhands.advice.plan.search import PredictedPlan
 from manyhands.advice.plan.tracing import model_of_task
-from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.own_loop import choosing
-from manyhands.own_loop.link import WorkersLink
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
+from manyhands.scripts.distribute import choosing
+from manyhands.scripts.distribute.link import WorkersLink
 from manyhands.strategies import parse_strategy
 from manyhands.strategies.auto import StrategyChoice
-from manyhands.trainer.networks import parse_network
+from manyhands.trainer.options.networks import parse_network
 
 pytestmark = pytest.mark.slow
 WIDTH, LAYERS = 256, 16
 WEIGHTS = LAYERS * WIDTH**2
 DILOCO = "diloco:period=2,compression=e3m0"
-IMPORTED = ("manyhands.advice.advisor", "manyhands.own_loop.run", "torch._dynamo", "torch.distributed.fsdp")
+IMPORTED = ("manyhands.advice.advisor", "manyhands.scripts.distribute.run", "torch._dynamo", "torch.distributed.fsdp")
 SHORT_CHUNKS = {
     "advice.between_hosts": ("GPU_CHUNK",),
-    "clusters.processes.digests": ("PIECE",),
+    "clusters.processes.means.digests": ("PIECE",),
     "updates.chunks": ("CHUNK", "GPU_CHUNK"),
     "updates.exchange": ("LONGEST_PART", "PART_PER_WORKER"),
-    "own_loop.steps.flat": ("PIECE", "GPU_PIECE"),
+    "scripts.distribute.steps.flat": ("PIECE", "GPU_PIECE"),
 }
 
 

@@ -10,11 +10,11 @@ from manyhands.advice.evidence import ExtraSteps
 from manyhands.advice.resources import blank_content
 from manyhands.advice.settings import Setting
 from manyhands.advice.timing import Range
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.report.builders.advice import advice_sheet
 from manyhands.report.views import advice_text
 from manyhands.strategies import AllReduce, DiLoCo, Single
-from manyhands.trainer.networks import parse_network
+from manyhands.trainer.options.networks import parse_network
 
 PUBLISHED, UNKNOWN = ExtraSteps(1.0, 1.25, 1.4), ExtraSteps(1.0, 1.25, 1.4, outside="it is invented")
 

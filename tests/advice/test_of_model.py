@@ -13,7 +13,7 @@ from manyhands.report.builders.advice import advice_sheet
 from manyhands.report.builders.plan import plan_sheet
 from manyhands.report.views import advice_text
 from manyhands.strategies import parse_strategy
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.traits import traits_of
 
 pytestmark = pytest.mark.slow
 GPT2: dict[str, Any] = {"model": "gpt2", "gpu": "rtx4090", "hosts": 2, "per_host": 1, "batch": 32}

@@ -13,10 +13,10 @@ from torch import nn
 import manyhands
 from manyhands import UserError, advise, distribute
 from manyhands.advice.script_devices import _gpu_in
-from manyhands.own_loop.watchers.step_times import deviations_of_means
 from manyhands.runs.pace import read_pace
+from manyhands.scripts.distribute.watchers.step_times import deviations_of_means
 from manyhands.strategies import parse_strategy
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.traits import traits_of
 
 pytestmark = pytest.mark.slow
 STEP = {"steps": 100, "seconds": 1.0, "low": 1.0, "high": 1.0, "deviations": [0.0], "itemsize": 4}

@@ -10,7 +10,7 @@ import pytest
 from manyhands import Processes, Specification, lab
 from manyhands.advice.predict import calibrate
 from manyhands.cli.main import main
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.updates.compression import COMPRESSIONS
 
 

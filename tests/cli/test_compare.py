@@ -11,11 +11,11 @@ from pypdf import PdfReader
 
 from briefed import without_summary
 from manyhands.cli.compare import Compare, study_of
-from manyhands.cli.flags import parse
 from manyhands.cli.main import main
+from manyhands.cli.parser.flags import parse
 from manyhands.report.numbers import duration
 from manyhands.strategies import STRATEGIES
-from manyhands.trainer.specification import Specification, Training
+from manyhands.trainer.options.specification import Specification, Training
 from this_system import NO_SUCH_FILE
 
 TINY = ["compare", "--task", "mnist-mini/logistic", "--batch-size", "100", "--epochs", "1", "--cluster", "simulated"]
@@ -245,7 +245,7 @@ def test_flags_change_a_file(study_file: Path, capsys: pytest.CaptureFixture[str
 def test_a_stopped_study_goes_on(
     study_file: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from manyhands.trainer.recorder import Recorder
+    from manyhands.trainer.results.recorder import Recorder
 
     whole, rows = Recorder.record, []
 

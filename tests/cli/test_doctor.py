@@ -9,13 +9,13 @@ import torch
 from manyhands.cli import doctor
 from manyhands.cli.main import main
 from manyhands.learner.inspection import profiling
-from manyhands.utils.system import shell
+from manyhands.utils.processes import shell
 
 
 @pytest.fixture(autouse=True)
 def quick_probe(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "MODELS", ("mnist-mini/lenet5",))
-    monkeypatch.setattr("manyhands.trainer.precision_choice.PROBE_SECONDS", 0.05)
+    monkeypatch.setattr("manyhands.trainer.choices.precision_choice.PROBE_SECONDS", 0.05)
 
 
 @pytest.mark.slow

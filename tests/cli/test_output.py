@@ -16,7 +16,7 @@ def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setattr(doctor, "MODELS", ("mnist-mini/logistic",))
-    monkeypatch.setattr("manyhands.trainer.precision_choice.PROBE_SECONDS", 0.05)
+    monkeypatch.setattr("manyhands.trainer.choices.precision_choice.PROBE_SECONDS", 0.05)
 
 
 SINGLE = [name for name in COMMANDS if name not in ("bench", "ui", "launch")]

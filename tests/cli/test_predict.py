@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from manyhands.cli.main import main
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.nodes.node import Node
 from manyhands.strategies import STRATEGIES, Strategy
 

@@ -15,8 +15,8 @@ from manyhands.lab import train
 from manyhands.runs.folder import RunFolder
 from manyhands.studies import progress
 from manyhands.trainer.callback import Observer, Row
-from manyhands.trainer.specification import Specification, read_specification
-from manyhands.utils.system.terminal import Bar
+from manyhands.trainer.options.specification import Specification, read_specification
+from manyhands.utils.terminal.terminal import Bar
 
 pytestmark = pytest.mark.slow
 
@@ -181,7 +181,7 @@ def test_ctrl_c_tells_how_to_go_on(
 def test_auto_says_which_precision_it_chose(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("manyhands.trainer.precision_choice.PROBE_SECONDS", 0.05)
+    monkeypatch.setattr("manyhands.trainer.choices.precision_choice.PROBE_SECONDS", 0.05)
     assert main([*TINY, "--epochs", "1", "--precision", "auto", "--out", "run"]) == 0
     chosen = RunFolder(Path("run")).read_run()["precision"]
     assert lines(capsys)[0] == f"precision {chosen['chosen']}, {chosen['why']}"

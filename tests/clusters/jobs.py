@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from manyhands.clusters.emulated_hosts.hosts import here
-from manyhands.clusters.processes.worker_process import ProcessRank
+from manyhands.clusters.processes.start.worker_process import ProcessRank
 from manyhands.nodes.node import Node
 from manyhands.strategies import LocalSGD
 from manyhands.utils.errors import UserError

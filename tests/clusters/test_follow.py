@@ -14,8 +14,8 @@ from manyhands import Callback, lab
 from manyhands.strategies import LocalSGD, ParameterServer, Strategy
 from manyhands.tasks.task import Task
 from manyhands.trainer.callback import Row, RunProgress
-from manyhands.trainer.cluster import Cluster, Processes, Simulated
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Cluster, Processes, Simulated
+from manyhands.trainer.options.specification import Specification
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from manyhands.clusters.payload import MOST_SHARED, Payload
-from manyhands.clusters.simulated import helpers
+from manyhands.clusters.simulated.executors import helpers
 from manyhands.utils.errors import UserError
 
 

@@ -13,8 +13,8 @@ from toys import Dropped
 from manyhands import lab
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.task import Task
-from manyhands.trainer.specification import Specification
-from manyhands.utils.system.forks import fork
+from manyhands.trainer.options.specification import Specification
+from manyhands.utils.pytorch.forks import fork
 
 OPERATIONS = ("open", "os.mkdir", "os.rename", "os.remove", "os.rmdir")
 

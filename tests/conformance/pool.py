@@ -8,10 +8,10 @@ from pathlib import Path
 from table import Run
 
 from manyhands import lab
-from manyhands.clusters.processes import pool
+from manyhands.clusters.processes.start import pool
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Processes
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Processes
+from manyhands.trainer.options.specification import Specification
 
 CLUSTER = Processes(threads=1)
 

@@ -20,8 +20,8 @@ from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.partition.features import FeatureSkew
 from manyhands.tasks.task import Augmentation, Task
-from manyhands.trainer.specification import Specification
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.options.traits import traits_of
 from manyhands.updates.aggregation import AGGREGATIONS
 from manyhands.updates.compression import COMPRESSIONS
 from manyhands.updates.privacy import PRIVACIES

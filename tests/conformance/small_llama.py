@@ -6,8 +6,8 @@ import torch
 
 from manyhands.plugins.zoo.models.llama import llama
 from manyhands.tasks.next_token import next_character
+from manyhands.tasks.samples.tokens import IGNORED
 from manyhands.tasks.task import Task
-from manyhands.tasks.tokens import IGNORED
 
 SAMPLES, CONTEXT, TOKENS, WIDTH, LAYERS = 32, 4, 11, 8, 2
 

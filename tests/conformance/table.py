@@ -25,10 +25,10 @@ from manyhands.studies.conformance.runs import flat as flat
 from manyhands.studies.conformance.trials import Interrupt as Interrupt
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.options.traits import traits_of
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
-from manyhands.trainer.traits import traits_of
 from manyhands.updates.compression import Uncompressed
 
 EXTRA = {

@@ -18,8 +18,8 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import STRATEGIES, parse_strategy
 from manyhands.strategies.base import DividedModel
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Processes
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Processes
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import UserError
 
 pytestmark = pytest.mark.slow

@@ -17,11 +17,11 @@ from torch import Tensor, nn
 from toys import Normed, Plain, toy
 
 from manyhands import Simulated, Task, lab
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.runs.format import FORMAT
 from manyhands.strategies import DiLoCo
 from manyhands.updates import chunks, compression, exchange
-from manyhands.utils.system.spill import Spill
+from manyhands.utils.pytorch.spill import Spill
 
 pytestmark = pytest.mark.slow
 cloudpickle.register_pickle_by_value(sys.modules[__name__])  # other processes cannot import this file

@@ -34,8 +34,8 @@ from manyhands.optim.schedule import Cosine
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import Strategy
 from manyhands.studies.conformance.runs import difference
-from manyhands.trainer.specification import Specification
-from manyhands.utils.system import shared_memory
+from manyhands.trainer.options.specification import Specification
+from manyhands.utils.machine import shared_memory
 
 STEPS = 20
 TRANSPORTS = ("shared-memory", "gloo") if shared_memory.free_bytes() else ("gloo",)

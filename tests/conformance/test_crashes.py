@@ -23,8 +23,8 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
-from manyhands.trainer.checkpoint import Checkpoint
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.results.checkpoint import Checkpoint
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from toys import Normed, Plain, toy
 
 from emulated_gpu import emulated_gpu
 from manyhands import Task, UserError, acting_task, lab, load_model, load_task
-from manyhands.clusters.simulated.executor import Executor
+from manyhands.clusters.simulated.executors.executor import Executor
 from manyhands.plugins.rl.environments import CartPole
 from manyhands.plugins.zoo import models
 from manyhands.trainer.runtime import Runtime

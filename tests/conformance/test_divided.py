@@ -22,7 +22,7 @@ from manyhands.tasks.layers.shares import columns, rows
 from manyhands.tasks.next_token import next_character
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.options.cluster import Simulated
 from manyhands.utils.errors import UserError
 
 pytestmark = pytest.mark.slow

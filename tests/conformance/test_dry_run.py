@@ -7,7 +7,7 @@ from table import TYPICAL, assert_is_predicted, harsh, specify, task_of, train
 from toys import Normed, toy
 
 from manyhands import lab
-from manyhands.trainer.cluster import Processes
+from manyhands.trainer.options.cluster import Processes
 from manyhands.utils.errors import UserError
 
 

@@ -7,8 +7,8 @@ from table import VARIANTS, specify, task_of, train
 
 from manyhands import lab
 from manyhands.strategies import parse_strategy
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.traits import traits_of
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from pool import ProcessPool
 from table import specify, train
 from toys import Stuck, toy
 
-from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.options.cluster import Simulated
 
 pytestmark = pytest.mark.slow
 

@@ -13,11 +13,11 @@ from torch import Tensor, nn
 from toys import Dropped, Normed, Plain, Spared, toy
 
 from manyhands import Specification, Task, lab
-from manyhands.plugins.kernels import compiled
+from manyhands.kernels import compiled
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.registry import load_task
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.kernel_choice import kernels_for
+from manyhands.trainer.choices.kernel_choice import kernels_for
+from manyhands.trainer.options.cluster import Simulated
 from manyhands.utils.errors import RunError
 
 pytestmark = pytest.mark.slow
@@ -175,7 +175,7 @@ def test_auto_compiles_only_long_runs_and_a_resumed_run_keeps_its_choice(
     assert not capsys.readouterr().err
     with pytest.raises(KeyboardInterrupt):
         train(specify("all-reduce", 2, epochs=10_000), toy(), tmp_path, observer=Interrupt(1))
-    monkeypatch.setattr("manyhands.plugins.kernels.choice.FEWEST_STEPS", 10**9)
+    monkeypatch.setattr("manyhands.kernels.choice.FEWEST_STEPS", 10**9)
     with pytest.raises(KeyboardInterrupt):
         lab.resume(tmp_path, task=toy(), observer=Interrupt(2))
     assert record(Run(tmp_path))["kernels"]["chosen"] == "compiled"

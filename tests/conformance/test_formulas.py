@@ -5,11 +5,11 @@ from table import VARIANTS, specify, task_of
 from toys import Normed
 
 from manyhands import lab
-from manyhands.nodes.ledger import Ledger
+from manyhands.nodes.accounts.ledger import Ledger
 from manyhands.strategies import STRATEGIES, formula, parse_strategy
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.specification import Specification
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.options.traits import traits_of
 from manyhands.updates.compression import Uncompressed
 
 WORKERS, BATCH, SAMPLES = 4, 8, 320

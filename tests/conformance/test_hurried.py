@@ -20,11 +20,11 @@ from manyhands.optim.optimizers import SGD
 from manyhands.optim.schedule import Cosine
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.partition import PARTITIONS
-from manyhands.trainer.checkpoint import Checkpoint
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.heterogeneity import LogNormal
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.heterogeneity import LogNormal
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.results.checkpoint import Checkpoint
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
 
 pytestmark = pytest.mark.slow
 

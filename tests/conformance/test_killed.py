@@ -7,7 +7,7 @@ from killed import differences, small, train
 
 from manyhands import lab
 from manyhands.runs.folder import RunFolder
-from manyhands.utils.system.forks import why_no_fork
+from manyhands.utils.pytorch.forks import why_no_fork
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_no_fork()), reason="processes cannot be copied here")]
 

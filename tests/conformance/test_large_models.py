@@ -12,7 +12,8 @@ from torch import Tensor, nn
 from toys import Dropped, Normed, Plain, Spared, toy
 
 from manyhands import lab
-from manyhands.clusters.simulated import executor, sharing, simulation
+from manyhands.clusters.simulated import sharing, simulation
+from manyhands.clusters.simulated.executors import executor
 from manyhands.learner.lora import Lora
 from manyhands.nodes.faults import FAULTS, Crash
 from manyhands.nodes.message import Tensors
@@ -21,10 +22,10 @@ from manyhands.optim.schedule import Cosine
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import AllReduce, FedAvg
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
-from manyhands.utils.system import spill
+from manyhands.utils.pytorch import spill
 
 pytestmark = pytest.mark.slow
 

@@ -16,9 +16,9 @@ from torch import Tensor, nn
 from emulated_gpu import emulated_gpu
 from manyhands import Specification, StartingPoint, Task, lab
 from manyhands.learner.mesh import Mesh
-from manyhands.nodes.ledger import Ledger
-from manyhands.tasks.tokens import IGNORED
-from manyhands.trainer.cluster import Simulated
+from manyhands.nodes.accounts.ledger import Ledger
+from manyhands.tasks.samples.tokens import IGNORED
+from manyhands.trainer.options.cluster import Simulated
 
 pytestmark = pytest.mark.slow
 

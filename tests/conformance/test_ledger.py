@@ -12,12 +12,12 @@ from table import ON_DATA, SYNCHRONOUS, VARIANTS, Run, specify, task_of, train
 from toys import Normed, toy
 
 from manyhands import lab
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.strategies import parse_strategy
-from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
 from manyhands.updates.compression import CompressionUse
 from manyhands.utils import seeds
 

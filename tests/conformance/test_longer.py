@@ -11,7 +11,7 @@ from toys import Dropped
 from manyhands.optim.schedule import Constant
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import UserError
 
 pytestmark = pytest.mark.slow

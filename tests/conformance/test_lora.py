@@ -19,7 +19,7 @@ from manyhands.nodes.node import Node
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedAvg, FedOpt
 from manyhands.tasks.partition import PARTITIONS
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import RunError, UserError
 
 pytestmark = pytest.mark.slow

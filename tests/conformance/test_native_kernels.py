@@ -12,10 +12,10 @@ from torch import nn
 from toys import toy
 
 from manyhands import lab
+from manyhands.kernels.native import library
 from manyhands.learner.fallback import Unsupported
-from manyhands.plugins.kernels.native import library
 from manyhands.tasks.registry import load_task
-from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.options.cluster import Simulated
 
 pytestmark = pytest.mark.slow
 
@@ -74,6 +74,6 @@ def test_a_run_that_goes_on_without_them_says_so(
     task = replace(toy(samples=16), model=lambda: nn.Linear(6, 3))
     with pytest.raises(KeyboardInterrupt):
         train(specify("single", 1), task, tmp_path, observer=Interrupt(1))
-    monkeypatch.setattr("manyhands.plugins.kernels.choice.MOST_THREADS", 0)
+    monkeypatch.setattr("manyhands.kernels.choice.MOST_THREADS", 0)
     lab.resume(tmp_path, task=task)
     assert "goes on without its native kernels, and rounds differently (auto: each process" in capsys.readouterr().err

@@ -21,7 +21,7 @@ from manyhands import lab
 from manyhands.clusters.processes import exchanges, heartbeat
 from manyhands.clusters.processes.exchanges import add_up, nccl_group
 from manyhands.clusters.processes.memory import ReusedVectors
-from manyhands.clusters.processes.pool import ProcessPool
+from manyhands.clusters.processes.start.pool import ProcessPool
 from manyhands.learner.mesh import Mesh
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
@@ -30,7 +30,7 @@ from manyhands.studies.bench.results import Result, bench_folder
 from manyhands.studies.bench.runner import Runner
 from manyhands.studies.bench.scaling import ScalingPlan, measure_scaling
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Processes, Simulated
+from manyhands.trainer.options.cluster import Processes, Simulated
 from manyhands.utils.errors import RunError
 from noting import Noting as NotedProgress
 
@@ -43,7 +43,7 @@ cloudpickle.register_pickle_by_value(sys.modules[__name__])  # other processes c
 def gpus():
     with ProcessPool(4, CLUSTER) as pool, pytest.MonkeyPatch.context() as patch:
         pool.call(own_gpus)
-        patch.setattr("manyhands.utils.system.device.gpu_count", lambda: 1)  # all that the launcher asks of the GPU
+        patch.setattr("manyhands.utils.pytorch.device.gpu_count", lambda: 1)  # all that the launcher asks of the GPU
         yield pool
 
 

@@ -29,9 +29,9 @@ from manyhands.optim.schedule import Cosine
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import STRATEGIES
 from manyhands.tasks.task import Task
-from manyhands.trainer.checkpoint import Checkpoint
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.results.checkpoint import Checkpoint
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
 
 
 def test_every_variant_is_of_a_registered_strategy() -> None:

@@ -17,8 +17,8 @@ from manyhands.plugins.rl.environments import CartPole
 from manyhands.plugins.rl.task import acting_task
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.config.units import bytes_per_second, nanoseconds
 
 pytestmark = pytest.mark.slow

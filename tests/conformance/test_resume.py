@@ -14,8 +14,8 @@ from manyhands.strategies import parse_strategy
 from manyhands.studies.conformance.runs import difference
 from manyhands.studies.conformance.trials import VariantRuns
 from manyhands.tasks.partition import Iid
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.specification import Specification
 
 pytestmark = pytest.mark.slow
 

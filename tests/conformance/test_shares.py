@@ -31,7 +31,7 @@ from manyhands.plugins.zoo.models.text import gpt
 from manyhands.runs.folder import EARLY, RunFolder
 from manyhands.tasks.task import Task
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.paging import paged
+from manyhands.utils.pytorch.paging import paged
 
 pytestmark = pytest.mark.slow
 
@@ -126,7 +126,7 @@ def test_a_gpu_trains_and_evaluates_without_the_whole_model(model: str, tmp_path
     specification, task = specify("zero:stage=3" if model == "chain" else "pipeline", 2, lora=Lora(2)), TASKS[model]()
     specification = replace(specification, samples=4, batch_size=1, epochs=1)
     simulated = train(specification, task, tmp_path / "simulated")
-    with ProcessPool(2, CLUSTER) as pool, patch("manyhands.utils.system.device.gpu_count", return_value=1):
+    with ProcessPool(2, CLUSTER) as pool, patch("manyhands.utils.pytorch.device.gpu_count", return_value=1):
         pool.call(emulated_gpu.turn_on)
         real = pool.train(replace(specification, device="cuda"), task, tmp_path / "real")
         assert pool.call(emulated_gpu.faults) == [[], []]

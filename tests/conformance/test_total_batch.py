@@ -17,7 +17,7 @@ from manyhands.cli.main import main
 from manyhands.cli.train import parse_specification
 from manyhands.report.results.settings import written_out
 from manyhands.runs.folder import RunFolder
-from manyhands.tasks.augmentation import Augmentation, OwnAugmentation
+from manyhands.tasks.samples.augmentation import Augmentation, OwnAugmentation
 from manyhands.utils import seeds
 
 SAMPLES, TOTAL = 35, 11

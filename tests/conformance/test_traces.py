@@ -11,8 +11,8 @@ import pytest
 from table import specify, train
 from toys import Normed, toy
 
-from manyhands.nodes import trace
-from manyhands.trainer.cluster import Simulated
+from manyhands.nodes.accounts import trace
+from manyhands.trainer.options.cluster import Simulated
 
 pytestmark = pytest.mark.slow
 

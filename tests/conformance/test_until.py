@@ -13,7 +13,7 @@ from toys import Dawdling, Normed, toy
 from manyhands import lab
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 
 pytestmark = pytest.mark.slow
 

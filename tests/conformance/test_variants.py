@@ -25,7 +25,7 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 from manyhands.studies.conformance.runs import difference
 from manyhands.tasks.task import Task
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from script_defaults import unusual_defaults
 
 pytestmark = pytest.mark.slow

@@ -9,12 +9,12 @@ import pytest
 
 from manyhands.advice.budget import Budget
 from manyhands.advice.predict import calibrate
-from manyhands.plugins.kernels import choice
+from manyhands.kernels import choice
 from manyhands.strategies import STRATEGIES
 from manyhands.strategies.pipeline_schedules import PIPELINE_SCHEDULES
 from manyhands.tasks.partition import PARTITIONS
-from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.config.values import Family, Value
+from manyhands.utils.user_code.own_code import is_of_package
 
 sys.path.insert(0, str(Path(__file__).parent))
 

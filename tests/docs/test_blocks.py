@@ -13,7 +13,7 @@ from pages import GUIDES, ROOT, blocks, runnable
 from shortening import SHORTER, shortened
 from torch.distributed.run import get_args_parser
 
-from manyhands.cli import flags
+from manyhands.cli.parser import flags
 from manyhands.utils.errors import UserError
 
 PAGES = sorted((ROOT / "docs").rglob("*.md"))

@@ -12,8 +12,8 @@ import torch
 from pages import ROOT
 
 from manyhands.cli.main import main
-from manyhands.clusters.launch.stalls.notice import describe_stall
-from manyhands.clusters.launch.stalls.state import RankState
+from manyhands.scripts.stalls.notice import describe_stall
+from manyhands.scripts.stalls.state import RankState
 
 PAGE = (ROOT / "docs/how-to/troubleshooting.md").read_text(encoding="utf-8")
 MESSAGES = dict(re.findall(r"^## ([^\n]*)\n\n```text\n(.*?)```", PAGE, re.MULTILINE | re.DOTALL))

@@ -9,8 +9,8 @@ from pages import ROOT
 
 from manyhands import lab
 from manyhands.strategies import parse_strategy
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.specification import Specification
 
 SAMPLES = 128
 UNITS = {"s": 1.0, "ms": 1e-3}

@@ -11,9 +11,9 @@ import torch
 from safetensors.torch import load_file
 
 from manyhands import lab
-from manyhands.own_loop import run as own_run
 from manyhands.runs.folder import RunFolder
-from manyhands.trainer.specification import Specification
+from manyhands.scripts.distribute import run as own_run
+from manyhands.trainer.options.specification import Specification
 
 pytestmark = pytest.mark.slow
 

@@ -17,8 +17,8 @@ from manyhands.plugins.zoo.models import build
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import STRATEGIES, parse_strategy
 from manyhands.tasks.partition import PARTITIONS
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.traits import traits_of
 
 Result = tuple[float, float, int]
 

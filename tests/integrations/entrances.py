@@ -19,7 +19,7 @@ from manyhands import UserError, distribute
 from manyhands.integrations.accelerate import Accelerator
 from manyhands.integrations.lightning import Strategy
 from manyhands.integrations.transformers import Trainer
-from manyhands.own_loop.job import ScriptJob
+from manyhands.scripts.distribute.job import ScriptJob
 from script_defaults import default_dtype
 
 ROWS = [{"x": x, "labels": x.sum()} for x in torch.randn(24, 4, generator=torch.Generator().manual_seed(0))]

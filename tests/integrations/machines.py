@@ -17,9 +17,9 @@ from integrations import entrances
 from manyhands import RunView, UserError
 from manyhands.integrations.lightning import Strategy
 from manyhands.integrations.transformers import Trainer
-from manyhands.own_loop import choosing
-from manyhands.own_loop.link import WorkersLink
-from manyhands.own_loop.torch_private import count_collectives
+from manyhands.scripts.distribute import choosing
+from manyhands.scripts.distribute.link import WorkersLink
+from manyhands.scripts.distribute.torch_private import count_collectives
 from manyhands.strategies.auto import choose
 
 DILOCO = "diloco:period=2,outer_lr=1,outer_momentum=0.5"

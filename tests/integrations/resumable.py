@@ -24,9 +24,9 @@ from hosts import own_rank
 from manyhands.integrations.accelerate import Accelerator
 from manyhands.integrations.lightning import Strategy
 from manyhands.integrations.transformers import Trainer
-from manyhands.own_loop.checkpoints.library_files import LibraryCheckpoint
-from manyhands.own_loop.job import ScriptJob
-from manyhands.own_loop.worker import Worker
+from manyhands.scripts.distribute.checkpoints.library_files import LibraryCheckpoint
+from manyhands.scripts.distribute.job import ScriptJob
+from manyhands.scripts.distribute.worker import Worker
 from waiting import until
 
 STEPS, BEST = 10, 2

@@ -9,7 +9,7 @@ import torch
 
 from hosts import LIBRARIES, on_hosts
 from manyhands import UserError
-from manyhands.own_loop.checkpoints.library_files import LibraryCheckpoint
+from manyhands.scripts.distribute.checkpoints.library_files import LibraryCheckpoint
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix, pytest.mark.needs("lightning", "peft")]
 each_library = pytest.mark.parametrize("library", ["trainer", "lightning", "accelerate"])
@@ -23,7 +23,7 @@ KEPT = {
 
 def script(library, options):
     from integrations.resumable import Script  # only the ranks import the libraries
-    from manyhands.own_loop.checkpoints import disks
+    from manyhands.scripts.distribute.checkpoints import disks
 
     disks.CHUNK = 1000
     torch.distributed.init_process_group("gloo")

@@ -12,7 +12,7 @@ from torch.testing import assert_close
 import forked
 import hosts
 from manyhands import RunView
-from manyhands.utils.system.network import loopback_interface
+from manyhands.utils.machine.network import loopback_interface
 from ports import free_port
 from shared_folders import once, shared_folder
 

@@ -9,7 +9,7 @@ from torch.testing import assert_close
 from emulated_gpu import the_gpu
 from emulated_nccl import own_gpus
 from hosts import LIBRARIES, on_hosts
-from manyhands.clusters.processes.worker_process import ProcessRank
+from manyhands.clusters.processes.start.worker_process import ProcessRank
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix, pytest.mark.needs("lightning", "peft")]
 

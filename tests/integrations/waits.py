@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 from integrations.entrances import ROWS, Model
 from manyhands.integrations.lightning import Strategy
 from manyhands.integrations.transformers import TrainerMixin
-from manyhands.own_loop.torch_private import count_collectives
+from manyhands.scripts.distribute.torch_private import count_collectives
 
 PASSES = 2
 WORDS = "end a b c d e".split()  # noqa: SIM905

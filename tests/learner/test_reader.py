@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from manyhands.learner.reader import BatchReader
-from manyhands.tasks.sources import Items
+from manyhands.tasks.samples.sources import Items
 
 pytestmark = pytest.mark.linux
 PLACES = np.arange(2)

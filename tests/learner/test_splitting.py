@@ -11,7 +11,7 @@ from manyhands.plugins.zoo.models.llama import Gated, TransformerLayer, llama
 from manyhands.plugins.zoo.models.text import Residual
 from manyhands.tasks.layers.protocols import ResidualBranch
 from manyhands.tasks.layers.vocabulary import EmbeddingShare, Head, HeadShare, TokenEmbedding
-from manyhands.tasks.tokens import IGNORED
+from manyhands.tasks.samples.tokens import IGNORED
 
 Change = Callable[[nn.Module], object]
 

@@ -12,7 +12,7 @@ from manyhands.learner.precision import FP32
 from manyhands.learner.step import TaskStep
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task, Traits
-from manyhands.utils.system.device import CPU
+from manyhands.utils.pytorch.device import CPU
 
 
 def build() -> nn.Sequential:

@@ -13,15 +13,15 @@ from manyhands import lab
 from manyhands.learner.learner import Learner
 from manyhands.learner.loss import Contrast, CrossEntropy, Objective
 from manyhands.learner.precision import Precision
-from manyhands.nodes.meter import READ_TOGETHER
+from manyhands.nodes.accounts.meter import READ_TOGETHER
 from manyhands.optim.optimizers import LAMB, LARS, OPTIMIZERS, SGD, AdamW, Optimizer, decay_mask
 from manyhands.plugins.zoo.models import build
 from manyhands.strategies import Single
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Augmentation, Task
-from manyhands.trainer.hardware import PLAIN_CPU
+from manyhands.trainer.choices.hardware import PLAIN_CPU
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import RunError
 
 BUILT_IN = {name: kind for name, kind in OPTIMIZERS.items() if name != "torch"}

@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from emulated_triton import emulated_triton
-from manyhands.plugins.kernels.gpu import child, exchange, trials
-from manyhands.plugins.kernels.gpu.trials import CODES, CPU, IN_PYTORCH, SIGNS, import_kernels
+from manyhands.kernels.gpu import child, exchange, trials
+from manyhands.kernels.gpu.trials import CODES, CPU, IN_PYTORCH, SIGNS, import_kernels
 from manyhands.updates.eden import Eden
 from manyhands.updates.eden_codes import layout_at, layout_of
 from manyhands.updates.eden_layout import CodedTensor

@@ -27,14 +27,14 @@ from hypothesis import strategies as st
 from torch import nn
 
 from manyhands import lab
-from manyhands.clusters.simulated.costs import time_ns
-from manyhands.clusters.simulated.network import Link, Network
+from manyhands.clusters.simulated.hardware.costs import time_ns
+from manyhands.clusters.simulated.hardware.network import Link, Network
 from manyhands.nodes.collectives import Collective, HalvingDoubling, Native, RingAllReduce, StarAllReduce, TreeAllReduce
 from manyhands.nodes.node import Node
 from manyhands.strategies import Strategy
 from manyhands.tasks.task import Samples, Task
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.specification import Specification
 
 pytestmark = pytest.mark.slow
 

@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from crowd import Peer, crowd, meet
-from manyhands.clusters.simulated.costs import time_ns, traffic
-from manyhands.clusters.simulated.network import Network
+from manyhands.clusters.simulated.hardware.costs import time_ns, traffic
+from manyhands.clusters.simulated.hardware.network import Network
 from manyhands.nodes.collectives import (
     COLLECTIVES,
     Collective,

@@ -34,9 +34,9 @@ from manyhands.studies.grid import factors, label
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.sampler import Sampler
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import UserError
 
 repeatable = settings(derandomize=True, deadline=None, max_examples=50)

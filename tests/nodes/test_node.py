@@ -15,12 +15,12 @@ from torch import Tensor
 
 from manyhands.clusters.processes.node import ProcessNode
 from manyhands.clusters.simulated.node import SimulatedNode
+from manyhands.nodes.accounts.meter import WorkMeter
 from manyhands.nodes.batch_source import BatchSource
 from manyhands.nodes.cluster_calls import ClusterCalls
 from manyhands.nodes.compressor import Compressor
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.message import NOTHING, Message
-from manyhands.nodes.meter import WorkMeter
 from manyhands.nodes.node import Node
 from manyhands.nodes.node_setup import NodeSetup
 from manyhands.nodes.storage import Storage

@@ -73,7 +73,7 @@ def refused():
 def broken():
     def defect(*arguments):
         raise KeyError(f"{CELL} raised")
-    sys.modules["manyhands.plugins.sites.joining"].Site.run = defect
+    sys.modules["manyhands.plugins.sites.at_site.joining"].Site.run = defect
     return south
 """
 

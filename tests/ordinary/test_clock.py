@@ -13,7 +13,7 @@ from manyhands import Simulated, Task, lab, train
 from manyhands.learner.scheduler import SchedulerValues
 from manyhands.optim.schedule import Step
 from manyhands.tasks.sampler import Batch
-from manyhands.trainer import equivalence_checks
+from manyhands.trainer.checks import equivalence_checks
 from manyhands.trainer.runtime import Runtime
 from own_loop import DATA, mlp, sgd, specify
 

@@ -12,16 +12,16 @@ from awkward import DISTINCT, MODELS, Dense
 from torch import nn
 
 from manyhands import Processes, Simulated, Task, lab
+from manyhands.kernels import native
+from manyhands.kernels.images import replay
+from manyhands.kernels.learners import ChannelsLastLearner, WinogradLearner
 from manyhands.learner.fallback import Unsupported
 from manyhands.optim.optimizers import SGD
-from manyhands.plugins.kernels import native
-from manyhands.plugins.kernels.images import replay
-from manyhands.plugins.kernels.learners import ChannelsLastLearner, WinogradLearner
 from manyhands.plugins.zoo.models import build
 from manyhands.runs.folder import RunFolder
-from manyhands.trainer.kernel_choice import kernels_for
-from manyhands.utils.system.device import torch_threads
-from manyhands.utils.system.forks import fork, is_fork
+from manyhands.trainer.choices.kernel_choice import kernels_for
+from manyhands.utils.pytorch.device import torch_threads
+from manyhands.utils.pytorch.forks import fork, is_fork
 from own_loop import DATA, WAYS, Y, assert_same, classify, own_loop, specify, stop_after, trained
 
 pytestmark = pytest.mark.slow
@@ -35,7 +35,7 @@ def every_model_is_large(monkeypatch):
         native.library()
     except Unsupported as reason:
         pytest.skip(f"{reason}; python hatch_build.py compiles them")
-    monkeypatch.setattr("manyhands.plugins.kernels.choice.FEWEST_IMAGE_FLOPS", 0)
+    monkeypatch.setattr("manyhands.kernels.choice.FEWEST_IMAGE_FLOPS", 0)
 
 
 class Net(nn.Module):
@@ -87,7 +87,7 @@ def test_without_a_compiler_pytorch_computes_channels_last(tmp_path, monkeypatch
 
 @pytest.mark.parametrize(("threads", "chosen"), [(1, "winograd"), (2, "channels-last")])
 def test_without_openmp_pytorch_keeps_its_threads(threads, chosen, monkeypatch):
-    monkeypatch.setattr("manyhands.plugins.kernels.openmp._function", lambda name: None)
+    monkeypatch.setattr("manyhands.kernels.openmp._function", lambda name: None)
     assert kernels_for(lab.prepare(specify(), TASK), threads=threads).name == chosen
 
 
@@ -96,8 +96,8 @@ def test_without_openmp_pytorch_keeps_its_threads(threads, chosen, monkeypatch):
 )
 def test_with_many_threads_the_faster_one_computes(threads, pytorch, chosen, monkeypatch):
     seconds = {WinogradLearner: 0.02, ChannelsLastLearner: pytorch}
-    monkeypatch.setattr("manyhands.plugins.kernels.choice._Trial.seconds", lambda _, kind, samples: seconds[kind])
-    monkeypatch.setattr("manyhands.plugins.kernels.choice.torch_threads", nullcontext)
+    monkeypatch.setattr("manyhands.kernels.choice._Trial.seconds", lambda _, kind, samples: seconds[kind])
+    monkeypatch.setattr("manyhands.kernels.choice.torch_threads", nullcontext)
     kernels = kernels_for(lab.prepare(specify(), TASK), threads=threads)
     assert kernels.name == chosen
     assert ("on 9 threads, a step took 20.0 ms with the kernels" in kernels.why) == (threads == 9)
@@ -105,8 +105,8 @@ def test_with_many_threads_the_faster_one_computes(threads, pytorch, chosen, mon
 
 def test_a_resumed_run_is_not_timed_again(tmp_path, monkeypatch):
     seconds = {WinogradLearner: 0.02, ChannelsLastLearner: 0.03}
-    monkeypatch.setattr("manyhands.plugins.kernels.choice._Trial.seconds", lambda _, kind, samples: seconds[kind])
-    monkeypatch.setattr("manyhands.plugins.kernels.choice.MOST_UNTIMED_THREADS", 0)
+    monkeypatch.setattr("manyhands.kernels.choice._Trial.seconds", lambda _, kind, samples: seconds[kind])
+    monkeypatch.setattr("manyhands.kernels.choice.MOST_UNTIMED_THREADS", 0)
     whole = trained(specify(), TASK, tmp_path / "whole")
     with pytest.raises(KeyboardInterrupt):
         lab.train(specify(), task=TASK, out=tmp_path / "run", observer=stop_after(1))
@@ -189,7 +189,7 @@ def test_the_kernels_take_the_steps_of_sgd(tmp_path):
 def test_a_stored_run_keeps_its_kernels(tmp_path, monkeypatch):
     whole = trained(specify(kernels="torch"), TASK, tmp_path / "whole")
     with monkeypatch.context() as patch:
-        patch.setattr("manyhands.plugins.kernels.choice.FEWEST_IMAGE_FLOPS", 10**20)
+        patch.setattr("manyhands.kernels.choice.FEWEST_IMAGE_FLOPS", 10**20)
         with pytest.raises(KeyboardInterrupt):
             lab.train(specify(), task=TASK, out=tmp_path / "run", observer=stop_after(1))
     assert_same(trained(specify(), TASK, tmp_path / "run"), whole, tolerance=0)

@@ -362,8 +362,8 @@ def test_bad_data_take_one_line(data, message, tmp_path):
     "record",
     [
         "clusters.simulated.operations.record_operations",
-        "trainer.evaluator.Evaluator.confused",
-        "trainer.evaluator.Evaluator.episode",
+        "trainer.results.evaluator.Evaluator.confused",
+        "trainer.results.evaluator.Evaluator.episode",
     ],
 )
 def test_what_only_the_report_needs_cannot_fail_a_run(record, monkeypatch, tmp_path, capsys):

@@ -14,8 +14,8 @@ from torch import nn
 import forked
 from emulated_gpu import emulated_gpu
 from manyhands import Simulated, Task
+from manyhands.kernels import choice
 from manyhands.learner import fallback
-from manyhands.plugins.kernels import choice
 from manyhands.utils.errors import RunError
 from own_loop import DATA, assert_same, own_loop, specify, trained
 
@@ -68,7 +68,7 @@ def record_despite(error, function, monkeypatch, folder):
     model, thresholds, options = BREAKS[function]
     task = Task(model=model, **DATA)
     wanted = own_loop(specify("fedavg"), task, model)
-    monkeypatch.setattr(f"manyhands.plugins.kernels.{function}", fail)
+    monkeypatch.setattr(f"manyhands.kernels.{function}", fail)
     for name in thresholds:
         monkeypatch.setattr(choice, name, 0)
     with emulated_gpu() if "device" in options else nullcontext():

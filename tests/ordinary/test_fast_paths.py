@@ -15,7 +15,7 @@ from torch import nn
 
 from emulated_gpu import emulated_gpu
 from manyhands import Processes, Simulated, Task, train
-from manyhands.plugins.kernels import compiled
+from manyhands.kernels import compiled
 from own_loop import DATA, WAYS, Y, assert_same, classify, own_loop, specify, trained
 
 pytestmark = pytest.mark.slow
@@ -40,7 +40,7 @@ TEXTS = torch.randint(5, (64, 5), generator=torch.Generator().manual_seed(0))
 @pytest.fixture(autouse=True)
 def every_path_is_worth_it(monkeypatch, native_kernels):
     """Traced steps run as they are, which saves the time of compiling."""
-    monkeypatch.setattr("manyhands.plugins.kernels.choice.FEWEST_TRANSFORMER_STEPS", 0)
+    monkeypatch.setattr("manyhands.kernels.choice.FEWEST_TRANSFORMER_STEPS", 0)
     monkeypatch.setattr(compiled, "_COMPILED", {})
     monkeypatch.setattr(torch, "compile", lambda graph, **_: graph)
 

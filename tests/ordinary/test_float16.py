@@ -13,7 +13,7 @@ from manyhands import StartingPoint, Task, resume, train
 from manyhands.optim import loss_scaling
 from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
-from manyhands.trainer.cluster import Processes
+from manyhands.trainer.options.cluster import Processes
 from manyhands.utils.errors import RunError, UserError
 from own_loop import DATA, assert_same, mlp, specify, stop_after, trained
 

@@ -13,7 +13,7 @@ from emulated_gpu import emulated_gpu
 from manyhands import Task, lab
 from manyhands.optim.optimizers import AdamW
 from manyhands.runs.folder import RunFolder
-from manyhands.utils.system.redirection import redirected
+from manyhands.utils.pytorch.redirection import redirected
 from own_loop import DATA, X, Y, assert_same, mlp, specify, trained
 
 CLASS_WEIGHTS = torch.tensor([1.0, 2.0, 0.5])

@@ -15,11 +15,11 @@ from both_sides import far
 from earlier import as_of_release
 from manyhands import Processes, RunView, StartingPoint, Task, UserError, load_model, resume, train
 from manyhands.clusters.payload import Payload
-from manyhands.clusters.processes.pool import ProcessPool
+from manyhands.clusters.processes.start.pool import ProcessPool
 from manyhands.report.findings.speed import speed_table
 from manyhands.report.results.series import collect_series
 from manyhands.runs.folder import RunFolder
-from manyhands.tasks.batches import map_leaves
+from manyhands.tasks.samples.batches import map_leaves
 from manyhands.tasks.task import Augmentation
 from manyhands.trainer.preparation import prepare
 from manyhands.trainer.recognition.fingerprint import Fingerprint

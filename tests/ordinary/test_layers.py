@@ -8,7 +8,7 @@ from torch.utils.data import Dataset
 
 from manyhands import Processes, RunView, StartingPoint, Task, lab
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.system.tensors import training_mode
+from manyhands.utils.pytorch.tensors import training_mode
 from own_loop import DATA, assert_same, sgd, specify, trained
 
 

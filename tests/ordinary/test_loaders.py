@@ -9,7 +9,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, RandomSampler, TensorDataset, WeightedRandomSampler
 
 from manyhands import RunView, StartingPoint, Task, lab, train
-from manyhands.trainer.equivalence_checks import warnings
+from manyhands.trainer.checks.equivalence_checks import warnings
 from manyhands.trainer.runtime import Runtime
 from manyhands.utils.errors import UserError
 from own_loop import DATA, X, Y, assert_same, mlp, specify, stop_after, trained

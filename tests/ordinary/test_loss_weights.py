@@ -12,7 +12,7 @@ from both_sides import crossed, far
 from manyhands import Processes, RunView, Simulated, StartingPoint, Task, lab, train
 from manyhands.learner.mesh import Mesh
 from manyhands.optim.optimizers import SGD
-from manyhands.trainer import equivalence_checks
+from manyhands.trainer.checks import equivalence_checks
 from manyhands.trainer.runtime import Runtime
 from manyhands.utils.errors import UserError
 from own_loop import DATA, X, Y, assert_same, mlp, own_loop, specify, trained

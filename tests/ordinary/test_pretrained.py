@@ -27,7 +27,7 @@ VERDICTS = {
 @pytest.fixture(autouse=True)
 def machine_has_one_core(monkeypatch):
     """That changes no bit. Threads of the kernels would wait for each other while other tests have the cores."""
-    monkeypatch.setattr("manyhands.clusters.simulated.executor.available_cores", lambda: 1)
+    monkeypatch.setattr("manyhands.clusters.simulated.executors.executor.available_cores", lambda: 1)
 
 
 def available(name):

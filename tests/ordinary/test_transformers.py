@@ -10,14 +10,14 @@ from awkward import DISTINCT, MODELS, Dense
 from torch import nn
 
 from manyhands import Processes, Simulated, Task, lab
+from manyhands.kernels import native
+from manyhands.kernels.team import Team
 from manyhands.learner.fallback import Unsupported
 from manyhands.learner.precision import FP32
 from manyhands.optim.optimizers import AdamW
-from manyhands.plugins.kernels import native
-from manyhands.plugins.kernels.team import Team
 from manyhands.plugins.zoo.models.text import gpt
 from manyhands.runs.folder import RunFolder
-from manyhands.trainer.kernel_choice import kernels_for
+from manyhands.trainer.choices.kernel_choice import kernels_for
 from own_loop import DATA, WAYS, assert_same, classify, own_loop, specify, stop_after, trained
 
 pytestmark = pytest.mark.slow
@@ -33,8 +33,8 @@ def every_model_is_large(monkeypatch):
     except Unsupported as reason:
         pytest.skip(f"{reason}; python hatch_build.py compiles them")
     for name in ("FEWEST_SHARED_FLOPS", "FEWEST_CALL_FLOPS", "FEWEST_LARGE_STEPS"):
-        monkeypatch.setattr(f"manyhands.plugins.kernels.choice.{name}", 0)
-    monkeypatch.setattr("manyhands.plugins.kernels.dispatchers.LEAST_NUMBERS", 0)
+        monkeypatch.setattr(f"manyhands.kernels.choice.{name}", 0)
+    monkeypatch.setattr("manyhands.kernels.batched.dispatchers.LEAST_NUMBERS", 0)
 
 
 class ByHand(nn.Module):
@@ -132,8 +132,8 @@ def test_and_so_with_several_workers(way, tmp_path):
 @pytest.mark.parametrize("kernels", ["native", "dense"])
 def test_one_worker_uses_all_cores_which_changes_no_bit_and_no_simulated_time(kernels, tmp_path, monkeypatch):
     task, run, used = task_of(partial(gpt, 40, TOKENS, layers=1, width=WIDTH)), Team.run, set()
-    monkeypatch.setattr("manyhands.clusters.simulated.executor.available_cores", lambda: 3)
-    monkeypatch.setattr("manyhands.plugins.kernels.dispatchers.free_cores", lambda: 3)
+    monkeypatch.setattr("manyhands.clusters.simulated.executors.executor.available_cores", lambda: 3)
+    monkeypatch.setattr("manyhands.kernels.batched.dispatchers.free_cores", lambda: 3)
     monkeypatch.setattr(Team, "run", lambda team, *a, **b: (used.add(team.threads()), run(team, *a, **b)))
     options = partial(specify, "single", optimizer=AdamW(), lr=0.01)
     one, three = (
@@ -152,7 +152,7 @@ def test_a_stored_run_keeps_its_kernels(kernels, tmp_path, monkeypatch):
     task = task_of(Encoder)
     whole = trained(specify(kernels=kernels), task, tmp_path / "whole")
     with monkeypatch.context() as patch:
-        patch.setattr("manyhands.plugins.kernels.choice.FEWEST_LARGE_STEPS", 10**9 if kernels == "torch" else 0)
+        patch.setattr("manyhands.kernels.choice.FEWEST_LARGE_STEPS", 10**9 if kernels == "torch" else 0)
         with pytest.raises(KeyboardInterrupt):
             lab.train(specify(), task=task, out=tmp_path / "run", observer=stop_after(1))
     assert_same(trained(specify(), task, tmp_path / "run"), whole, tolerance=0)
@@ -160,7 +160,7 @@ def test_a_stored_run_keeps_its_kernels(kernels, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("name", DISTINCT)
 def test_awkward_models_give_the_plain_loop(name, tmp_path, monkeypatch):
-    monkeypatch.setattr("manyhands.plugins.kernels.choice.MOST_WEIGHTS", 0)
+    monkeypatch.setattr("manyhands.kernels.choice.MOST_WEIGHTS", 0)
     task = Task(model=(model := partial(Dense, MODELS[name][0])), **DATA)
     assert_same(trained(specify("fedavg"), task, tmp_path), own_loop(specify("fedavg"), task, model, classify))
     assert kernels_of(tmp_path)["chosen"] == "dense" or "gradients" in kernels_of(tmp_path)["why"]
@@ -183,7 +183,7 @@ def test_workers_with_one_core_each_get_the_kernels_only_for_large_batches(
     experiment = lab.prepare(specification, task_of(SPELLINGS[spelling]))
     typical = experiment.architecture.passes(FP32).typical
     call_flops = 8 * typical.end.flops / typical.samples / typical.end.work.calls
-    monkeypatch.setattr("manyhands.plugins.kernels.choice.FEWEST_CALL_FLOPS", call_flops / 5)
+    monkeypatch.setattr("manyhands.kernels.choice.FEWEST_CALL_FLOPS", call_flops / 5)
     assert kernels_for(experiment).name == chosen
 
 

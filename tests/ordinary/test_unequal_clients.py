@@ -20,7 +20,7 @@ from manyhands.nodes.faults import FAULTS
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.metrics import as_measures
 from manyhands.tasks.partition import Dirichlet
-from manyhands.trainer.evaluating import final_state
+from manyhands.trainer.results.evaluating import final_state
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import LOSS
 from own_loop import DATA, X, Y, mlp, specify, stop_after

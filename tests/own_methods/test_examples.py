@@ -13,7 +13,7 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from manyhands import RunView, Simulated, Specification, StartingPoint, check_strategy, load_model, train
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
 

@@ -12,7 +12,7 @@ import pytest
 from manyhands.cli.main import main
 from manyhands.studies.grading.gradebook import unused_folder
 from manyhands.studies.grading.submissions import main_file, submissions_in
-from manyhands.utils.system import confined
+from manyhands.utils import confined
 
 EXERCISE = """
 from manyhands.exercises import Exercise, RealProcesses, SameWeights, WithinBudget

@@ -8,7 +8,7 @@ import pytest
 
 from manyhands.exercises import load_exercise
 from manyhands.studies.conformance.judge import Judge
-from manyhands.utils.config.own_files import run_file
+from manyhands.utils.user_code.own_files import run_file
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]

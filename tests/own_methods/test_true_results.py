@@ -11,8 +11,8 @@ from manyhands.strategies import AllReduce, FedAvg, FedBuff
 from manyhands.studies.conformance.runs import difference
 from manyhands.studies.conformance.trials import VariantRuns
 from manyhands.studies.retime import retime
-from manyhands.trainer.networks import parse_network
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.networks import parse_network
+from manyhands.trainer.options.traits import traits_of
 from own_methods.exercises import Averaging
 
 pytestmark = pytest.mark.slow

@@ -35,7 +35,7 @@ CORRECTED = {
 """by the name of a difference, in which * stands for anything: why today's result is the right one"""
 
 ROOT = Path(__file__).resolve().parents[2]
-KERNELS = "src/manyhands/plugins/kernels"
+KERNELS = "src/manyhands/kernels"
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
     "COLUMNS": "80",

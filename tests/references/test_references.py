@@ -29,7 +29,7 @@ from manyhands.plugins.rl.task import acting_task
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import STRATEGIES, parse_strategy
 from manyhands.tasks.partition import PARTITIONS
-from manyhands.trainer.checkpoint import Checkpoint
+from manyhands.trainer.results.checkpoint import Checkpoint
 from manyhands.utils.config.values import Value
 
 REFERENCES = Path(__file__).parents[2] / "references"

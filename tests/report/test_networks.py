@@ -12,7 +12,7 @@ from manyhands.report.results.rows import summary_rows
 from manyhands.report.results_table import results_table
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.reading import RunView
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import UserError
 
 SLOW, FAST = {"name": "4g", "bandwidth": "10Mbit/s"}, {"name": "10G", "bandwidth": "10Gbit/s"}

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from manyhands.nodes.trace import NodeTrace, encode
+from manyhands.nodes.accounts.trace import NodeTrace, encode
 from manyhands.report.renderers.page import _templates
 from manyhands.report.views import write_report
 from manyhands.utils.errors import UserError

@@ -18,8 +18,8 @@ from manyhands.report.results.rows import Row
 from manyhands.report.views import write_report
 from manyhands.runs.reading import RunView
 from manyhands.strategies import parse_strategy
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.specification import Specification
 
 pytestmark = pytest.mark.slow
 

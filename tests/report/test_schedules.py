@@ -9,8 +9,8 @@ from rich.console import Console
 
 from manyhands.report.document import Figure
 from manyhands.report.schedules import figure_of, in_terminal, write_schedules
+from manyhands.strategies.helpers.pipeline_timeline import Durations, PipelineTimeline, timeline
 from manyhands.strategies.pipeline_schedules import GPipe, Interleaved, PipelineSchedule, ZeroBubble
-from manyhands.strategies.pipeline_timeline import Durations, PipelineTimeline, timeline
 from manyhands.utils.errors import UserError
 
 

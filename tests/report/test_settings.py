@@ -8,7 +8,7 @@ import pytest
 
 from manyhands import Simulated, Specification, train
 from manyhands.cli.main import main
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.learner.loss import CrossEntropy
 from manyhands.optim.optimizers import SGD, AdamW
 from manyhands.report.folders import read_run

@@ -14,8 +14,8 @@ from manyhands.report.builders.run import run_sentence
 from manyhands.report.findings.shared_cores import about_shared_cores, core_shares, in_words, lacking
 from manyhands.runs.folder import RunFolder
 from manyhands.studies.bench import sharing
-from manyhands.trainer.cluster import Processes
-from manyhands.utils.system import cores
+from manyhands.trainer.options.cluster import Processes
+from manyhands.utils.machine import cores
 
 pytestmark = pytest.mark.usefixtures("shared_cores")
 SAID = "had to share cores"

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from manyhands.nodes import trace
-from manyhands.nodes.trace import NodeTrace
+from manyhands.nodes.accounts import trace
+from manyhands.nodes.accounts.trace import NodeTrace
 from manyhands.report.charts.timeline import MOST_SPANS, timeline_figures
 from manyhands.report.document import Figure
 from manyhands.report.views import write_report

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from manyhands.trainer.recorder import Clients
+from manyhands.trainer.results.recorder import Clients
 
 
 def clients(**changes: Any) -> Clients:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from manyhands.runs.commands import quoted, repeating
-from manyhands.utils.system import shell
+from manyhands.utils.processes import shell
 from this_system import words_of
 
 HOSTILE = [

@@ -21,7 +21,7 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import Gossip
 from manyhands.studies.grid import StudyPlan
 from manyhands.studies.study import StudyTasks, run_study
-from manyhands.trainer import run_record
+from manyhands.trainer.results import run_record
 from manyhands.utils.errors import UserError
 
 ALL_REDUCE = Specification(task="mnist-mini/logistic", samples=128, test_samples=20, workers=2, epochs=2)

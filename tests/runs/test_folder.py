@@ -12,7 +12,7 @@ from manyhands.runs.folder import RunFolder, disk_errors, new_run_path
 from manyhands.runs.format import FORMAT
 from manyhands.utils.errors import BusyError, RunError, UserError
 from manyhands.utils.limits import FILE_SIZE
-from manyhands.utils.system import capacity
+from manyhands.utils.machine import capacity
 
 SPECIFICATION = {"task": "mnist", "strategy": {"name": "gossip"}, "cluster": {"name": "simulated"}, "workers": 2}
 RECORD = {"format": FORMAT, "status": "running", "specification": SPECIFICATION}

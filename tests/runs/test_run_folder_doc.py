@@ -11,7 +11,7 @@ from manyhands.plugins.rl.environments import CartPole
 from manyhands.plugins.rl.task import acting_task
 from manyhands.strategies import STRATEGIES, parse_strategy
 from manyhands.tasks.partition import Dirichlet
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 
 pytestmark = pytest.mark.slow
 

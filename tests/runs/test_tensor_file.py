@@ -10,9 +10,9 @@ from torch import Tensor
 
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.tensor_file import TYPES, WORTH_COMPARING, TensorFile, pieces, repeated
-from manyhands.trainer.checkpoint import Checkpoint
+from manyhands.trainer.results.checkpoint import Checkpoint
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.tensors import bytes_of
+from manyhands.utils.pytorch.tensors import bytes_of
 
 LARGE = WORTH_COMPARING // 4
 

@@ -10,8 +10,8 @@ from manyhands import lab
 from manyhands.runs.files import accounts_so_far, last_row
 from manyhands.runs.reading import RunView
 from manyhands.strategies import Gossip
-from manyhands.trainer.cluster import Cluster, Processes, Simulated
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Cluster, Processes, Simulated
+from manyhands.trainer.options.specification import Specification
 
 
 @pytest.mark.slow

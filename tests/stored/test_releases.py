@@ -18,7 +18,7 @@ import forked
 from manyhands import RunView, Specification, lab
 from manyhands.advice.predict.calibrate import write_profile
 from manyhands.cli.main import main
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.report.builders.bench import BenchView
 from manyhands.report.builders.prediction import read_prediction
 from manyhands.report.folders import read_run
@@ -29,7 +29,7 @@ from manyhands.runs.migrations import migrated_specification
 from manyhands.runs.reading import StudyView
 from manyhands.strategies import FedAsync, Gossip, parse_strategy
 from manyhands.studies.retime import retime
-from manyhands.trainer.specification import read_specification
+from manyhands.trainer.options.specification import read_specification
 from manyhands.utils.errors import UserError
 from ports import free_port
 from stored.loopback import OWN_TASKS, SITES, joined, started

@@ -1,6 +1,7 @@
 """A script continues from the checkpoint of an earlier release. The expected weights are that release's."""
 
-import pickle
+import subprocess
+import sys
 import tarfile
 from pathlib import Path
 
@@ -9,7 +10,7 @@ import torch
 
 import forked
 from hosts import LIBRARIES
-from manyhands import DistributedDataParallel, RunView
+from manyhands import RunView
 from ports import free_port
 from stored.scripts import ARCHIVES, RANKS, SAVED_AT, SCRIPTS, STEPS, train
 
@@ -34,6 +35,10 @@ def test_scripts_end_as_they_would_have(archive: Path, tmp_path: Path) -> None:
             torch.testing.assert_close(result["weights"], expected["weights"], rtol=0, atol=2e-5)
 
 
-def test_a_wrapper_that_was_saved_whole_finds_its_class() -> None:
-    saved_by_0_4_0 = b"cmanyhands.own_loop.drop_in\nDistributedDataParallel\n."
-    assert pickle.loads(saved_by_0_4_0) is DistributedDataParallel
+@pytest.mark.slow
+@pytest.mark.parametrize("module", ["own_loop.drop_in", "own_loop.drop_in.wrapper"], ids=["0.4.0", "0.6.0"])
+def test_a_wrapper_that_was_saved_whole_finds_its_class(module) -> None:
+    """Also in a program that has not imported manyhands."""
+    saved = f"cmanyhands.{module}\nDistributedDataParallel\n.".encode()
+    program = f"import pickle; assert pickle.loads({saved}) is __import__('manyhands').DistributedDataParallel"
+    subprocess.run([sys.executable, "-c", program], check=True)

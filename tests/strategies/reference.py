@@ -18,9 +18,9 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import Strategy
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.tasks.task import Task
-from manyhands.trainer.checkpoint import Checkpoint
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.results.checkpoint import Checkpoint
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
 
 FEATURES, CLASSES, SAMPLES = 5, 3, 90
 LR = 0.2

@@ -20,11 +20,11 @@ from manyhands.strategies import (
 from manyhands.strategies.asynchronous import HingeDiscount
 from manyhands.strategies.base import register
 from manyhands.strategies.fedopt import ServerAdam
-from manyhands.strategies.graphs import RandomRegular
+from manyhands.strategies.helpers.graphs import RandomRegular
 from manyhands.strategies.parameter_server import Async
 from manyhands.strategies.topology import Complete
-from manyhands.trainer.specification import Specification
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.options.traits import traits_of
 from manyhands.updates.compression import TopK
 from manyhands.utils.errors import UserError
 

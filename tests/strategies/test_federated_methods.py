@@ -32,7 +32,7 @@ from manyhands.strategies.asynchronous import (
 )
 from manyhands.strategies.fedopt import ServerAdagrad, ServerAdam, ServerSGD
 from manyhands.tasks.partition import Iid
-from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.options.cluster import Simulated
 from manyhands.updates.aggregation import Median
 from manyhands.utils import seeds
 from manyhands.utils.errors import UserError

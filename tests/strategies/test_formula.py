@@ -4,7 +4,7 @@ import pytest
 
 from manyhands.strategies import AllReduce, Strategy
 from manyhands.strategies.formula import is_bound, read, total
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.traits import traits_of
 
 SYMBOLS = {"n": 4.0, "P": 100.0, "G": 80.0, "k": 5.0, "f": 0.25}
 

@@ -13,8 +13,8 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedAvg, Gossip, LocalSGD, ParameterServer, Single, Strategy, parse_strategy
 from manyhands.strategies.parameter_server import Async
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import UserError
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ from manyhands import RunView, Specification, Task, lab, load_model
 from manyhands.nodes.layout import Layout
 from manyhands.report.findings.doubts import doubts_about
 from manyhands.strategies import FedPer
-from manyhands.trainer.chosen_layers import chosen_layers, layer_warnings
+from manyhands.trainer.checks.chosen_layers import chosen_layers, layer_warnings
 from manyhands.utils.errors import RunError, UserError
 
 pytestmark = pytest.mark.slow

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from manyhands.strategies.graphs import Edges, Networkx, RandomRegular
+from manyhands.strategies.helpers.graphs import Edges, Networkx, RandomRegular
 from manyhands.strategies.topology import (
     TOPOLOGIES,
     Complete,

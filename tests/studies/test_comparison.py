@@ -56,7 +56,7 @@ def test_a_sweep_is_a_frame_and_a_figure_and_grows_in_place(tmp_path: Path, caps
 
 @pytest.mark.slow
 def test_a_cell_of_a_notebook_continues_after_an_interruption(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from manyhands.trainer.recorder import Recorder
+    from manyhands.trainer.results.recorder import Recorder
 
     class Mine(Gossip):
         """Gossip of a cell, which nobody has registered."""

@@ -10,8 +10,8 @@ from torch import nn
 
 from manyhands import Specification, Study, Task, compare, train
 from manyhands.cli.compare import Compare, study_of
-from manyhands.cli.flags import parse
 from manyhands.cli.main import main
+from manyhands.cli.parser.flags import parse
 from manyhands.report.contents import Contents
 from manyhands.report.views import screen, study_sentences
 from manyhands.studies.baselines import with_baselines

@@ -17,8 +17,8 @@ import waiting
 from manyhands.studies import jobs
 from manyhands.studies.jobs import _Helper, side_by_side
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.forks import why_no_fork
-from manyhands.utils.system.signals import PostponedStop
+from manyhands.utils.processes.signals import PostponedStop
+from manyhands.utils.pytorch.forks import why_no_fork
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_no_fork()), reason="processes cannot be copied here")]
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from manyhands.trainer.networks import NETWORKS, parse_network
+from manyhands.trainer.options.networks import NETWORKS, parse_network
 from manyhands.utils.config.units import bytes_per_second, nanoseconds
 from manyhands.utils.errors import UserError
 

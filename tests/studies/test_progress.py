@@ -12,10 +12,10 @@ from manyhands import compare
 from manyhands.studies import progress
 from manyhands.studies.progress import Forecast, Saying, Watcher, counting
 from manyhands.trainer.callback import Row, RunProgress
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import RunError
-from manyhands.utils.system import terminal
-from manyhands.utils.system.terminal import Bar
+from manyhands.utils.terminal import terminal
+from manyhands.utils.terminal.terminal import Bar
 
 SPECIFICATION = Specification(workers=2, epochs=4)
 ROW: Row = {"test_accuracy": 0.5, "seconds": 1.0, "completed": 3}

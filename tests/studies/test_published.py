@@ -14,7 +14,7 @@ from manyhands.studies.grid import StudyPlan, load_study
 from manyhands.studies.reproduction import reproductions
 from manyhands.tasks.partition import Dirichlet, Iid, Shards
 from manyhands.tasks.task import Augmentation
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 
 STUDIES = Path(__file__).parents[2] / "studies"
 OTHERS = ("lunar_lander", "low_communication", "low_communication_large", "low_communication_quick", "mcmahan_rates")

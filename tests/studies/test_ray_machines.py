@@ -12,7 +12,7 @@ pytest.importorskip("ray")
 pytestmark = pytest.mark.slow
 
 STUDY = """
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 
 NAME = "mine"
 

@@ -14,9 +14,9 @@ from manyhands.runs.reading import RunView
 from manyhands.strategies import parse_strategy
 from manyhands.studies.retime import retime
 from manyhands.tasks.partition import PARTITIONS
-from manyhands.trainer.cluster import Processes, Simulated
-from manyhands.trainer.networks import NetworkKind, parse_network
-from manyhands.trainer.specification import read_specification
+from manyhands.trainer.options.cluster import Processes, Simulated
+from manyhands.trainer.options.networks import NetworkKind, parse_network
+from manyhands.trainer.options.specification import read_specification
 from manyhands.utils.errors import UserError
 
 pytestmark = pytest.mark.slow
@@ -88,7 +88,7 @@ def test_a_run_on_processes_gets_a_simulated_clock(tmp_path: Path) -> None:
 
 def test_another_device_alone(tmp_path: Path) -> None:
     profile = tmp_path / "slow.json"
-    from manyhands.clusters.simulated.profile import DeviceProfile
+    from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 
     profile.write_text(json.dumps(DeviceProfile.load("nominal").scaled(compute=10).to_json()))
     original = make_run(tmp_path / "here", "single", workers=1)

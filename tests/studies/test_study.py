@@ -54,8 +54,8 @@ from manyhands.studies.study import StudyTasks, run_study
 from manyhands.tasks.partition import Dirichlet, Iid
 from manyhands.tasks.task import Samples, Task
 from manyhands.trainer.callback import Observer
-from manyhands.trainer.cluster import Processes, Simulated
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Processes, Simulated
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import RunError, UserError
 from waiting import until
 

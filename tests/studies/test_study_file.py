@@ -9,7 +9,7 @@ import pytest
 
 from manyhands.strategies import AllReduce, FedAvg, Gossip, LocalSGD, Single
 from manyhands.studies.grid import StudyPlan, distinct, load_study, title, with_rounds, with_seeds
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import UserError
 
 GOOD = """\

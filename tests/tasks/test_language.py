@@ -20,7 +20,7 @@ from manyhands.plugins.zoo.models.text import all_right, continue_text
 from manyhands.strategies import AllReduce
 from manyhands.tasks.next_token import next_character
 from manyhands.tasks.registry import outline_task
-from manyhands.trainer.stored_task import load_as_stored
+from manyhands.trainer.stored.stored_task import load_as_stored
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import ACCURACY, LOSS
 

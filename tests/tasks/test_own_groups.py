@@ -9,7 +9,7 @@ import torch
 from manyhands import Task, lab
 from manyhands.strategies.fedavg import FedAvg
 from manyhands.tasks.partition import Groups
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import UserError
 
 DATA = torch.zeros(9, 2), torch.arange(9) % 2

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from scipy import ndimage, stats
 from torch import Tensor
 
-from manyhands.tasks.images import sample_images
 from manyhands.tasks.partition import PARTITIONS, FeatureSkew, Mixed, skewed
+from manyhands.tasks.samples.images import sample_images
 from manyhands.utils.errors import UserError
 
 GREY = torch.full((4_000, 1, 5, 6), 128, dtype=torch.uint8)

@@ -14,8 +14,8 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import AllReduce, DataParallel, FedAvg, Moon, Single, Strategy
 from manyhands.tasks.partition import Iid, Noise
 from manyhands.tasks.task import Augmentation, Samples
+from manyhands.trainer.options.traits import traits_of
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.traits import traits_of
 from manyhands.utils.errors import UserError
 from measured import measure_cost
 

@@ -15,7 +15,7 @@ from manyhands.clusters.simulated.dry_run import dry_run
 from manyhands.clusters.simulated.node import SimulatedNode
 from manyhands.nodes.faults import FAULTS
 from manyhands.strategies import STRATEGIES
-from manyhands.trainer.cluster import CLUSTERS
+from manyhands.trainer.options.cluster import CLUSTERS
 from manyhands.utils.errors import RunError, UserError
 
 OWN = f"{Path(__file__).parents[2] / 'examples' / 'own_cluster.py'}:Asyncio"

@@ -14,7 +14,7 @@ from torch import nn
 from manyhands import RunView, Specification, Task, UserError, train
 from manyhands.studies.grid import StudyPlan
 from manyhands.studies.study import StudyTasks, run_study
-from manyhands.tasks.sources import digest_of
+from manyhands.tasks.samples.sources import digest_of
 
 USUAL = {"workers": 2, "epochs": 2, "batch_size": 5, "device": "cpu", "kernels": "torch"}
 STALLS = {"validation": 0.25, "epochs": 3, "lr": 1e-6}

@@ -6,7 +6,7 @@ from manyhands.learner.mesh import Mesh
 from manyhands.nodes.faults import FAULTS
 from manyhands.strategies import parse_strategy
 from manyhands.trainer.membership import Membership, as_happened
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import UserError
 
 STEPS = 10

@@ -8,8 +8,8 @@ import pytest
 
 from manyhands import Specification, lab
 from manyhands.cli.compare import Compare, study_of
-from manyhands.cli.flags import parse
 from manyhands.cli.main import main
+from manyhands.cli.parser.flags import parse
 from manyhands.cli.train import parse_specification
 from manyhands.cli.ui import forms
 from manyhands.learner.loss import CrossEntropy

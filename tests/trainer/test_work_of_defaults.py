@@ -13,13 +13,13 @@ from earlier import as_of_release
 from manyhands import RunView, Specification, Task, compare, lab, train
 from manyhands.clusters.simulated import operations as recording
 from manyhands.clusters.simulated.dry_run import ModelInfo
+from manyhands.kernels import native
 from manyhands.learner.fallback import Unsupported
-from manyhands.plugins.kernels import native
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.registry import outline_task
 from manyhands.trainer import preparation
-from manyhands.trainer.early import marked_steps
-from manyhands.trainer.overrides import ResumeOverrides
+from manyhands.trainer.options.overrides import ResumeOverrides
+from manyhands.trainer.results.early import marked_steps
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("early", "operations", "own_profiling")]
 

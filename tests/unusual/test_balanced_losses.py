@@ -9,8 +9,8 @@ from torch.testing import assert_close
 from torch.utils.data import DataLoader, DistributedSampler
 
 from hosts import on_hosts
-from manyhands.own_loop.balance.reduction import WATCHED_PASSES, OutputGradients, is_summed
-from manyhands.own_loop.drop_in.replacement import balance_batches, replace_ddp
+from manyhands.scripts.drop_in.balance.reduction import WATCHED_PASSES, OutputGradients, is_summed
+from manyhands.scripts.drop_in.replacement import balance_batches, replace_ddp
 
 SAMPLES = torch.randn(32 * 26, 8, generator=torch.Generator().manual_seed(0))
 

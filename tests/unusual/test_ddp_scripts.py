@@ -15,11 +15,11 @@ from torch.testing import assert_close
 import manyhands
 from ddp_scripts import listening
 from hosts import LivingHosts, own_rank
-from manyhands.own_loop import choosing
-from manyhands.own_loop.drop_in import choosing as drop_in_choosing
-from manyhands.own_loop.drop_in import snapshots
-from manyhands.own_loop.drop_in.training import DropInTraining
-from manyhands.own_loop.link import WorkersLink
+from manyhands.scripts.distribute import choosing
+from manyhands.scripts.distribute.link import WorkersLink
+from manyhands.scripts.drop_in import choosing as drop_in_choosing
+from manyhands.scripts.drop_in import snapshots
+from manyhands.scripts.drop_in.training import DropInTraining
 from manyhands.strategies.auto import choose
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]

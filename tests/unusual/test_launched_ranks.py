@@ -17,9 +17,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import optimizer as optimizers
 
 from hosts import LivingHosts, own_rank
-from manyhands.clusters.launch import same_model
-from manyhands.clusters.launch.place import DIFFERENCE, Place
-from manyhands.clusters.launch.same_start import counters_in, holds_training
+from manyhands.scripts.job.place import DIFFERENCE, Place
+from manyhands.scripts.ranks import same_model
+from manyhands.scripts.ranks.same_start import counters_in, holds_training
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
 STEPS, ARGUMENTS = 12, "the script's arguments differ"

@@ -14,9 +14,9 @@ from torch.testing import assert_close
 import manyhands
 from ddp_scripts import listening
 from hosts import LivingHosts, on_hosts, own_rank
-from manyhands.own_loop import choosing
-from manyhands.own_loop.drop_in.training import DropInTraining
-from manyhands.own_loop.link import WorkersLink
+from manyhands.scripts.distribute import choosing
+from manyhands.scripts.distribute.link import WorkersLink
+from manyhands.scripts.drop_in.training import DropInTraining
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
 EDEN, STEPS = "all-reduce:compression=eden:4", 13

@@ -10,7 +10,7 @@ from scipy.linalg import hadamard
 from manyhands.updates import eden_coder, eden_codes
 from manyhands.updates.compression import COMPRESSIONS
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import without_gradient
+from manyhands.utils.pytorch.tensors import without_gradient
 
 each_width = pytest.mark.parametrize("bits", [1, 2, 4])
 SQUARED_ERRORS = {1: 1 - 2 / pi, 2: 0.1175, 4: 0.01154}

@@ -7,7 +7,7 @@ from math import inf, nan, prod
 import pytest
 import torch
 
-from manyhands.plugins.kernels import exchange, native
+from manyhands.kernels import exchange, native
 from manyhands.updates import eden_codes, eden_scales
 from manyhands.updates.eden import VARIANCES
 from manyhands.updates.eden_layout import CodedTensor

@@ -8,11 +8,11 @@ import torch.distributed as dist
 from manyhands import Strategy
 from manyhands.clusters.emulated_hosts.errors import CannotEmulate
 from manyhands.clusters.processes import exchanges
-from manyhands.clusters.processes.worker_process import describe_failure
+from manyhands.clusters.processes.start.worker_process import describe_failure
 from manyhands.utils.config.json_files import read_json
-from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.config.values import accept
 from manyhands.utils.errors import OptionName, RunError, UserError, brief
+from manyhands.utils.user_code.own_code import in_one_line
 
 NCCL = "NCCL error in: NCCLUtils.cpp:94, remote process exited or there was a network error, NCCL version 2.30.7"
 CLASS = "ncclRemoteError: A call failed possibly due to a network error or a remote process exiting prematurely."

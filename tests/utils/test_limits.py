@@ -14,10 +14,10 @@ from manyhands.cli.main import main
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedAvg, Gossip
 from manyhands.strategies.topology import Complete, OnePeerExponential, Star, Topology
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils import limits
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import capacity, machine_memory
+from manyhands.utils.machine import capacity, machine_memory
 
 TASK = "--task mnist-mini/logistic"
 GOSSIP = f"train {TASK} --strategy gossip --strategy.topology"

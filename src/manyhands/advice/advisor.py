@@ -22,8 +22,8 @@ from manyhands.tasks.task import Task
 from manyhands.utils.config.keywords import explaining_keywords
 from manyhands.utils.config.values import accept
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
-from manyhands.utils.system.defaults import plain_modes
+from manyhands.utils.pytorch.defaults import plain_modes
+from manyhands.utils.terminal import terminal
 
 
 @explaining_keywords

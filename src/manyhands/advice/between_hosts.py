@@ -8,8 +8,8 @@ from math import ceil, lcm
 from manyhands.advice.evidence import MOST_WORKERS, ExtraSteps, expected_by_auto
 from manyhands.advice.stand_in import StandInModel, StrategyCost
 from manyhands.advice.step import exchange_seconds, steps_between_exchanges
-from manyhands.clusters.simulated.gpus import PAYLOAD
-from manyhands.own_loop.suitability import Usage, check_usage
+from manyhands.clusters.simulated.hardware.gpus import PAYLOAD
+from manyhands.scripts.distribute.suitability import Usage, check_usage
 from manyhands.strategies import AllReduce, DiLoCo, LocalSGD, Strategy, StreamingDiLoCo, StreamingSGD, parse_strategy
 from manyhands.strategies.auto import (
     CHOICES,
@@ -20,10 +20,10 @@ from manyhands.strategies.auto import (
     TrainingConditions,
     choose,
 )
-from manyhands.strategies.capabilities import capabilities_of
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.networks import NetworkKind, rate_of_each
-from manyhands.trainer.traits import traits_of
+from manyhands.strategies.helpers.capabilities import capabilities_of
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.networks import NetworkKind, rate_of_each
+from manyhands.trainer.options.traits import traits_of
 from manyhands.updates.chunks import GPU_CHUNK
 from manyhands.updates.eden import bits_in_buckets
 from manyhands.updates.eden_coder import bytes_by_bits

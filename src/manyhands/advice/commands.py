@@ -7,14 +7,14 @@ from math import ceil, gcd
 from manyhands.advice.options import USUAL_INTERVALS
 from manyhands.advice.question import Question
 from manyhands.optim.optimizers import FromTask
-from manyhands.own_loop.suitability import obstacle
+from manyhands.scripts.distribute.suitability import obstacle
 from manyhands.strategies.auto import AUTO
 from manyhands.tasks.partition import Iid
-from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.recognition.own_parts import definitions
-from manyhands.trainer.specification import Specification
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.system import shell
+from manyhands.utils.processes import shell
 
 UNNAMED = "FILE.py:NAME"
 """stands for a task that exists only as an object"""

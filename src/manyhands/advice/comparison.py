@@ -12,7 +12,7 @@ from manyhands.advice.settings import Setting
 from manyhands.advice.timing import TIE, Range, Timing, recommended
 from manyhands.report import numbers
 from manyhands.strategies.diloco import OuterNesterov
-from manyhands.trainer.networks import NetworkKind, window_warning
+from manyhands.trainer.options.networks import NetworkKind, window_warning
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.units import format_rate
 

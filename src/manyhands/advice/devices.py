@@ -1,7 +1,7 @@
 """The devices that ``--gpu`` names."""
 
-from manyhands.clusters.simulated.gpus import GPUS, gpu_named
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.gpus import GPUS, gpu_named
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.utils.errors import UserError
 
 

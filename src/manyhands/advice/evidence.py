@@ -9,7 +9,7 @@ from math import log, log2, sqrt
 
 from manyhands.strategies import Strategy
 from manyhands.strategies.diloco import OuterNesterov
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.traits import traits_of
 
 CREDIT = "Charles et al. 2025 and five other studies"
 LOSS_EXPONENT = 0.0953 / 2

@@ -10,7 +10,7 @@ from manyhands.advice.budget import Budget
 from manyhands.advice.question import Device, Question
 from manyhands.advice.search import Search
 from manyhands.advice.trials import FEW_TESTS, signed
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.report.builders.advice import ADVICE, advice_sheet, read_advice
 from manyhands.report.views import advice_text, write_sheet
 from manyhands.runs.corrections import CORRECTIONS
@@ -22,7 +22,7 @@ from manyhands.trainer.recognition import files
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
 from manyhands.utils.observations import short_digest
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)

@@ -16,9 +16,9 @@ from manyhands.advice.predict.predictor import Predictor
 from manyhands.advice.resources import blank_content
 from manyhands.advice.settings import Setting
 from manyhands.advice.timing import Range
-from manyhands.own_loop.suitability import obstacle
 from manyhands.report import numbers
 from manyhands.report.results.target import aim, goal
+from manyhands.scripts.distribute.suitability import obstacle
 from manyhands.utils.config.json_files import Json
 
 WITH_BUDGET = "This is a quick estimate. For an answer that is tuned and trained, add --budget 10min."

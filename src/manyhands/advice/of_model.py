@@ -21,13 +21,13 @@ from manyhands.advice.plan.unlike import balanced, on_gpus
 from manyhands.advice.plan.ways import Way, Ways, is_long, ways_of
 from manyhands.advice.resources import Resources, blank_content
 from manyhands.advice.settings import Setting
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.optim.optimizers import AdamW, Optimizer
-from manyhands.own_loop.checks import read_strategy
 from manyhands.report import numbers
+from manyhands.scripts.distribute.checks import read_strategy
 from manyhands.strategies import AllReduce, Single, Strategy
 from manyhands.studies.networks import link_inside
-from manyhands.trainer.networks import NetworkKind
+from manyhands.trainer.options.networks import NetworkKind
 from manyhands.updates.quantisation import E3M0
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError

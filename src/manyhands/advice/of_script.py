@@ -27,19 +27,19 @@ from manyhands.advice.script_devices import ScriptDevices
 from manyhands.advice.settings import Setting
 from manyhands.advice.stand_in import StandInModel
 from manyhands.advice.timing import Range, most_promising
-from manyhands.clusters.simulated.gpus import UNCHECKED
+from manyhands.clusters.simulated.hardware.gpus import UNCHECKED
 from manyhands.nodes.layout import Layout
-from manyhands.own_loop.checks import read_strategy
-from manyhands.own_loop.steps.parts import cut_vector, layout_of_part
-from manyhands.own_loop.suitability import Usage, check_usage
 from manyhands.report import numbers
 from manyhands.runs.pace import SLOW
+from manyhands.scripts.distribute.checks import read_strategy
+from manyhands.scripts.distribute.steps.parts import cut_vector, layout_of_part
+from manyhands.scripts.distribute.suitability import Usage, check_usage
 from manyhands.strategies import AllReduce, Single, Strategy
 from manyhands.strategies.auto import AUTO
-from manyhands.strategies.capabilities import capabilities_of
+from manyhands.strategies.helpers.capabilities import capabilities_of
 from manyhands.studies.networks import in_hosts, link_inside
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.networks import NetworkKind
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.networks import NetworkKind
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.units import bytes_per_second, nanoseconds
 from manyhands.utils.errors import UserError

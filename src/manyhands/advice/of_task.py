@@ -26,19 +26,19 @@ from manyhands.advice.step import MeasuredStep
 from manyhands.advice.target import Curve
 from manyhands.advice.throughput import ThroughputModel
 from manyhands.advice.trials import Trial, TrialOutcome, Trials, signed
-from manyhands.own_loop.suitability import obstacle
 from manyhands.report import numbers
 from manyhands.report.results.target import aim
+from manyhands.scripts.distribute.suitability import obstacle
 from manyhands.strategies import Strategy
 from manyhands.studies.tuning import SEED
 from manyhands.tasks.registry import load_task
 from manyhands.tasks.task import Task
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.recognition.fingerprint import Findings
 from manyhands.trainer.recognition.snapshot import CodeSnapshot
-from manyhands.trainer.specification import Specification
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.system import terminal
-from manyhands.utils.system.jupyter import interruptible
+from manyhands.utils.terminal import terminal
+from manyhands.utils.terminal.jupyter import interruptible
 
 LEAST, AMPLE = 10, 35
 """how many trainings of one worker an advice costs: at least, and if it is not to hurry"""

@@ -6,7 +6,7 @@ from math import inf
 from pathlib import Path
 
 from manyhands.advice.settings import Setting, usual_strategies
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.learner.optimizer_state import groups_of
 from manyhands.learner.torch_optimizer import TorchOptimizer
 from manyhands.optim.schedule import Constant
@@ -16,13 +16,13 @@ from manyhands.studies.networks import in_hosts, link_inside
 from manyhands.tasks.metrics import require_direction
 from manyhands.tasks.partition import Iid
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.networks import NetworkKind
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.networks import NetworkKind
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.preparation import Preparations
 from manyhands.trainer.recognition.fingerprint import Findings, Fingerprint
 from manyhands.trainer.recognition.own_parts import own_values
-from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import Measure
 from manyhands.utils.observations import roughly

@@ -6,9 +6,9 @@ from math import ceil
 from manyhands.advice.devices import count_hosts, read_devices
 from manyhands.advice.options import AdviceOptions
 from manyhands.advice.question import Device
-from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.networks import NetworkKind, parse_network
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.networks import NetworkKind, parse_network
 from manyhands.utils import limits
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError

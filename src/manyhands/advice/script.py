@@ -7,17 +7,17 @@ from pathlib import Path
 import torch
 
 from manyhands.advice.step import MeasuredStep
-from manyhands.clusters.simulated.gpus import UNCHECKED
+from manyhands.clusters.simulated.hardware.gpus import UNCHECKED
 from manyhands.learner.inspection.profiling import profile_of
-from manyhands.own_loop.checkpoints.library_files import RUN_FOLDER
 from manyhands.runs.folder import read_record
 from manyhands.runs.format import RunRecord, StepRecord
 from manyhands.runs.pace import RunPace, pace_in
+from manyhands.scripts.distribute.checkpoints.library_files import RUN_FOLDER
 from manyhands.trainer.experiment import Experiment
 from manyhands.utils.bounds import Count
 from manyhands.utils.config.json_files import check_type, read_json
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import trainable
+from manyhands.utils.pytorch.tensors import trainable
 
 FEW_STEPS = 20
 """below which the timing is called uncertain"""

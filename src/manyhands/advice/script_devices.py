@@ -9,8 +9,8 @@ from manyhands.advice.resources import Resources
 from manyhands.advice.script import Script
 from manyhands.advice.step import GLOO
 from manyhands.advice.timing import Range
-from manyhands.clusters.simulated.gpus import GPUS
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.gpus import GPUS
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.report import numbers
 from manyhands.utils.errors import UserError
 

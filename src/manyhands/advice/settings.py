@@ -14,7 +14,7 @@ from manyhands.strategies import (
     parse_strategy,
 )
 from manyhands.strategies.local_sgd import Periodic
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.traits import traits_of
 from manyhands.updates.compression import Uncompressed
 from manyhands.updates.eden import Eden
 from manyhands.utils.config.json_files import Json

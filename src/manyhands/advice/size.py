@@ -17,9 +17,9 @@ from manyhands.strategies import Strategy
 from manyhands.tasks.shapes import on_meta
 from manyhands.tasks.task import Task
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.system.cores import available_cores
-from manyhands.utils.system.machine_memory import free_memory, job_memory
-from manyhands.utils.system.tensors import count_parameters
+from manyhands.utils.machine.cores import available_cores
+from manyhands.utils.machine.machine_memory import free_memory, job_memory
+from manyhands.utils.pytorch.tensors import count_parameters
 
 SMALL = 5_000_000
 """parameters up to which it is quicker to measure a model than to count its operations"""

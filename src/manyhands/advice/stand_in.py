@@ -12,8 +12,8 @@ from torch import Tensor, nn
 
 from manyhands.advice.step import lag_of_slowest
 from manyhands.clusters.simulated.dry_run import ModelInfo, dry_run
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.clusters.simulated.outline import Outline
-from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.learner.inspection.measurement import measure_passes
 from manyhands.learner.learner import UNPROFILED
 from manyhands.optim.optimizers import SGD, Optimizer
@@ -22,11 +22,11 @@ from manyhands.strategies import AllReduce, DiLoCo, LocalSGD, Single, Strategy, 
 from manyhands.strategies.auto import DdpConditions, pack_buckets
 from manyhands.tasks.cost import Cost, buckets
 from manyhands.tasks.profile import Profile, State
-from manyhands.tasks.sources import Samples
+from manyhands.tasks.samples.sources import Samples
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.specification import Specification
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.options.traits import traits_of
 from manyhands.updates.eden import USUAL_BUCKET, bits_in_buckets, coded_bucket_bytes
 from manyhands.utils.errors import RunError, UserError
 

@@ -14,22 +14,22 @@ from torch import Tensor
 from manyhands.advice.budget import Budget
 from manyhands.advice.settings import Setting
 from manyhands.advice.timing import Range
-from manyhands.clusters.simulated.gpus import PAYLOAD
-from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile, TransferCosts
+from manyhands.clusters.simulated.hardware.gpus import PAYLOAD
+from manyhands.clusters.simulated.hardware.profile import BackendCosts, DeviceProfile, TransferCosts
 from manyhands.learner.inspection.profiling import profile_of
 from manyhands.learner.torch_optimizer import TorchOptimizer, optimizers_for
-from manyhands.nodes.ledger import HEADERS, SEGMENT
+from manyhands.nodes.accounts.ledger import HEADERS, SEGMENT
 from manyhands.optim.optimizers import SGD, AdamW
 from manyhands.runs.environment import hardware
 from manyhands.strategies import AllReduce, Strategy, StreamingSGD
 from manyhands.studies.bench.timed_steps import TimedSteps
+from manyhands.trainer.choices.hardware import choose_hardware
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.hardware import choose_hardware
+from manyhands.trainer.options.traits import traits_of
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.traits import traits_of
-from manyhands.utils.system.cores import available_cores, thread_seconds
-from manyhands.utils.system.device import synchronize, torch_threads
-from manyhands.utils.system.tensors import trainable
+from manyhands.utils.machine.cores import available_cores, thread_seconds
+from manyhands.utils.pytorch.device import synchronize, torch_threads
+from manyhands.utils.pytorch.tensors import trainable
 
 SECONDS, MOST_STEPS = 0.5, 200
 """for which each batch size is measured at first, at most"""

@@ -13,10 +13,10 @@ import torch
 
 from manyhands.advice.trials import signed
 from manyhands.tasks.metrics import Metric, accumulates
-from manyhands.tasks.sources import Samples
+from manyhands.tasks.samples.sources import Samples
 from manyhands.tasks.task import Task
 from manyhands.utils.measures import ACCURACY, LOSS
-from manyhands.utils.system.tensors import tensor_of
+from manyhands.utils.pytorch.tensors import tensor_of
 
 CLEAR = 0.03
 """the least distance from the plateau, as a share of what the training has gained"""

@@ -7,10 +7,10 @@ from manyhands.advice.predict.predictor import EpochPredictor
 from manyhands.advice.question import Device, Question
 from manyhands.advice.settings import Setting
 from manyhands.clusters.simulated.dry_run import ModelInfo, dry_run
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.clusters.simulated.outline import Outline
-from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import RunError, UserError
 
 FEWEST_STEPS = 4

@@ -16,14 +16,14 @@ from manyhands.runs.targets import crossing
 from manyhands.tasks.names import plain_name
 from manyhands.trainer.callback import Callback, Row
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.recognition.files import changed_file
 from manyhands.trainer.recognition.fingerprint import Fingerprint
-from manyhands.trainer.specification import Specification
 from manyhands.trainer.trainer import Trainer
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.measures import Measure
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 FEW_TESTS = 64
 """test samples of a run: it must have some, but they select nothing"""

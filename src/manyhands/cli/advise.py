@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from manyhands.advice.budget import Budget
 from manyhands.advice.options import AdviceOptions
-from manyhands.cli.flags import (
+from manyhands.cli.parser.flags import (
     FLAT,
     Output,
     StrategyTexts,
@@ -16,10 +16,10 @@ from manyhands.cli.flags import (
 )
 from manyhands.cli.predict import Predict, configurations_of, predictions_of
 from manyhands.tasks.partition import Iid
-from manyhands.trainer.cluster import slow_nodes
+from manyhands.trainer.options.cluster import slow_nodes
 from manyhands.utils.bounds import Count
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 if TYPE_CHECKING:
     from manyhands.advice.folder import Advice
@@ -105,7 +105,7 @@ def _estimate(options: Advise, name: str, budget: Budget) -> "Advice":
     from manyhands.studies.bench.noise_scale import train_reference
     from manyhands.studies.grid import resolve_strategies
     from manyhands.tasks.registry import load_task
-    from manyhands.trainer.specification import Specification
+    from manyhands.trainer.options.specification import Specification
 
     if (options.partition, options.precision, options.kernels) != (Iid(), "fp32", "auto"):
         raise UserError("the quick estimate takes no --partition, --precision or --kernels: add --budget 10min")

@@ -8,16 +8,16 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 
-from manyhands.cli.flags import FLAT, Augment, FirstSamples, Output, TaskName, check_one_batch, parse
-from manyhands.cli.hand_in import HandIn
+from manyhands.cli.parser.flags import FLAT, Augment, FirstSamples, Output, TaskName, check_one_batch, parse
+from manyhands.cli.parser.hand_in import HandIn
 from manyhands.optim.optimizers import Optimizer
 from manyhands.optim.schedule import LrScaling
-from manyhands.trainer.cluster import Cluster, Processes
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Cluster, Processes
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.bounds import Bounds, Count, NotNegative, Positive, Threads, Whole
 from manyhands.utils.config.unstated import plain, unstated
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 if TYPE_CHECKING:
     from manyhands.studies.bench.results import BenchFolder, Progress
@@ -255,8 +255,8 @@ def _communication(options: Communication, argv: Sequence[str]) -> Path:
         raise UserError("communication is measured between processes: remove --cluster simulated")
 
     from manyhands.studies.bench import communication as measure
-    from manyhands.utils.system.capacity import check_processes
-    from manyhands.utils.system.machine_memory import check_memory
+    from manyhands.utils.machine.capacity import check_processes
+    from manyhands.utils.machine.machine_memory import check_memory
 
     cluster = options.cluster.require(Processes, "this benchmark")
     processes = options.workers or max(2, cluster.hosts)
@@ -302,7 +302,7 @@ def _scaling(options: Scaling, argv: Sequence[str]) -> Path:
     from manyhands.studies.bench import scaling as measure
     from manyhands.studies.grid import resolve_strategies
     from manyhands.tasks.registry import load_task
-    from manyhands.utils.system.cores import physical_cores
+    from manyhands.utils.machine.cores import physical_cores
 
     cluster = options.cluster
     strategies = tuple(one for one in resolve_strategies(options.strategy, options.task) if one.name != "single")

@@ -6,16 +6,17 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands.cli.clusters import rate_of
-from manyhands.cli.flags import DataDir, TaskName, parse
+from manyhands.cli.parser.clusters import rate_of
+from manyhands.cli.parser.flags import DataDir, TaskName, parse
 from manyhands.tasks.names import plain_name
-from manyhands.trainer.cluster import Processes
+from manyhands.trainer.options.cluster import Processes
 from manyhands.utils.bounds import Count, NotNegative, Positive, Threads, Whole
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import launcher, shell, terminal
+from manyhands.utils.processes import launcher, shell
+from manyhands.utils.terminal import terminal
 
 if TYPE_CHECKING:
-    from manyhands.clusters.simulated.profile import DeviceProfile
+    from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 
 DESCRIPTION = """Measure what a task costs on this machine or, under torchrun, the network between your hosts.
 
@@ -77,7 +78,7 @@ def run(argv: Sequence[str]) -> int:
 def _measure_network(options: Calibrate, cluster: Processes) -> None:
     """Each host shows the progress in its own log. Only rank 0 writes the file and prints the result."""
     from manyhands.advice.predict import links
-    from manyhands.clusters.processes.worker_process import ProcessRank
+    from manyhands.clusters.processes.start.worker_process import ProcessRank
     from manyhands.report.files import write_file
     from manyhands.runs.migrations import stamped
 

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from manyhands.cli.compare_output import show_study
 from manyhands.cli.export import Format, check_formats, export
-from manyhands.cli.flags import (
+from manyhands.cli.parser.flags import (
     FLAT,
     BatchSizes,
     Output,
@@ -19,8 +19,8 @@ from manyhands.cli.flags import (
     check_one_batch,
     parse,
 )
-from manyhands.cli.hand_in import HandIn
-from manyhands.cli.reader import values_of
+from manyhands.cli.parser.hand_in import HandIn
+from manyhands.cli.parser.reader import values_of
 from manyhands.cli.startup import hide_gpus
 from manyhands.learner.lora import Lora
 from manyhands.learner.mesh import Mesh
@@ -47,16 +47,16 @@ from manyhands.studies.schedulers import Scheduler, job_file
 from manyhands.studies.search import is_tunable, search
 from manyhands.tasks.partition import Dirichlet, Partition
 from manyhands.tasks.recipes import recipe_of
-from manyhands.trainer.cluster import CLUSTERS, Cluster, Processes, Simulated
-from manyhands.trainer.networks import network_options
-from manyhands.trainer.specification import Specification, Training, usual_optimizer
+from manyhands.trainer.options.cluster import CLUSTERS, Cluster, Processes, Simulated
+from manyhands.trainer.options.networks import network_options
+from manyhands.trainer.options.specification import Specification, Training, usual_optimizer
 from manyhands.utils.bounds import Count, Finite, Positive, Whole
 from manyhands.utils.config.lists import Lists, changed, check_combinations, combinations, names_of
-from manyhands.utils.config.own_code import split_name
 from manyhands.utils.config.unstated import unstated
 from manyhands.utils.config.values import Component
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
+from manyhands.utils.user_code.own_code import split_name
 
 C = TypeVar("C", bound=Component)
 

@@ -5,10 +5,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from manyhands.cli.flags import Output
-from manyhands.trainer.cluster import Simulated
+from manyhands.cli.parser.flags import Output
+from manyhands.trainer.options.cluster import Simulated
 from manyhands.utils.errors import RunError
-from manyhands.utils.system import shell, terminal
+from manyhands.utils.processes import shell
+from manyhands.utils.terminal import terminal
 
 if TYPE_CHECKING:
     from manyhands.report.contents import Contents

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 
-from manyhands.cli.flags import POSITIONAL, AsJson, DataDir, parse
+from manyhands.cli.parser.flags import POSITIONAL, AsJson, DataDir, parse
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 if TYPE_CHECKING:
     from manyhands.plugins.zoo.datasets.catalogue import Card

@@ -10,9 +10,9 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from manyhands.cli.flags import AsJson, DataDir, parse
-from manyhands.utils.system.packages import DISTRIBUTION
-from manyhands.utils.system.terminal import wrapped
+from manyhands.cli.parser.flags import AsJson, DataDir, parse
+from manyhands.utils.machine.packages import DISTRIBUTION
+from manyhands.utils.terminal.terminal import wrapped
 
 DESCRIPTION = """Show what this machine has and what is missing: hardware, versions, backends and datasets.
 
@@ -65,8 +65,8 @@ def examine(data_dir: Path | None) -> dict[str, Any]:
 
     from manyhands.plugins.zoo.datasets.registry import inventory
     from manyhands.runs.environment import backends, hardware, versions
-    from manyhands.trainer.precision_choice import has_bf16
-    from manyhands.utils.system.machine_memory import keep_freed_memory
+    from manyhands.trainer.choices.precision_choice import has_bf16
+    from manyhands.utils.machine.machine_memory import keep_freed_memory
 
     keep_freed_memory()  # as a run does
     faults: list[str] = []
@@ -86,9 +86,9 @@ def _self_checks(say: Callable[[str], None]) -> dict[str, str]:
     """Run the checks that need only this machine, and return their results. ``say`` gets the line of each fault."""
     import torch
 
-    from manyhands.plugins.kernels.gpu import exchange, trials
-    from manyhands.utils.system.device import gpu_names
-    from manyhands.utils.system.plain import IS_PLAIN, wants_plain
+    from manyhands.kernels.gpu import exchange, trials
+    from manyhands.utils.machine.plain import IS_PLAIN, wants_plain
+    from manyhands.utils.pytorch.device import gpu_names
 
     results = {"tuned paths": f"off, because {IS_PLAIN}" if wants_plain() else "on"}
     names = gpu_names()
@@ -103,8 +103,8 @@ def _self_checks(say: Callable[[str], None]) -> dict[str, str]:
 
 def _has_kernels() -> bool | None:
     """Whether the kernels for small models are compiled; None if they do not suit this processor."""
+    from manyhands.kernels.native import library_file
     from manyhands.learner.fallback import Unsupported
-    from manyhands.plugins.kernels.native import library_file
 
     try:
         return library_file().exists()
@@ -156,11 +156,11 @@ def _choose(model: str) -> dict[str, dict[str, Any]]:
     from manyhands.plugins.zoo.datasets.catalogue import CARDS
     from manyhands.plugins.zoo.models import build
     from manyhands.tasks.task import Samples, Task
-    from manyhands.trainer.cluster import Processes
+    from manyhands.trainer.choices.hardware import choose_device, choose_hardware, choose_precision
     from manyhands.trainer.experiment import Experiment
-    from manyhands.trainer.hardware import choose_device, choose_hardware, choose_precision
-    from manyhands.trainer.specification import Specification
-    from manyhands.utils.system.cores import available_cores, physical_cores
+    from manyhands.trainer.options.cluster import Processes
+    from manyhands.trainer.options.specification import Specification
+    from manyhands.utils.machine.cores import available_cores, physical_cores
 
     dataset, _, name = model.partition("/")
     card = CARDS[dataset]
@@ -187,9 +187,9 @@ def _choose(model: str) -> dict[str, dict[str, Any]]:
 
 
 def _missing(findings: dict[str, Any], data_dir: Path | None = None) -> Iterator[str]:
-    from manyhands.plugins.kernels.missing import remedy
+    from manyhands.kernels.missing import remedy
     from manyhands.plugins.zoo.datasets.fetch import fetch_command
-    from manyhands.utils.system.device import advice_for_unused_gpu
+    from manyhands.utils.pytorch.device import advice_for_unused_gpu
 
     for name, version in findings["versions"].items():
         if version is None:

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands.cli.flags import AsJson, DataDir, parse
+from manyhands.cli.parser.flags import AsJson, DataDir, parse
 from manyhands.utils.config.units import format_count
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -71,7 +71,7 @@ def run(argv: Sequence[str]) -> int:
 
 def _of_test(options: EvaluateOptions) -> "Evaluation":
     from manyhands.tasks.registry import load_task
-    from manyhands.trainer.evaluating import evaluate
+    from manyhands.trainer.results.evaluating import evaluate
 
     if not options.task and _lacks_test(options.run):
         raise UserError(f"{options.run} has no test set: name the samples with --data FILE")
@@ -89,7 +89,7 @@ def _of_test(options: EvaluateOptions) -> "Evaluation":
 
 def _lacks_test(folder: Path) -> bool:
     """Whether it is the folder of a site, or of a server that had no table."""
-    from manyhands.plugins.sites.site_folder import SENT
+    from manyhands.plugins.sites.at_site.site_folder import SENT
     from manyhands.runs.folder import RunFolder
     from manyhands.tasks.names import NO_TABLE
 

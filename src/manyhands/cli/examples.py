@@ -6,9 +6,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from manyhands.cli.flags import AsJson, parse
+from manyhands.cli.parser.flags import AsJson, parse
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 DESCRIPTION = """Copy the guides' examples, the exercises' starting files and the notebooks into the folder examples.
 

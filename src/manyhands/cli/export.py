@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from manyhands.cli.flags import AsJson, parse
+from manyhands.cli.parser.flags import AsJson, parse
 from manyhands.report.trackers import Tool, check_tools, export_runs
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 Format = Literal[Tool, "pth"]
 

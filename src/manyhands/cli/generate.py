@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from manyhands.cli.flags import AsJson, parse
+from manyhands.cli.parser.flags import AsJson, parse
 from manyhands.utils.bounds import Count, NotNegative, Whole
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 DESCRIPTION = """Write text with the language model of a run, one character after another.
 

@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import mean
 
-from manyhands.cli.flags import AsJson, parse
+from manyhands.cli.parser.flags import AsJson, parse
 from manyhands.cli.startup import hide_gpus
 from manyhands.utils.bounds import Count
 from manyhands.utils.config.units import bytes_of, format_count
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 DESCRIPTION = """Grade the solutions of an exercise. Write grades.csv, and a file with feedback for each student.
 
@@ -53,9 +53,9 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.studies.grading.gradebook import unused_folder, write_feedback, write_table
     from manyhands.studies.grading.grader import grades_of
     from manyhands.studies.grading.submissions import TABLE, submissions_in
-    from manyhands.utils.config.own_files import loaded_files
-    from manyhands.utils.system.cores import available_cores
-    from manyhands.utils.system.machine_memory import free_memory, used_memory
+    from manyhands.utils.machine.cores import available_cores
+    from manyhands.utils.machine.machine_memory import free_memory, used_memory
+    from manyhands.utils.user_code.own_files import loaded_files
 
     exercise, out = load_exercise(options.exercise), unused_folder(options.out)
     submissions = submissions_in(options.folder, without=[*loaded_files(), out])

@@ -7,9 +7,9 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-from manyhands.cli.flags import POSITIONAL, AsJson, parse
+from manyhands.cli.parser.flags import POSITIONAL, AsJson, parse
 from manyhands.plugins.sites.transport import require_libraries
-from manyhands.trainer.cluster import Sites
+from manyhands.trainer.options.cluster import Sites
 from manyhands.utils.bounds import Bounds
 from manyhands.utils.errors import UserError
 

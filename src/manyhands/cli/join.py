@@ -5,13 +5,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from manyhands.cli.flags import FLAT, AsJson, DataDir, parse
+from manyhands.cli.parser.flags import FLAT, AsJson, DataDir, parse
 from manyhands.plugins.sites.options import SiteOptions
 from manyhands.utils.bounds import Port
-from manyhands.utils.config.own_code import file_of
-from manyhands.utils.config.own_files import load_class
 from manyhands.utils.config.values import Value, family_of
 from manyhands.utils.errors import UserError
+from manyhands.utils.user_code.own_code import file_of
+from manyhands.utils.user_code.own_files import load_class
 
 DESCRIPTION = """Take part in a server's run as a site, with data that stay here.
 
@@ -54,7 +54,7 @@ def run(argv: Sequence[str]) -> int:
 
     import torch
 
-    from manyhands.plugins.sites.joining import join as join_run
+    from manyhands.plugins.sites.at_site.joining import join as join_run
 
     for name in options.code:
         _install(name)

@@ -9,24 +9,32 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands.cli.flags import parse
 from manyhands.cli.launch_flags import flags_of_variables, take_flags
 from manyhands.cli.launch_options import Launch, check_options, check_script, read_counts, shared_options
 from manyhands.cli.launch_torchrun import count_processes, in_users_words, translate
-from manyhands.cli.reader import HELP_FLAGS, with_hyphens
-from manyhands.cli.script_command import ScriptCommand, is_in_file, read_shares, split_at_script, with_absolute_file
-from manyhands.cli.script_process import reach_children
-from manyhands.clusters.launch import addresses, gate
-from manyhands.clusters.launch.fingerprint import ScriptFingerprint
-from manyhands.clusters.launch.place import SKIPS_CHECKS, StartsOwnProcesses
-from manyhands.clusters.launch.supervision import Supervision
-from manyhands.trainer.networks import network_options
+from manyhands.cli.parser.flags import parse
+from manyhands.cli.parser.reader import HELP_FLAGS, with_hyphens
+from manyhands.scripts.job import addresses, gate
+from manyhands.scripts.job.place import SKIPS_CHECKS, StartsOwnProcesses
+from manyhands.scripts.job.supervision import Supervision
+from manyhands.scripts.launch.fingerprint import ScriptFingerprint
+from manyhands.scripts.launch.script_command import (
+    ScriptCommand,
+    is_in_file,
+    read_shares,
+    split_at_script,
+    with_absolute_file,
+)
+from manyhands.scripts.ranks.script_process import reach_children
+from manyhands.trainer.options.networks import network_options
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.system import firewall, network, output, shell, signals, terminal
-from manyhands.utils.system.plain import IS_PLAIN, wants_plain
+from manyhands.utils.machine import firewall, network
+from manyhands.utils.machine.plain import IS_PLAIN, wants_plain
+from manyhands.utils.processes import output, shell, signals
+from manyhands.utils.terminal import terminal
 
 if TYPE_CHECKING:
-    from manyhands.clusters.launch.settings import HostSettings
+    from manyhands.scripts.job.settings import HostSettings
 
 DESCRIPTION = """Run your script on several machines. With --hosts 1, it runs only here.
 
@@ -161,7 +169,7 @@ def _make_command(options: Launch, flags: Mapping[str, str], arguments: list[str
 
 def _read_strategy(text: str) -> str:
     """The usual text of a strategy, by which hosts can compare theirs. Raises UserError if it cannot replace DDP."""
-    from manyhands.own_loop.drop_in.supported import read_ddp_strategy
+    from manyhands.scripts.drop_in.supported import read_ddp_strategy
 
     strategy = read_ddp_strategy(text)
     return text if is_in_file(text) else str(strategy)
@@ -179,8 +187,8 @@ def _import_torch_quietly() -> None:
 def _settings(
     options: Launch, command: ScriptCommand, hosts: range, supervision: Supervision | None = None
 ) -> "HostSettings":
-    from manyhands.clusters.launch.settings import HostSettings
-    from manyhands.utils.system import device
+    from manyhands.scripts.job.settings import HostSettings
+    from manyhands.utils.pytorch import device
 
     joined = options.join and addresses.resolve(options.join, "--join")
     if options.address:
@@ -233,7 +241,7 @@ def _override_loopback(options: Launch) -> None:
 
 def _check_ranks(settings: "HostSettings") -> None:
     """Refuse or warn if the script would not use the address or the GPUs that the user expects."""
-    from manyhands.utils.system import device
+    from manyhands.utils.pytorch import device
 
     if settings.interface in settings.variables()["GLOO_SOCKET_IFNAME"].split(","):
         addresses.check_ranks_listen_at(settings.address, settings.interface, has_gpus=device.gpu_count() > 0)
@@ -247,10 +255,10 @@ def _check_ranks(settings: "HostSettings") -> None:
 
 
 def _begin(options: Launch, command: ScriptCommand, supervision: Supervision | None) -> None:
-    from manyhands.clusters.launch.checks import HostChecks
-    from manyhands.clusters.launch.host import JobHost
-    from manyhands.clusters.launch.store import JobStore, PortInUse, StoreServer
-    from manyhands.utils.system import device
+    from manyhands.scripts.job.store import JobStore, PortInUse, StoreServer
+    from manyhands.scripts.launch.checks import HostChecks
+    from manyhands.scripts.launch.host import JobHost
+    from manyhands.utils.pytorch import device
 
     settings = _settings(options, command, read_counts(options.hosts), supervision)
     needs_no_known_port = settings.is_alone and options.port == Launch.port  # so that several such jobs can run
@@ -314,8 +322,8 @@ def _command_for_others(options: Launch, settings: "HostSettings", command: Scri
 
 
 def _join(options: Launch, command: ScriptCommand, supervision: Supervision | None) -> None:
-    from manyhands.clusters.launch.host import JobHost
-    from manyhands.clusters.launch.joining import JoinRequest
+    from manyhands.scripts.launch.host import JobHost
+    from manyhands.scripts.launch.joining import JoinRequest
 
     if terminal.is_watched():
         options.say(f"connecting to {options.join}")
@@ -376,7 +384,7 @@ def _emulate(options: Launch, command: ScriptCommand) -> int:
     from manyhands.clusters.emulated_hosts.commands import run_on_hosts
     from manyhands.clusters.emulated_hosts.errors import CannotEmulate
     from manyhands.clusters.emulated_hosts.hosts import Hosts
-    from manyhands.utils.system.device import gpu_count
+    from manyhands.utils.pytorch.device import gpu_count
 
     if gpu_count():
         options.say("emulated hosts use no GPU: to compare them with a real host, set CUDA_VISIBLE_DEVICES=-1 for that")

@@ -5,7 +5,7 @@ import re
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from manyhands.cli.reader import with_hyphens
+from manyhands.cli.parser.reader import with_hyphens
 from manyhands.utils.errors import UserError
 
 

@@ -6,13 +6,15 @@ import shutil
 from dataclasses import dataclass, field
 from typing import Annotated
 
-from manyhands.cli.flags import POSITIONAL
-from manyhands.cli.reader import with_hyphens
-from manyhands.cli.script_command import read_shares
+from manyhands.cli.parser.flags import POSITIONAL
+from manyhands.cli.parser.reader import with_hyphens
+from manyhands.scripts.launch.script_command import read_shares
 from manyhands.utils.bounds import Bounds, Few, Port
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import main_module, network, signals, terminal
-from manyhands.utils.system.plain import Transport
+from manyhands.utils.machine import network
+from manyhands.utils.machine.plain import Transport
+from manyhands.utils.processes import main_module, signals
+from manyhands.utils.terminal import terminal
 
 Seconds = Annotated[int, Bounds(least=1, most=1_000_000)]
 

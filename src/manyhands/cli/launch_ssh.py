@@ -7,17 +7,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from manyhands.cli.launch_options import Launch, check_shares, read_counts, shared_options
-from manyhands.cli.script_command import ScriptCommand
-from manyhands.clusters.launch.gate import new_key
-from manyhands.clusters.launch.project import Project
-from manyhands.clusters.launch.ssh.client import SshClient
-from manyhands.clusters.launch.ssh.host_list import SshHost, read_hosts
-from manyhands.clusters.launch.ssh.job import SshJob, split_off_this_machine
-from manyhands.clusters.launch.ssh.keeper import KeeperOrder
-from manyhands.clusters.launch.ssh.mirror import Original
-from manyhands.clusters.launch.ssh.record import JobRecord
-from manyhands.clusters.launch.ssh.supervisor import Supervisor
-from manyhands.clusters.launch.ssh.variables import library_variables, named_variables
+from manyhands.scripts.job.gate import new_key
+from manyhands.scripts.job.project import Project
+from manyhands.scripts.launch.script_command import ScriptCommand
+from manyhands.scripts.ssh.client import SshClient
+from manyhands.scripts.ssh.host_list import SshHost, read_hosts
+from manyhands.scripts.ssh.job import SshJob, split_off_this_machine
+from manyhands.scripts.ssh.keeper import KeeperOrder
+from manyhands.scripts.ssh.mirror import Original
+from manyhands.scripts.ssh.record import JobRecord
+from manyhands.scripts.ssh.supervisor import Supervisor
+from manyhands.scripts.ssh.variables import library_variables, named_variables
 from manyhands.utils.errors import UserError
 
 BEATS, LONGEST_BEAT = 10, 5.0

@@ -6,11 +6,11 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 from manyhands.cli.launch_options import Launch, read_counts
-from manyhands.cli.reader import with_hyphens
-from manyhands.clusters.launch import addresses
-from manyhands.clusters.launch.agent_options import LOG_FLAGS, AgentOptions
+from manyhands.cli.parser.reader import with_hyphens
+from manyhands.scripts.job import addresses
+from manyhands.scripts.job.agent_options import LOG_FLAGS, AgentOptions
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import network
+from manyhands.utils.machine import network
 
 EQUIVALENTS = {
     "--nnodes": "hosts",

@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from manyhands import __version__
 from manyhands.cli.startup import hide_torch_from_collector
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.system import output, signals, terminal
+from manyhands.utils.processes import output, signals
+from manyhands.utils.terminal import terminal
 
 GROUPS = {
     "for students: train, compare and hand in": {

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from manyhands.cli.flags import AsJson, parse
-from manyhands.trainer.cluster import Sites
+from manyhands.cli.parser.flags import AsJson, parse
+from manyhands.trainer.options.cluster import Sites
 from manyhands.utils.bounds import Positive, Whole
 from manyhands.utils.errors import UserError
 
@@ -49,7 +49,7 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.nvflare.job import SubmittedJob
     from manyhands.plugins.sites.checks import job_of
     from manyhands.runs.folder import RunFolder
-    from manyhands.trainer.run_record import stored_specification
+    from manyhands.trainer.results.run_record import stored_specification
 
     folder = RunFolder(options.run)
     specification = stored_specification(folder, trust=options.trust, task="custom/task")

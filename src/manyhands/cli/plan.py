@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from manyhands.advice.plan.software import Kernels, Loss, MemoryFormat, Software, Weights
-from manyhands.cli.flags import AsJson, parse
+from manyhands.cli.parser.flags import AsJson, parse
 from manyhands.learner.lora import Lora
 from manyhands.optim.optimizers import Optimizer
-from manyhands.trainer.cluster import slow_nodes
+from manyhands.trainer.options.cluster import slow_nodes
 from manyhands.utils.bounds import Bounds, Count, NotNegative
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 if TYPE_CHECKING:
     from manyhands.advice.plan.job import TrainingJob
@@ -135,7 +135,7 @@ def job_of(options: PlanOptions) -> "TrainingJob":
     from manyhands.advice.options import AdviceOptions
     from manyhands.advice.plan.catalogue import find_model
     from manyhands.advice.resources import Resources
-    from manyhands.trainer.networks import parse_network
+    from manyhands.trainer.options.networks import parse_network
 
     cluster = AdviceOptions(
         gpu=options.gpu,

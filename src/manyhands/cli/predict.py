@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
-from manyhands.cli.flags import (
+from manyhands.cli.parser.flags import (
     FLAT,
     BatchSizes,
     FirstSamples,
@@ -22,17 +22,17 @@ from manyhands.learner.lora import Lora
 from manyhands.learner.mesh import Mesh
 from manyhands.optim.optimizers import Optimizer
 from manyhands.tasks.partition import Iid, Partition
-from manyhands.trainer.cluster import slow_nodes
-from manyhands.trainer.heterogeneity import Even, Heterogeneity
+from manyhands.trainer.options.cluster import slow_nodes
+from manyhands.trainer.options.heterogeneity import Even, Heterogeneity
 from manyhands.utils.bounds import Bounds, Count, NotNegative
 from manyhands.utils.config.unstated import plain, unstated
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 if TYPE_CHECKING:
     from manyhands.advice.predict.configurations import Configuration
     from manyhands.advice.predict.predictor import RunPredictions
-    from manyhands.clusters.simulated.profile import DeviceProfile
+    from manyhands.clusters.simulated.hardware.profile import DeviceProfile
     from manyhands.strategies import Strategy
     from manyhands.tasks.task import Task
 
@@ -156,7 +156,7 @@ def predictions_of(options: Predict, configurations: "Sequence[Configuration]", 
 
 def _device(options: Predict) -> "tuple[DeviceProfile, bool]":
     """The profile in the chosen precision, and whether that is mixed."""
-    from manyhands.clusters.simulated.profile import DeviceProfile
+    from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 
     profile = DeviceProfile.load(options.profile)
     mixed = options.precision == "mixed" if options.precision else bool(profile.gpu)
@@ -170,9 +170,9 @@ def configurations_of(options: Predict, strategies: "Sequence[Strategy]", seed: 
     """
     from manyhands.advice.predict.configurations import grid
     from manyhands.studies.networks import link_inside
-    from manyhands.trainer.cluster import Simulated
-    from manyhands.trainer.networks import parse_network
-    from manyhands.trainer.specification import Specification
+    from manyhands.trainer.options.cluster import Simulated
+    from manyhands.trainer.options.networks import parse_network
+    from manyhands.trainer.options.specification import Specification
 
     check_one_batch(options.batch_size, options.total_batch)
     if options.per_host > 1 and options.racks > 1:

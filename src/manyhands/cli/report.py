@@ -7,9 +7,9 @@ from itertools import chain
 from pathlib import Path
 from typing import Literal
 
-from manyhands.cli.flags import AsJson, parse
+from manyhands.cli.parser.flags import AsJson, parse
 from manyhands.utils.bounds import Finite
-from manyhands.utils.system.terminal import printable
+from manyhands.utils.terminal.terminal import printable
 
 DESCRIPTION = """Write one HTML page, and with --pdf one PDF, about any runs, studies, benchmarks and predictions.
 
@@ -96,7 +96,7 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.report.renderers.pictures import read_width
     from manyhands.report.renderers.terminal_tables import for_terminal
     from manyhands.report.views import with_cover, write_page, write_pdf
-    from manyhands.utils.system import terminal
+    from manyhands.utils.terminal import terminal
 
     if options.names:
         return _list_names(options)

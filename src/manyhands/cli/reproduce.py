@@ -8,11 +8,11 @@ from datetime import date
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands.cli.flags import FLAT, POSITIONAL, Output, parse
+from manyhands.cli.parser.flags import FLAT, POSITIONAL, Output, parse
 from manyhands.studies.grid import with_rounds, with_seeds
 from manyhands.utils.bounds import Count, Whole
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 if TYPE_CHECKING:
     from manyhands.studies.comparison import Study

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from manyhands.cli.flags import FLAT, Output, Strict, parse
+from manyhands.cli.parser.flags import FLAT, Output, Strict, parse
 from manyhands.runs.format import clock_of
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 DESCRIPTION = """Compute the times of a finished run on another network or other devices, without training again.
 
@@ -39,12 +39,12 @@ def run(argv: Sequence[str]) -> int:
     options = parse(Retime, argv, "manyhands retime", DESCRIPTION)
 
     from manyhands.advice.predict.predictor import check_profile
-    from manyhands.clusters.simulated.profile import DeviceProfile
+    from manyhands.clusters.simulated.hardware.profile import DeviceProfile
     from manyhands.report.numbers import measured, network_of, timed
     from manyhands.runs.folder import RunFolder
     from manyhands.studies.retime import retime
-    from manyhands.trainer.networks import parse_network
-    from manyhands.trainer.specification import read_specification
+    from manyhands.trainer.options.networks import parse_network
+    from manyhands.trainer.options.specification import read_specification
     from manyhands.utils.measures import primary_metric_of
 
     network, output = parse_network(options.network) if options.network else None, options.output

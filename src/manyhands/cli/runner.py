@@ -15,7 +15,9 @@ from argparse import ArgumentParser
 from collections.abc import Sequence
 from tempfile import mkdtemp
 
-from manyhands.cli.script_command import (
+from manyhands.clusters.processes.notices import inform_on_host
+from manyhands.scripts.job.place import HOST_SIZES, Place
+from manyhands.scripts.launch.script_command import (
     RUNNER,
     ScriptCommand,
     read_shares,
@@ -23,11 +25,9 @@ from manyhands.cli.script_command import (
     split_at_script,
     with_absolute_file,
 )
-from manyhands.cli.script_process import Patches
-from manyhands.clusters.launch.place import HOST_SIZES, Place
-from manyhands.clusters.processes.notices import inform_on_host
+from manyhands.scripts.ranks.script_process import Patches
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import main_module
+from manyhands.utils.processes import main_module
 
 
 def main(argv: Sequence[str]) -> None:

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from manyhands.cli.flags import FLAT, POSITIONAL, AsJson, parse
+from manyhands.cli.parser.flags import FLAT, POSITIONAL, AsJson, parse
+from manyhands.strategies.helpers.pipeline_timeline import Durations, timeline
 from manyhands.strategies.pipeline_schedules import PIPELINE_SCHEDULES, PipelineSchedule
-from manyhands.strategies.pipeline_timeline import Durations, timeline
 from manyhands.utils.bounds import Count
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 DESCRIPTION = """Draw the timeline of a pipeline: when each worker computes, and how long it is idle.
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
-from manyhands.utils.system.import_hooks import during_import
+from manyhands.utils.processes.import_hooks import during_import
 
 
 def hide_gpus() -> None:

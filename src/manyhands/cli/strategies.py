@@ -6,16 +6,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any
 
-from manyhands.cli.flags import POSITIONAL, AsJson, parse
-from manyhands.cli.reader import explanation
+from manyhands.cli.parser.flags import POSITIONAL, AsJson, parse
+from manyhands.cli.parser.reader import explanation
 from manyhands.strategies import STRATEGIES, Strategy
 from manyhands.strategies.formula import SYMBOLS
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.traits import traits_of
 from manyhands.utils.config.options import Option, options_of
 from manyhands.utils.config.refusals import refusals_of
 from manyhands.utils.config.values import write
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.terminal import wrapped
+from manyhands.utils.terminal.terminal import wrapped
 
 DESCRIPTION = """List the strategies, one line each. If you name some, show their papers, traffic and options.
 

@@ -8,15 +8,15 @@ from pathlib import Path
 from typing import Any
 
 from manyhands.cli.export import Format, check_formats, export, show_viewers
-from manyhands.cli.flags import FLAT, Output, check_no_augment, parse
-from manyhands.cli.reader import value_of
+from manyhands.cli.parser.flags import FLAT, Output, check_no_augment, parse
+from manyhands.cli.parser.reader import value_of
 from manyhands.runs.folder import SITES, RunFolder, new_run_path, read_record
 from manyhands.runs.format import LedgerRecord, RunRecord, SitesRecord, clock_of
 from manyhands.runs.memory import peak_bytes
 from manyhands.runs.run_summary import RunSummary
 from manyhands.strategies import STRATEGIES, Strategy
-from manyhands.trainer.cluster import Simulated, Sites
-from manyhands.trainer.specification import (
+from manyhands.trainer.options.cluster import Simulated, Sites
+from manyhands.trainer.options.specification import (
     Specification,
     own_code,
     read_specification,
@@ -25,12 +25,13 @@ from manyhands.trainer.specification import (
 )
 from manyhands.utils.bounds import NotNegative
 from manyhands.utils.config.json_files import read_json
-from manyhands.utils.config.own_code import split_name
 from manyhands.utils.config.units import format_count, format_size
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import launcher, shell, terminal
-from manyhands.utils.system.output import dropped_if_lost
-from manyhands.utils.system.signals import ignore_repeated_termination, termination_postponed
+from manyhands.utils.processes import launcher, shell
+from manyhands.utils.processes.output import dropped_if_lost
+from manyhands.utils.processes.signals import ignore_repeated_termination, termination_postponed
+from manyhands.utils.terminal import terminal
+from manyhands.utils.user_code.own_code import split_name
 
 PROG = "manyhands train"
 DESCRIPTION = """Train one model with one strategy, on simulated workers, on real processes, or at sites.
@@ -211,7 +212,7 @@ def _warn_if_corrected(original: Path, folder: Path) -> None:
 
 def _speaks(specification: Specification) -> bool:
     """Whether this process shows the progress; under torchrun only the lead does."""
-    from manyhands.clusters.processes.worker_process import ProcessRank
+    from manyhands.clusters.processes.start.worker_process import ProcessRank
 
     workers, servers = range(specification.size), range(specification.size, specification.nodes)
     place = ProcessRank.of_torchrun()

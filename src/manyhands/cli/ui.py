@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING
 
 from manyhands.cli.advise import Advise
 from manyhands.cli.compare import Compare, check, study_of
-from manyhands.cli.flags import POSITIONAL, parse
-from manyhands.cli.reader import value_of
+from manyhands.cli.parser.flags import POSITIONAL, parse
+from manyhands.cli.parser.reader import value_of
 from manyhands.cli.train import how_to_resume, parse_specification
 from manyhands.tasks.names import parse_name
-from manyhands.trainer.specification import Specification, read_specification
+from manyhands.trainer.options.specification import Specification, read_specification
 from manyhands.utils.bounds import Port
 from manyhands.utils.config.units import format_count
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import shell
-from manyhands.utils.system.output import dropped_if_lost
+from manyhands.utils.processes import shell
+from manyhands.utils.processes.output import dropped_if_lost
 
 if TYPE_CHECKING:
     from manyhands.report.live.form import Form

@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from manyhands.cli.bench import benchmark, show_benchmark
-from manyhands.cli.clusters import rate_of
-from manyhands.cli.flags import FLAT, Output, parse
+from manyhands.cli.parser.clusters import rate_of
+from manyhands.cli.parser.flags import FLAT, Output, parse
 from manyhands.tasks.names import plain_name
-from manyhands.trainer.cluster import Processes
+from manyhands.trainer.options.cluster import Processes
 from manyhands.utils.bounds import Bounds, Count, NotNegative
 from manyhands.utils.errors import UserError
 
@@ -82,7 +82,7 @@ def run(argv: Sequence[str]) -> int:
     from manyhands.advice.predict.calibrate import calibrate, prepare_calibration, quick_task, stages, write_profile
     from manyhands.advice.predict.validate import Design, ProfiledTask, validate
     from manyhands.clusters.emulated_hosts.hosts import check_machine
-    from manyhands.clusters.simulated.profile import DeviceProfile
+    from manyhands.clusters.simulated.hardware.profile import DeviceProfile
     from manyhands.report.files import check_writable
 
     if options.document:

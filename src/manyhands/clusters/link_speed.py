@@ -12,7 +12,7 @@ from statistics import median
 from typing import NamedTuple
 
 from manyhands.utils.config.units import format_rate, format_seconds
-from manyhands.utils.system.network import receive_exactly
+from manyhands.utils.machine.network import receive_exactly
 
 SMALLEST, LARGEST = 2**14, 2**30
 """bytes of a message"""

@@ -18,12 +18,12 @@ from torch import UntypedStorage
 from torch.storage import TypedStorage
 
 from manyhands.tasks.shapes import hooks_on, with_hooks
-from manyhands.utils.config.loaded_source import is_edited, own_file
-from manyhands.utils.config.own_code import is_yours
-from manyhands.utils.config.own_files import loaded_files
 from manyhands.utils.errors import UserError, brief
-from manyhands.utils.system.mapped_arrays import mapping_of, remapped
-from manyhands.utils.system.shared_memory import room_for_tensors
+from manyhands.utils.files.mapped_arrays import mapping_of, remapped
+from manyhands.utils.machine.shared_memory import room_for_tensors
+from manyhands.utils.user_code.loaded_source import is_edited, own_file
+from manyhands.utils.user_code.own_code import is_yours
+from manyhands.utils.user_code.own_files import loaded_files
 
 LARGE = 2**16
 """bytes from which on processes share the memory of a tensor"""

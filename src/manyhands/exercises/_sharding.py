@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.exercises import Attempt
-from manyhands.tasks.sources import Samples
+from manyhands.tasks.samples.sources import Samples
 from manyhands.tasks.task import Task
 
 FEATURES, CLASSES = 16, 4

@@ -18,13 +18,13 @@ from manyhands.integrations.library_run import (
     refuse,
 )
 from manyhands.integrations.versions import check_versions
-from manyhands.own_loop.checkpoints.origins import describe_optimizer
-from manyhands.own_loop.checkpoints.store import LOAD
-from manyhands.own_loop.checks import parameters_of, read_intervals
-from manyhands.own_loop.hints import Hints
-from manyhands.own_loop.job import MismatchedCalls
-from manyhands.own_loop.run import DistributedRun
-from manyhands.own_loop.startup import RunOptions
+from manyhands.scripts.distribute.checkpoints.origins import describe_optimizer
+from manyhands.scripts.distribute.checkpoints.store import LOAD
+from manyhands.scripts.distribute.checks import parameters_of, read_intervals
+from manyhands.scripts.distribute.hints import Hints
+from manyhands.scripts.distribute.job import MismatchedCalls
+from manyhands.scripts.distribute.run import DistributedRun
+from manyhands.scripts.distribute.startup import RunOptions
 from manyhands.strategies import Strategy
 from manyhands.utils.attributes import overriding
 from manyhands.utils.errors import UserError

@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 
-from manyhands.own_loop.grid import RankGrid
 from manyhands.runs.pace import apportion
+from manyhands.scripts.distribute.grid import RankGrid
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -9,11 +9,11 @@ from typing import Any
 
 from torch import nn
 
-from manyhands.own_loop.admission import require_alike
-from manyhands.own_loop.checkpoints.store import LOAD, CheckpointStore
-from manyhands.own_loop.checks import check_options
-from manyhands.own_loop.job import ScriptJob
-from manyhands.own_loop.startup import RunOptions
+from manyhands.scripts.distribute.admission import require_alike
+from manyhands.scripts.distribute.checkpoints.store import LOAD, CheckpointStore
+from manyhands.scripts.distribute.checks import check_options
+from manyhands.scripts.distribute.job import ScriptJob
+from manyhands.scripts.distribute.startup import RunOptions
 
 
 def open_store(options: RunOptions, last_file: str | None) -> CheckpointStore:

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands.own_loop.torch_private import tree_map_only
+from manyhands.scripts.distribute.torch_private import tree_map_only
 
 
 class DeferredGathers:

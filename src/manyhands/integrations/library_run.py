@@ -14,21 +14,21 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from manyhands.own_loop import checks, grid_checks
-from manyhands.own_loop.admission import require_alike
-from manyhands.own_loop.checkpoints.checkpointer import Checkpointer
-from manyhands.own_loop.checkpoints.library_files import RUN_FOLDER
-from manyhands.own_loop.checkpoints.store import CheckpointStore, RankSnapshot
-from manyhands.own_loop.grid import RankGrid
-from manyhands.own_loop.hints import in_script
-from manyhands.own_loop.job import ScriptJob, watch_exit
-from manyhands.own_loop.run import DistributedRun, hooks_of
-from manyhands.own_loop.startup import RunOptions, start_run
-from manyhands.own_loop.steps.weights import crc_of
-from manyhands.own_loop.suitability import Usage, check_usage
+from manyhands.scripts.distribute import checks, grid_checks
+from manyhands.scripts.distribute.admission import require_alike
+from manyhands.scripts.distribute.checkpoints.checkpointer import Checkpointer
+from manyhands.scripts.distribute.checkpoints.library_files import RUN_FOLDER
+from manyhands.scripts.distribute.checkpoints.store import CheckpointStore, RankSnapshot
+from manyhands.scripts.distribute.grid import RankGrid
+from manyhands.scripts.distribute.hints import in_script
+from manyhands.scripts.distribute.job import ScriptJob, watch_exit
+from manyhands.scripts.distribute.run import DistributedRun, hooks_of
+from manyhands.scripts.distribute.startup import RunOptions, start_run
+from manyhands.scripts.distribute.steps.weights import crc_of
+from manyhands.scripts.distribute.suitability import Usage, check_usage
 from manyhands.strategies import Strategy
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import launcher
+from manyhands.utils.processes import launcher
 
 GIVE_LOADERS = "give each host its share as `weight`, and a data loader of your own with that share of the total batch"
 

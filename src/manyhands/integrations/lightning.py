@@ -27,13 +27,13 @@ from manyhands.integrations.private_names import (
     STEPS_BETWEEN_SAVES,
 )
 from manyhands.integrations.versions import check_versions
-from manyhands.own_loop.checkpoints.origins import describe_optimizer
-from manyhands.own_loop.grace import EXIT_STATUS
-from manyhands.own_loop.hints import Hints
-from manyhands.own_loop.startup import RunOptions
+from manyhands.scripts.distribute.checkpoints.origins import describe_optimizer
+from manyhands.scripts.distribute.grace import EXIT_STATUS
+from manyhands.scripts.distribute.hints import Hints
+from manyhands.scripts.distribute.startup import RunOptions
 from manyhands.utils.attributes import overriding
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import signals
+from manyhands.utils.processes import signals
 
 __all__ = ["Strategy"]
 

@@ -13,8 +13,8 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.optim import Optimizer
 
 from manyhands.learner.inspection.blocks import lists_of
-from manyhands.own_loop.grid import RankGrid
-from manyhands.own_loop.steps.shards import fsdp_layers, reshard
+from manyhands.scripts.distribute.grid import RankGrid
+from manyhands.scripts.distribute.steps.shards import fsdp_layers, reshard
 from manyhands.utils.errors import UserError
 
 

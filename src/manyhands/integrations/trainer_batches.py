@@ -13,10 +13,10 @@ from torch.utils.data import BatchSampler
 from manyhands.clusters.processes.notices import notify
 from manyhands.integrations.batch_shares import BatchShares, ShareSampler
 from manyhands.integrations.trl_metrics import is_of_trl
-from manyhands.own_loop.checkpoints.disks import Disks
-from manyhands.own_loop.grid import RankGrid
-from manyhands.own_loop.grid_checks import read_mean_factor
-from manyhands.own_loop.startup import RunOptions
+from manyhands.scripts.distribute.checkpoints.disks import Disks
+from manyhands.scripts.distribute.grid import RankGrid
+from manyhands.scripts.distribute.grid_checks import read_mean_factor
+from manyhands.scripts.distribute.startup import RunOptions
 from manyhands.utils.attributes import overriding
 from manyhands.utils.errors import UserError
 

@@ -13,10 +13,10 @@ from manyhands.integrations.checkpoints import numbered, open_store
 from manyhands.integrations.library_run import LibraryRun
 from manyhands.integrations.trainer_batches import TrainerBatches
 from manyhands.integrations.trl_metrics import TrlMetrics
-from manyhands.own_loop.checkpoints.disks import Disks
-from manyhands.own_loop.checkpoints.store import SAVE
-from manyhands.own_loop.grid import RankGrid
-from manyhands.own_loop.startup import RunOptions
+from manyhands.scripts.distribute.checkpoints.disks import Disks
+from manyhands.scripts.distribute.checkpoints.store import SAVE
+from manyhands.scripts.distribute.grid import RankGrid
+from manyhands.scripts.distribute.startup import RunOptions
 from manyhands.utils.errors import UserError
 
 PREFIX = "checkpoint-"

@@ -24,11 +24,11 @@ from manyhands.integrations.trainer_batches import TrainerBatches
 from manyhands.integrations.trainer_callbacks import PREFIX, STATE, FinishCallback, TrainingCallback, state_in
 from manyhands.integrations.trl_metrics import TrlMetrics, gathers_only_metrics
 from manyhands.integrations.versions import check_versions
-from manyhands.own_loop.checkpoints.store import LOAD, SAVE
-from manyhands.own_loop.checks import flag, initial_rate_of
-from manyhands.own_loop.hints import Hints
-from manyhands.own_loop.startup import RunOptions
-from manyhands.own_loop.steps.shards import fsdp_layers
+from manyhands.scripts.distribute.checkpoints.store import LOAD, SAVE
+from manyhands.scripts.distribute.checks import flag, initial_rate_of
+from manyhands.scripts.distribute.hints import Hints
+from manyhands.scripts.distribute.startup import RunOptions
+from manyhands.scripts.distribute.steps.shards import fsdp_layers
 from manyhands.strategies import Strategy
 from manyhands.utils.attributes import overriding
 

@@ -13,8 +13,8 @@ from torch.utils._python_dispatch import _get_current_dispatch_mode, _pop_mode, 
 from torch.utils.flop_counter import flop_registry
 
 from manyhands.learner.products import StepProducts
-from manyhands.tasks.batches import tensors_in
-from manyhands.utils.system.dispatch_modes import EagerDispatchMode
+from manyhands.tasks.samples.batches import tensors_in
+from manyhands.utils.pytorch.dispatch_modes import EagerDispatchMode
 
 _eager, _eager_lock, _eager_users = ExitStack(), threading.Lock(), 0
 

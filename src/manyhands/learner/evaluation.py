@@ -18,15 +18,15 @@ from manyhands.learner.loss import CrossEntropy, OwnLoss, as_logits, per_sample
 from manyhands.learner.metric_state import MetricStates
 from manyhands.learner.state import device_of
 from manyhands.learner.step import StepOutput, logits_of
-from manyhands.tasks.batches import check_classes, is_flat, map_tensors, on_device, targets_of, tensors_in
 from manyhands.tasks.metrics import Metric
-from manyhands.tasks.sources import Samples, Source
+from manyhands.tasks.samples.batches import check_classes, is_flat, map_tensors, on_device, targets_of, tensors_in
+from manyhands.tasks.samples.sources import Samples, Source
 from manyhands.utils import seeds
-from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.measures import ACCURACY, LOSS, MOST_CLASSES, Measure
-from manyhands.utils.system.model_context import model_context
-from manyhands.utils.system.tensors import evaluation_mode, to_float64
+from manyhands.utils.pytorch.model_context import model_context
+from manyhands.utils.pytorch.tensors import evaluation_mode, to_float64
+from manyhands.utils.user_code.own_code import blaming
 
 if TYPE_CHECKING:
     from manyhands.learner.precision import Precision

@@ -10,9 +10,9 @@ from torch import Tensor, nn
 
 from manyhands.learner.loss_calls import LossCalls
 from manyhands.learner.step import StepOutput, TaskStep, outputs_of
-from manyhands.tasks.batches import map_leaves, targets_of
+from manyhands.tasks.samples.batches import map_leaves, targets_of
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import tensor_of
+from manyhands.utils.pytorch.tensors import tensor_of
 
 _COPIES = {Tensor.item, Tensor.__float__, Tensor.detach, Tensor.cpu, Tensor.clone}
 

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 
 import torch
 
-from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.errors import RunError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
+from manyhands.utils.user_code.own_code import in_one_line
 
 LOG = "MANYHANDS_FALLBACK_LOG"
 """the environment variable that names a file, to which every process appends the traceback of each `TrialFailed`"""

@@ -31,14 +31,14 @@ from manyhands.optim.optimizers import Optimizer, shapes_of
 from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.profile import Feature, Traits
 from manyhands.tasks.sampler import Batch
+from manyhands.tasks.samples.sources import Samples, Source
 from manyhands.tasks.shapes import moved
-from manyhands.tasks.sources import Samples, Source
 from manyhands.tasks.task import Task
 from manyhands.utils import seeds
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.model_context import model_context
-from manyhands.utils.system.spill import release_pages
-from manyhands.utils.system.tensors import depends_on_all, evaluation_mode, mark_unused, training_mode
+from manyhands.utils.pytorch.model_context import model_context
+from manyhands.utils.pytorch.spill import release_pages
+from manyhands.utils.pytorch.tensors import depends_on_all, evaluation_mode, mark_unused, training_mode
 
 if TYPE_CHECKING:
     from manyhands.tasks.rollouts import Actor

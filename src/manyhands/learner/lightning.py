@@ -12,9 +12,9 @@ from torch import Tensor, nn
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.task import Task
 from manyhands.tasks.wrappers import inner_model
-from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import training_mode
+from manyhands.utils.pytorch.tensors import training_mode
+from manyhands.utils.user_code.own_code import blaming
 
 _HOOKS = (
     "on_",

@@ -12,12 +12,12 @@ from torch import Tensor, nn
 from manyhands.learner.precision import Precision
 from manyhands.learner.reader import BatchReader
 from manyhands.learner.step import inference_context
-from manyhands.tasks.batches import check_classes, map_tensors, on_device, targets_of, tensors_in
 from manyhands.tasks.sampler import Batch, micro_sizes
-from manyhands.tasks.sources import Samples
+from manyhands.tasks.samples.batches import check_classes, map_tensors, on_device, targets_of, tensors_in
+from manyhands.tasks.samples.sources import Samples
 from manyhands.tasks.task import Task, Traits
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import to_device
+from manyhands.utils.pytorch.tensors import to_device
 
 
 @dataclass(eq=False, kw_only=True)

@@ -14,7 +14,7 @@ from manyhands.learner.products import StepProducts
 from manyhands.utils.bounds import WithinOne
 from manyhands.utils.config.values import accept_fields
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import last_layers_of
+from manyhands.utils.pytorch.tensors import last_layers_of
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

@@ -8,7 +8,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from manyhands.learner.torch_losses import CLASS, TORCH_LOSSES, Values
-from manyhands.tasks.labels import LabelCoding
+from manyhands.tasks.samples.labels import LabelCoding
 
 _LOSSES = {function for function, loss in TORCH_LOSSES.items() if loss.is_weighed}
 _OVER_CLASSES = {function for function in _LOSSES if TORCH_LOSSES[function].decides == CLASS}

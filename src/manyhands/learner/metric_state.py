@@ -14,14 +14,14 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from manyhands.learner.step import logits_of
-from manyhands.tasks.batches import map_tensors, tensors_in
 from manyhands.tasks.metrics import Metric, accumulates
+from manyhands.tasks.samples.batches import map_tensors, tensors_in
 from manyhands.tasks.task import Task
-from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.system.device import CPU
-from manyhands.utils.system.redirection import redirected
-from manyhands.utils.system.tensors import tensor_of
+from manyhands.utils.pytorch.device import CPU
+from manyhands.utils.pytorch.redirection import redirected
+from manyhands.utils.pytorch.tensors import tensor_of
+from manyhands.utils.user_code.own_code import blaming
 
 _SURELY_PROBABILITIES = 2**20
 """so many outputs from 0 to 1 are no logits"""

@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from manyhands.optim.optimizers import State
-from manyhands.tasks.batches import tensors_in
+from manyhands.tasks.samples.batches import tensors_in
 from manyhands.utils.errors import RunError
 
 Settings = list[dict[str, Any]]

@@ -24,7 +24,7 @@ from manyhands.optim.optimizers import Optimizer, State
 from manyhands.tasks.sampler import Batch
 from manyhands.utils import seeds
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.tensors import cut, mark_unused
+from manyhands.utils.pytorch.tensors import cut, mark_unused
 
 _GRADIENT = "gradient of "
 """in the state of a worker's optimizer: what its last update has left in ``.grad``"""

@@ -17,10 +17,10 @@ from torch import Tensor
 from manyhands.learner.learner import Learner
 from manyhands.learner.state import names_of_tensors
 from manyhands.tasks.sampler import Batch
-from manyhands.tasks.sources import Samples
+from manyhands.tasks.samples.sources import Samples
 from manyhands.updates import secret_noise
 from manyhands.utils import seeds
-from manyhands.utils.system.tensors import exact_norm
+from manyhands.utils.pytorch.tensors import exact_norm
 
 AT_ONCE = 2**24
 """the most numbers in the gradients of the records that are computed together"""

@@ -18,12 +18,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands.tasks.sources import Indices, Source
+from manyhands.tasks.samples.sources import Indices, Source
 from manyhands.utils import seeds
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.forks import pool_of_copies
-from manyhands.utils.system.processes import end_with_parent
-from manyhands.utils.system.signals import ignore_interrupts, terminate_only_by_parent
+from manyhands.utils.processes.processes import end_with_parent
+from manyhands.utils.processes.signals import ignore_interrupts, terminate_only_by_parent
+from manyhands.utils.pytorch.forks import pool_of_copies
 
 _source: Source | None = None
 """in a process that reads"""

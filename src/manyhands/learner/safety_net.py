@@ -1,14 +1,14 @@
 """The checks with which a tuned path proves itself against a plain one, on the user's own machine.
 
 A trial is a function that raises an error if the path is wrong. `SelfCheck.passes` runs it, lets the ranks agree, and
-prints one line if the plain path must take over. The user can turn all these paths off, see `utils.system.plain`.
+prints one line if the plain path must take over. The user can turn all these paths off, see `utils.machine.plain`.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from manyhands.learner.fallback import Unsupported, trying
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 FIRST_LOOKS, LONGEST_INTERVAL = (3, 6, 12, 24, 48, 96, 192), 384
 """steps. From step 6 on, the timing of steps waits for a GPU in the same ones"""

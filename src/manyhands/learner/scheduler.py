@@ -12,8 +12,8 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from manyhands.learner.optimizer_state import Settings, settings_of, with_wrapped
 from manyhands.optim.schedule import Tick
 from manyhands.tasks.task import Task
-from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.user_code.own_code import blaming
 
 SHORT = 1000
 """steps of a schedule up to which it matters how its phases are rounded"""

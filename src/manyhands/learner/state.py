@@ -12,9 +12,9 @@ from torch import Tensor, nn
 
 from manyhands.tasks.profile import Feature, Traits
 from manyhands.utils.errors import LateChange, RunError
-from manyhands.utils.system.device import CPU, is_gpu
-from manyhands.utils.system.spill import release_pages
-from manyhands.utils.system.tensors import (
+from manyhands.utils.pytorch.device import CPU, is_gpu
+from manyhands.utils.pytorch.spill import release_pages
+from manyhands.utils.pytorch.tensors import (
     CALLED,
     MARKS,
     acts_as,

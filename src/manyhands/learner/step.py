@@ -25,19 +25,19 @@ from manyhands.learner.loss import OwnLoss
 from manyhands.learner.loss_calls import LossCalls, LossPair
 from manyhands.learner.precision import Precision
 from manyhands.learner.torch_optimizer import optimizer_for
-from manyhands.tasks.batches import TARGETS, map_tensors, target_key, targets_of, tensors_in
 from manyhands.tasks.profile import Traits
 from manyhands.tasks.sampler import Batch
-from manyhands.tasks.spelling import listed
+from manyhands.tasks.samples.batches import TARGETS, map_tensors, target_key, targets_of, tensors_in
+from manyhands.tasks.samples.spelling import listed
 from manyhands.tasks.task import Task
 from manyhands.tasks.wrappers import inner_model
 from manyhands.utils import seeds
-from manyhands.utils.config.own_code import in_one_line, is_own_fault
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.system.defaults import default_device
-from manyhands.utils.system.model_context import UNFUSED_ATTENTION, model_context
-from manyhands.utils.system.redirection import redirected
-from manyhands.utils.system.tensors import trainable
+from manyhands.utils.pytorch.defaults import default_device
+from manyhands.utils.pytorch.model_context import UNFUSED_ATTENTION, model_context
+from manyhands.utils.pytorch.redirection import redirected
+from manyhands.utils.pytorch.tensors import trainable
+from manyhands.utils.user_code.own_code import in_one_line, is_own_fault
 
 
 class StepOutput(NamedTuple):

@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands.utils.system.tensors import to_float64
+from manyhands.utils.pytorch.tensors import to_float64
 
 
 class SyncBatchNorm(nn.SyncBatchNorm):

@@ -22,9 +22,9 @@ from manyhands.learner.state import as_vector
 from manyhands.optim.optimizers import SGD, FromTask, Mask, Shapes, State
 from manyhands.optim.schedule import Tick
 from manyhands.tasks.task import Task
-from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.system.tensors import cut, trainable, without_gradient
+from manyhands.utils.pytorch.tensors import cut, trainable, without_gradient
+from manyhands.utils.user_code.own_code import blaming
 
 POSITION = "position"
 """in the state: how many steps the optimizer has taken"""

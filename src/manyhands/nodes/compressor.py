@@ -10,7 +10,7 @@ from torch import Tensor
 
 from manyhands.learner.learner import Learner
 from manyhands.learner.mesh import Ranks
-from manyhands.nodes.meter import WorkMeter
+from manyhands.nodes.accounts.meter import WorkMeter
 from manyhands.nodes.storage import Storage
 from manyhands.tasks.shapes import hooks_on
 from manyhands.updates.chunks import Piece
@@ -20,7 +20,7 @@ from manyhands.updates.eden_coder import EdenCoder
 from manyhands.updates.effects import note_effect
 from manyhands.updates.exchange import Carrier, ChunkedMean, Update, WholeCarrier
 from manyhands.updates.statistics import attach, detach, join, split
-from manyhands.utils.system.tensors import mark_unused
+from manyhands.utils.pytorch.tensors import mark_unused
 
 CODED_STEPS = "update/draws"
 """the kept tensor that counts the gradients that have travelled coded"""

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from manyhands.learner.adapters import Adapter
 from manyhands.optim.optimizers import shapes_of
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import (
+from manyhands.utils.pytorch.tensors import (
     acts_as,
     dense_layers,
     final_convolutions,

@@ -17,10 +17,10 @@ from manyhands.learner.parallel.plan import Tie
 from manyhands.learner.parallel.splitting import Layer
 from manyhands.learner.parallel.stage import Of, Stage
 from manyhands.learner.step import StepOutput, naming_faults
+from manyhands.nodes.accounts.meter import WorkMeter
 from manyhands.nodes.compressor import Compressor
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.message import Message, Tensors
-from manyhands.nodes.meter import WorkMeter
 from manyhands.nodes.pending import PendingCollective
 from manyhands.nodes.storage import Storage
 from manyhands.nodes.weighting import Weighting

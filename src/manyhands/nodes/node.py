@@ -34,23 +34,23 @@ from manyhands.learner.loss import Contrast, Objective
 from manyhands.learner.mesh import Ranks
 from manyhands.learner.model_copies import model_with, weights_of
 from manyhands.nodes import collectives
+from manyhands.nodes.accounts.ledger import NodeAccount
+from manyhands.nodes.accounts.meter import WorkMeter
 from manyhands.nodes.batch_source import BatchSource, numbered
 from manyhands.nodes.cluster_calls import ClusterCalls
 from manyhands.nodes.collectives import NATIVE, Collective, Native, RingAllReduce
 from manyhands.nodes.compressor import CODED_STEPS, Compressor
+from manyhands.nodes.guards.watched_plan import WatchedProgress
 from manyhands.nodes.layout import Layout, Ranges
-from manyhands.nodes.ledger import NodeAccount
 from manyhands.nodes.message import NOTHING, Message, Tensors
-from manyhands.nodes.meter import WorkMeter
 from manyhands.nodes.model_part import ModelPart
 from manyhands.nodes.node_setup import NodeSetup
 from manyhands.nodes.pending import PendingCollective
-from manyhands.nodes.pending_all_reduce import PendingAllReduce
 from manyhands.nodes.requests import BEGIN, ServedEpochs, ServingEnded, ServingEpochs
 from manyhands.nodes.shortcut import Shortcut, copied_to_parts
 from manyhands.nodes.storage import EVERYTHING, StateRole, Storage
+from manyhands.nodes.streams.pending_all_reduce import PendingAllReduce
 from manyhands.nodes.timeline import Timeline
-from manyhands.nodes.watched_plan import WatchedProgress
 from manyhands.nodes.weighting import Weighting
 from manyhands.optim.loss_scaling import is_skipped
 from manyhands.optim.optimizers import Optimizer
@@ -63,7 +63,7 @@ from manyhands.updates.exchange import Carrier, Started, Update, WholeCarrier, d
 from manyhands.updates.statistics import join, split
 from manyhands.utils import seeds
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.tensors import without_gradient
+from manyhands.utils.pytorch.tensors import without_gradient
 
 Role = Literal["worker", "server"]
 T = TypeVar("T")

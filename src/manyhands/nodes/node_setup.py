@@ -9,8 +9,8 @@ from torch import Tensor
 from manyhands.learner.learner import Learner
 from manyhands.learner.mesh import Axis, Ranks
 from manyhands.learner.parallel.synced_gradient import SyncedGradient
-from manyhands.nodes.duties import Duties
 from manyhands.nodes.faults import Fault
+from manyhands.nodes.guards.duties import Duties
 from manyhands.utils.errors import RunError
 
 

@@ -9,17 +9,17 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
+from manyhands.nodes.accounts.meter import WorkMeter
 from manyhands.nodes.kept_objects import KeptObjects
 from manyhands.nodes.layout import Layout
-from manyhands.nodes.meter import WorkMeter
 from manyhands.nodes.pending import PendingCollective
-from manyhands.nodes.pending_all_reduce import PendingAllReduce
-from manyhands.nodes.pending_swap import PendingSwap
+from manyhands.nodes.streams.pending_all_reduce import PendingAllReduce
+from manyhands.nodes.streams.pending_swap import PendingSwap
 from manyhands.optim.loss_scaling import LossScaler
 from manyhands.updates.chunks import Sliced
 from manyhands.updates.compression import is_residual
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.spill import NO_SPILL, Spill, release_pages
+from manyhands.utils.pytorch.spill import NO_SPILL, Spill, release_pages
 
 StateRole = Literal["anchor", "residual", "other"]
 EVERYTHING = slice(None)

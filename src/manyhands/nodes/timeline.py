@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any
 
+from manyhands.nodes.guards.watched_plan import MET_END, READ_LENGTH, WatchedPlan
 from manyhands.nodes.message import NOTHING
-from manyhands.nodes.watched_plan import MET_END, READ_LENGTH, WatchedPlan
 from manyhands.optim.schedule import Tick, TrainingPlan, whole_units
 
 

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from manyhands.nodes.storage import Storage
 from manyhands.tasks.sampler import Batch
-from manyhands.utils.system.spill import release_pages
+from manyhands.utils.pytorch.spill import release_pages
 
 
 @dataclass(eq=False, kw_only=True)

@@ -11,14 +11,14 @@ from typing import Annotated, Any, Self
 from manyhands.plugins.sites import checks
 from manyhands.plugins.sites.options import Delta, SharedOrAuto, SiteOptions
 from manyhands.runs.folder import RunFolder, disk_errors
-from manyhands.trainer.cluster import Sites
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Sites
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.bounds import Bounds, Count, Positive, Whole
 from manyhands.utils.config.json_files import Json, make, read_json
-from manyhands.utils.config.own_code import file_of
-from manyhands.utils.config.own_files import load_class
 from manyhands.utils.config.values import Value, family_of
 from manyhands.utils.errors import UserError
+from manyhands.utils.user_code.own_code import file_of
+from manyhands.utils.user_code.own_files import load_class
 
 TASK = "manyhands"
 """NVFlare's name for what a site does"""

@@ -14,7 +14,7 @@ from typing import Any, TextIO
 import nvflare
 from manyhands.runs.folder import disk_errors
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.system.files import keep_private
+from manyhands.utils.files.files import keep_private
 
 OUTPUT = "site.out"
 """NVFlare's administrators can read a client's files that end in .log or .txt, but not this one"""

@@ -20,7 +20,7 @@ from nvflare.apis.signal import Signal
 from manyhands.nvflare.background import TICK, run_unless
 from manyhands.nvflare.job import SERVER, TASK, Settings, SubmittedJob
 from manyhands.nvflare.pipe import PATIENCE, TOPIC, Pipe, ended
-from manyhands.plugins.sites.backend import SitesBackend
+from manyhands.plugins.sites.at_server.backend import SitesBackend
 from manyhands.plugins.sites.transport import Connection
 from manyhands.trainer.trainer import Trainer
 from manyhands.utils.errors import RunError, UserError

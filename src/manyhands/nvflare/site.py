@@ -15,7 +15,7 @@ from manyhands.nvflare.background import run_unless
 from manyhands.nvflare.job import SERVER, TASK, Settings, SubmittedJob
 from manyhands.nvflare.pipe import TOPIC, Pipe, ended
 from manyhands.nvflare.private_output import OUTPUT, run_privately
-from manyhands.plugins.sites.joining import take_part
+from manyhands.plugins.sites.at_site.joining import take_part
 from manyhands.utils.errors import RunError, UserError
 
 

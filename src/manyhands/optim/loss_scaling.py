@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.tensors import mark_unused, without_gradient
+from manyhands.utils.pytorch.tensors import mark_unused, without_gradient
 
 FIRST_SCALE, LEAST_SCALE = 2.0**16, 2.0**-24
 GROWTH_INTERVAL = 2000

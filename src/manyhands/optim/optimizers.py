@@ -12,10 +12,10 @@ from math import atan2, cos, hypot, pi, prod, sin, sqrt
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 from manyhands.utils.bounds import Decay, NotNegative, Positive
-from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.config.values import Component, Family, accept_fields
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import trainable, without_gradient
+from manyhands.utils.pytorch.tensors import trainable, without_gradient
+from manyhands.utils.user_code.own_code import is_of_package
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

@@ -55,9 +55,9 @@ from manyhands.runs import commands
 from manyhands.runs.format import SolutionRecord
 from manyhands.runs.reading import RunView, StudyView
 from manyhands.runs.targets import with_headline_for
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import shell
+from manyhands.utils.processes import shell
 
 T = TypeVar("T")
 

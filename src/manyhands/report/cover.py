@@ -9,8 +9,8 @@ import msgspec
 
 from manyhands.report.files import write_file
 from manyhands.utils.config.json_files import read_json
-from manyhands.utils.config.known_files import has_chosen, note_text
 from manyhands.utils.errors import UserError
+from manyhands.utils.user_code.known_files import has_chosen, note_text
 
 FORGET = "manyhands report --forget makes the report without it"
 

@@ -4,9 +4,9 @@ import errno
 import os
 from pathlib import Path
 
-from manyhands.utils.config.csv_text import csv_bytes
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.files import replacing
+from manyhands.utils.files.csv_text import csv_bytes
+from manyhands.utils.files.files import replacing
 
 
 def write_texts(files: dict[str, str], folder: Path) -> list[Path]:

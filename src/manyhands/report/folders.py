@@ -13,7 +13,7 @@ from manyhands.report.builders.prediction import PREDICTION
 from manyhands.report.cells import Label
 from manyhands.runs.folder import TUNING
 from manyhands.runs.reading import DAMAGED, NOT_BEGUN, RunView, StudyView, find_runs
-from manyhands.trainer.specification import with_defaults
+from manyhands.trainer.options.specification import with_defaults
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
 from manyhands.utils.grouping import group_by

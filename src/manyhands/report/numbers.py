@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from manyhands.report.cells import Cell
 from manyhands.runs.statistics import Estimate, Interval, TwoSeeds
-from manyhands.trainer.networks import is_shared, link_rate
+from manyhands.trainer.options.networks import is_shared, link_rate
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.units import format_rate, format_seconds, nanoseconds
 from manyhands.utils.errors import UserError

@@ -34,7 +34,7 @@ from manyhands.runs import reading
 from manyhands.runs.statistics import Estimate, estimate
 from manyhands.utils.config.values import perhaps
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.packages import optional
+from manyhands.utils.machine.packages import optional
 
 if TYPE_CHECKING:
     import pandas

@@ -5,7 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands.nodes.trace import Span
+from manyhands.nodes.accounts.trace import Span
 from manyhands.report import numbers
 from manyhands.report.builders.sheets import alone, sheet
 from manyhands.report.charts.axes import Axis
@@ -15,13 +15,13 @@ from manyhands.report.document import Figure, Figures, Sentence, Table, TableCol
 from manyhands.report.files import write_file
 from manyhands.report.renderers.terminal_tables import for_terminal
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.terminal import wrapped
+from manyhands.utils.terminal.terminal import wrapped
 
 if TYPE_CHECKING:
     from rich.console import Group
     from rich.text import Text
 
-    from manyhands.strategies.pipeline_timeline import Computed, PipelineTimeline
+    from manyhands.strategies.helpers.pipeline_timeline import Computed, PipelineTimeline
 
 FORMATS = ("html", "svg", "png", "pdf")
 WIDTH = "7in"

@@ -12,7 +12,7 @@ from manyhands.runs.folder import RunFolder, disk_errors
 from manyhands.runs.reading import OWN_MODELS
 from manyhands.utils.config.json_files import Json, read_json
 from manyhands.utils.errors import BusyError, UserError
-from manyhands.utils.system.files import read_tensors
+from manyhands.utils.files.files import read_tensors
 
 if TYPE_CHECKING:
     from torch import Tensor

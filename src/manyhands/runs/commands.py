@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from manyhands.utils.system import shell
+from manyhands.utils.processes import shell
 
 
 def repeating(record: Mapping[str, Any], folder: Path) -> str:

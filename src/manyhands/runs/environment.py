@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from manyhands import __version__
-from manyhands.utils.system.cores import machine_cores, processor_name
-from manyhands.utils.system.machine_memory import memory_gib
-from manyhands.utils.system.network import why_no_gloo
+from manyhands.utils.machine.cores import machine_cores, processor_name
+from manyhands.utils.machine.machine_memory import memory_gib
+from manyhands.utils.machine.network import why_no_gloo
 
 
 def versions() -> dict[str, str]:

@@ -9,7 +9,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from manyhands.nodes.ledger import Ledger
+from manyhands.nodes.accounts.ledger import Ledger
 from manyhands.runs.folder import HISTORY, RunFolder
 from manyhands.runs.format import (
     ClientMetricsRecord,
@@ -26,10 +26,10 @@ from manyhands.runs.format import (
 from manyhands.runs.migrations import Kind, NewerFormatError, migrated
 from manyhands.utils.bounds import Bounds
 from manyhands.utils.config.json_files import Json, check_type, parse_json, read_json
-from manyhands.utils.config.svg import is_picture
 from manyhands.utils.errors import UserError
+from manyhands.utils.files.svg import is_picture
+from manyhands.utils.machine.capacity import check_rows
 from manyhands.utils.measures import MOST_CLASSES
-from manyhands.utils.system.capacity import check_rows
 
 _BASE64 = re.compile("[A-Za-z0-9+/]+=*")
 

@@ -19,11 +19,11 @@ from manyhands.runs.corrections import with_corrections
 from manyhands.runs.format import CheckpointRecord, HistoryRow, RunRecord
 from manyhands.runs.migrations import Kind, NewerFormatError, format_of, had_no_checksum, migrated, stamped
 from manyhands.utils.config.json_files import Json, check_type, parse_json, read_json, read_json_lines
-from manyhands.utils.config.text_files import read_bytes
 from manyhands.utils.errors import BusyError, OptionName, RunError, UserError
-from manyhands.utils.system import locks
-from manyhands.utils.system.capacity import check_rows
-from manyhands.utils.system.files import read_tensors, replacing, scratch_for, when_closed
+from manyhands.utils.files import locks
+from manyhands.utils.files.files import read_tensors, replacing, scratch_for, when_closed
+from manyhands.utils.files.text_files import read_bytes
+from manyhands.utils.machine.capacity import check_rows
 
 if TYPE_CHECKING:
     from torch import Tensor

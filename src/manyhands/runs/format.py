@@ -42,7 +42,7 @@ class ClusterRecord(TypedDict):
 
 
 class SpecificationRecord(TypedDict):
-    """What reports need; `manyhands.trainer.specification` reads all of it."""
+    """What reports need; `manyhands.trainer.options.specification` reads all of it."""
 
     task: str
     strategy: Named
@@ -72,7 +72,7 @@ class KernelsRecord(TypedDict):
 
 
 class EvaluationsRecord(TypedDict):
-    """See ``dense_evaluation`` in `manyhands.trainer.overrides`."""
+    """See ``dense_evaluation`` in `manyhands.trainer.options.overrides`."""
 
     dense: bool
 
@@ -80,7 +80,7 @@ class EvaluationsRecord(TypedDict):
 EarlierRule = Literal[
     "first samples", "class numbers", "accents", "divided bytes", "guessed bytes", "one block", "linear head"
 ]
-"""how an earlier release may have made the samples or the weights of a run; see `manyhands.trainer.stored_task`"""
+"""how an earlier release may have made the samples or the weights of a run; see `manyhands.trainer.stored.stored_task`"""
 
 
 Evidence = Literal["written", "read", "earlier", "listed", "named"]
@@ -217,7 +217,7 @@ class LayersRecord(TypedDict):
 
 
 class UnderstoodRecord(TypedDict):
-    """See `manyhands.trainer.understood`."""
+    """See `manyhands.trainer.results.understood`."""
 
     samples: SamplesRecord | None
     environment: EnvironmentRecord | None

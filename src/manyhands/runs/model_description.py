@@ -6,10 +6,10 @@ from typing import NotRequired, TypedDict
 import torch
 
 from manyhands.runs.folder import RunFolder
-from manyhands.tasks.classes import are_names
-from manyhands.tasks.labels import LabelCoding
 from manyhands.tasks.names import names_data
-from manyhands.tasks.schema import SCHEMA, Schema
+from manyhands.tasks.samples.classes import are_names
+from manyhands.tasks.samples.labels import LabelCoding
+from manyhands.tasks.samples.schema import SCHEMA, Schema
 from manyhands.tasks.task import Samples, Task
 from manyhands.utils.bounds import Count, Finite, Positive
 from manyhands.utils.config.json_files import read_json

@@ -18,7 +18,7 @@ from typing import Literal
 
 import numpy as np
 
-from manyhands.nodes import trace
+from manyhands.nodes.accounts import trace
 from manyhands.runs.files import (
     IgnoredPart,
     check_episode,
@@ -51,10 +51,10 @@ from manyhands.runs.guessing import POOR_RESULT, beats_frequencies, has_rare_cla
 from manyhands.runs.pace import RunPace, read_pace
 from manyhands.utils.config.json_files import Json, read_json
 from manyhands.utils.errors import UserError
+from manyhands.utils.files import locks
+from manyhands.utils.files.files import LocalPath
 from manyhands.utils.measures import ACCURACY, Measure, primary_metric_of
 from manyhands.utils.observations import Observations
-from manyhands.utils.system import locks
-from manyhands.utils.system.files import LocalPath
 
 _AS_HTML = "manyhands.report.views:run_html"
 _AS_SENTENCE = "manyhands.report.builders.run:run_sentence"

@@ -6,11 +6,11 @@ from typing import NamedTuple
 
 from manyhands.runs.format import LayersRecord, OptimizerRecord, ScalingRecord, SchedulerRecord, UnderstoodRecord
 from manyhands.tasks.recipes import recipe_of
-from manyhands.tasks.schema import Schema
-from manyhands.tasks.spelling import listed
+from manyhands.tasks.samples.schema import Schema
+from manyhands.tasks.samples.spelling import listed
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.units import format_count
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 INDENT = 11
 """columns of a line's topic"""

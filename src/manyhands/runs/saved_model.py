@@ -21,11 +21,11 @@ from manyhands.runs.folder import RunFolder, disk_errors
 from manyhands.runs.model_description import DESCRIPTION, save_description
 from manyhands.runs.tensor_file import pieces
 from manyhands.tasks.keras_models import AdaptedModel
-from manyhands.tasks.schema import SCHEMA
+from manyhands.tasks.samples.schema import SCHEMA
 from manyhands.tasks.task import Task
 from manyhands.tasks.transformers_library import library, name_classes, quietly
 from manyhands.utils import seeds
-from manyhands.utils.system.files import flush, when_closed
+from manyhands.utils.files.files import flush, when_closed
 
 CONFIGS = ("config.json", "adapter_config.json")
 BASE = "base"

@@ -22,7 +22,7 @@ from manyhands.runs.folder import (
 )
 from manyhands.runs.saved_model import BESIDE_THE_WEIGHTS
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.system.files import share_if_possible
+from manyhands.utils.files.files import share_if_possible
 
 _STATE = ("partition.json", RECOGNISED, INPUTS, HISTORY, EARLY, ORDER, CLIENTS, WORKERS, "checkpoints/[0-9]*/*")
 _RESULTS = (

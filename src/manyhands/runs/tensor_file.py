@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.paging import windows
+from manyhands.utils.pytorch.paging import windows
 
 TYPES = {
     "U64": torch.uint64,

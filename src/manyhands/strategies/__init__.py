@@ -1,13 +1,12 @@
 """Training strategies: how the workers train together. One file per method; import a new one here to register it."""
 
-from manyhands.strategies import auto, graphs  # noqa: F401  (they register "auto" and topologies)
+from manyhands.strategies import auto  # noqa: F401  (they register "auto" and topologies)
 from manyhands.strategies.ad_psgd import AsynchronousGossip
 from manyhands.strategies.all_reduce import AllReduce
 from manyhands.strategies.alone import Alone
 from manyhands.strategies.ape_x import ApeX
 from manyhands.strategies.asynchronous import Asynchronous
 from manyhands.strategies.base import STRATEGIES, DividedModel, Strategy, from_options, parse_strategy
-from manyhands.strategies.capabilities import Capabilities
 from manyhands.strategies.data_parallel import DataParallel
 from manyhands.strategies.dd_ppo import DDPPO
 from manyhands.strategies.decoupled_diloco import DecoupledDiLoCo
@@ -29,6 +28,8 @@ from manyhands.strategies.fedprox import FedProx
 from manyhands.strategies.fedrep import FedRep
 from manyhands.strategies.fedsgd import FedSGD
 from manyhands.strategies.gossip import Gossip
+from manyhands.strategies.helpers import graphs  # noqa: F401  (they register "auto" and topologies)
+from manyhands.strategies.helpers.capabilities import Capabilities
 from manyhands.strategies.impala import Impala
 from manyhands.strategies.local_sgd import LocalSGD
 from manyhands.strategies.moon import Moon

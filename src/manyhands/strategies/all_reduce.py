@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Literal
 
 from manyhands.nodes.collectives import Collective, Native
 from manyhands.strategies.base import Strategy, from_options, register
-from manyhands.strategies.capabilities import MEAN_OF_GRADIENTS, MEAN_OF_WEIGHTS, Capabilities
+from manyhands.strategies.helpers.capabilities import MEAN_OF_GRADIENTS, MEAN_OF_WEIGHTS, Capabilities
 from manyhands.updates.compression import Uncompressed
 from manyhands.utils.config.keywords import OrText
 from manyhands.utils.errors import OptionName, UserError
-from manyhands.utils.system.tensors import to_float64
+from manyhands.utils.pytorch.tensors import to_float64
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -6,7 +6,7 @@ from manyhands.strategies.base import register
 from manyhands.strategies.impala import Impala
 from manyhands.updates.replay import Memory
 from manyhands.utils.bounds import Count, WithinOne
-from manyhands.utils.system.machine_memory import check_memory
+from manyhands.utils.machine.machine_memory import check_memory
 
 if TYPE_CHECKING:
     from manyhands.nodes.message import Tensors

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.federated import Federated
-from manyhands.strategies.subclasses import overrides
+from manyhands.strategies.helpers.subclasses import overrides
 from manyhands.updates.effects import note_effect
 from manyhands.utils.bounds import NotNegative
 from manyhands.utils.config.keywords import OrText

@@ -1,6 +1,6 @@
 """What all strategies have in common, and the registry of their names.
 
-The questions that the trainer, the reports and the advice ask about a strategy are in `manyhands.trainer.traits`.
+The questions that the trainer, the reports and the advice ask about a strategy are in `manyhands.trainer.options.traits`.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar, cast
 
 from manyhands.learner.mesh import Mesh, Ranks
 from manyhands.nodes.calls import Call
-from manyhands.strategies.capabilities import Capabilities
+from manyhands.strategies.helpers.capabilities import Capabilities
+from manyhands.strategies.helpers.subclasses import check_hiding_options, needless_coroutines, overrides
 from manyhands.strategies.pipeline_schedules import GPipe, PipelineSchedule
-from manyhands.strategies.subclasses import check_hiding_options, needless_coroutines, overrides
 from manyhands.updates.compression import Compression, Uncompressed
 from manyhands.utils.config.keywords import OrText
-from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.config.refusals import Refusal, check_refusals
 from manyhands.utils.config.values import Component, Family, accept_fields
 from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.user_code.own_code import is_of_package
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -2,7 +2,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from manyhands.strategies.base import Strategy, from_options, register
-from manyhands.strategies.capabilities import MEAN_OF_GRADIENTS, Capabilities
+from manyhands.strategies.helpers.capabilities import MEAN_OF_GRADIENTS, Capabilities
 from manyhands.updates.blocks import BlockTopK, check_mean_over
 from manyhands.updates.compression import Compression, MeanOver
 from manyhands.utils.bounds import WithinOne

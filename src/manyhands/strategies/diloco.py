@@ -2,7 +2,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from manyhands.strategies.base import register
-from manyhands.strategies.capabilities import MEAN_OF_WEIGHTS
+from manyhands.strategies.helpers.capabilities import MEAN_OF_WEIGHTS
 from manyhands.strategies.local_sgd import Periodic
 from manyhands.updates.chunks import elementwise
 from manyhands.updates.nesterov import nesterov_step

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.base import register
 from manyhands.strategies.fedavg import FedAvg
-from manyhands.strategies.refusals import record_privacy
+from manyhands.strategies.helpers.refusals import record_privacy
 from manyhands.utils.bounds import Strength
 from manyhands.utils.errors import UserError
 

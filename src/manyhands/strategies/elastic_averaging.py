@@ -2,7 +2,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from manyhands.strategies.base import Strategy, register
-from manyhands.strategies.refusals import inaccurate_compression
+from manyhands.strategies.helpers.refusals import inaccurate_compression
 from manyhands.utils.bounds import Count, Share
 
 if TYPE_CHECKING:

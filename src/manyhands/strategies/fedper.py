@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from manyhands.nodes.message import Tensors
 from manyhands.strategies.base import register
 from manyhands.strategies.federated import Federated
-from manyhands.strategies.refusals import layerwise_compression
+from manyhands.strategies.helpers.refusals import layerwise_compression
 from manyhands.utils.bounds import Whole
 from manyhands.utils.config.keywords import OrText
 from manyhands.utils.errors import UserError

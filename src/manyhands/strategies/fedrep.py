@@ -3,7 +3,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from manyhands.strategies.base import register
 from manyhands.strategies.fedper import Personal, last_layers, names_in
-from manyhands.strategies.refusals import record_privacy
+from manyhands.strategies.helpers.refusals import record_privacy
 from manyhands.utils import limits
 from manyhands.utils.bounds import Bounds, Whole
 from manyhands.utils.config.keywords import OrText

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Literal
 
 from manyhands.learner.mesh import Ranks
 from manyhands.strategies.base import Kept, Strategy, from_options, register
-from manyhands.strategies.capabilities import MEAN_OF_NEIGHBOURS, Capabilities
+from manyhands.strategies.helpers.capabilities import MEAN_OF_NEIGHBOURS, Capabilities
 from manyhands.strategies.topology import Ring, Topology
 from manyhands.updates.compression import Uncompressed, is_residual
 from manyhands.updates.statistics import join, split

@@ -3,7 +3,7 @@ from typing import TYPE_CHECKING, Literal
 
 from manyhands.nodes.collectives import average_in_place
 from manyhands.strategies.base import Strategy, from_options, register
-from manyhands.strategies.capabilities import MEAN_OF_WEIGHTS, Capabilities
+from manyhands.strategies.helpers.capabilities import MEAN_OF_WEIGHTS, Capabilities
 from manyhands.updates.chunks import on_device
 from manyhands.updates.compression import Uncompressed
 from manyhands.updates.statistics import join

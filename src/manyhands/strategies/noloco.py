@@ -2,9 +2,9 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from manyhands.strategies.base import register
-from manyhands.strategies.capabilities import MEAN_OF_WEIGHTS
+from manyhands.strategies.helpers.capabilities import MEAN_OF_WEIGHTS
+from manyhands.strategies.helpers.refusals import inaccurate_compression
 from manyhands.strategies.local_sgd import Periodic
-from manyhands.strategies.refusals import inaccurate_compression
 from manyhands.utils import seeds
 from manyhands.utils.bounds import Decay, Positive
 

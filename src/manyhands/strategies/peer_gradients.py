@@ -2,7 +2,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from manyhands.strategies.base import Strategy, register
-from manyhands.strategies.capabilities import MEAN_OF_GRADIENTS
+from manyhands.strategies.helpers.capabilities import MEAN_OF_GRADIENTS
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node

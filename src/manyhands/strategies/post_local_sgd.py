@@ -2,7 +2,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from manyhands.strategies.base import from_options, register
-from manyhands.strategies.capabilities import MEAN_OF_GRADIENTS, Capabilities
+from manyhands.strategies.helpers.capabilities import MEAN_OF_GRADIENTS, Capabilities
 from manyhands.strategies.local_sgd import Periodic
 from manyhands.utils.bounds import WithinOne
 

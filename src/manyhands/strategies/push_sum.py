@@ -4,9 +4,9 @@ from typing import TYPE_CHECKING
 
 from manyhands.learner.mesh import Ranks
 from manyhands.strategies.base import Kept, register
-from manyhands.strategies.capabilities import MEAN_OF_NEIGHBOURS
 from manyhands.strategies.gossip import Decentralised
-from manyhands.strategies.refusals import inaccurate_compression
+from manyhands.strategies.helpers.capabilities import MEAN_OF_NEIGHBOURS
+from manyhands.strategies.helpers.refusals import inaccurate_compression
 from manyhands.strategies.topology import OnePeerExponential, Topology
 from manyhands.utils.config.keywords import OrText
 

@@ -3,7 +3,7 @@ from typing import TYPE_CHECKING
 
 from manyhands.optim.schedule import NEGLIGIBLE_LR
 from manyhands.strategies.base import register
-from manyhands.strategies.capabilities import MEAN_OF_WEIGHTS
+from manyhands.strategies.helpers.capabilities import MEAN_OF_WEIGHTS
 from manyhands.strategies.local_sgd import Periodic
 from manyhands.utils.bounds import Decay, Positive
 

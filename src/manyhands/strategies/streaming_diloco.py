@@ -2,9 +2,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from manyhands.strategies.base import register
-from manyhands.strategies.capabilities import MEAN_OF_WEIGHTS
 from manyhands.strategies.diloco import OuterNesterov
-from manyhands.strategies.refusals import layerwise_compression
+from manyhands.strategies.helpers.capabilities import MEAN_OF_WEIGHTS
+from manyhands.strategies.helpers.refusals import layerwise_compression
 from manyhands.utils.bounds import Count, Whole, WithinOne
 from manyhands.utils.errors import OptionName, UserError
 

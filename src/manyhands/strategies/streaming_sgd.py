@@ -3,13 +3,13 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Literal
 
 from manyhands.strategies.base import Strategy, register
-from manyhands.strategies.capabilities import MEAN_OF_WEIGHTS
+from manyhands.strategies.helpers.capabilities import MEAN_OF_WEIGHTS
 from manyhands.utils.bounds import Count, Positive, Whole
 from manyhands.utils.config.refusals import Refusal
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node
-    from manyhands.nodes.progress_stream import ProgressStream
+    from manyhands.nodes.streams.progress_stream import ProgressStream
 
 
 @register("streaming-sgd")
@@ -74,7 +74,7 @@ class StreamingSGD(Strategy):
         await self._stream(node).flush(self.outer_lr)
 
     def rebase_state(self, node: "Node", places: Sequence[slice]) -> None:
-        from manyhands.nodes.sliced_stream import forget_unsent
+        from manyhands.nodes.streams.sliced_stream import forget_unsent
 
         forget_unsent(node)
 
@@ -82,7 +82,9 @@ class StreamingSGD(Strategy):
         return 1 + (self.outer_lr - 1) * step / self.ramp if step < self.ramp else self.outer_lr
 
     def _stream(self, node: "Node") -> "ProgressStream":
-        from manyhands.nodes.progress_stream import ProgressStream  # it imports torch, which a list of options does not
-        from manyhands.nodes.sliced_stream import SlicedStream
+        from manyhands.nodes.streams.progress_stream import (
+            ProgressStream,  # it imports torch, which a list of options does not
+        )
+        from manyhands.nodes.streams.sliced_stream import SlicedStream
 
         return SlicedStream(node) if self.reduce == "slices" else ProgressStream(node)

@@ -1,6 +1,6 @@
 """Topologies: who talks to whom, and the weights with which neighbours average.
 
-These graphs follow from the number of workers. `manyhands.strategies.graphs` has random graphs and your own.
+These graphs follow from the number of workers. `manyhands.strategies.helpers.graphs` has random graphs and your own.
 """
 
 from collections.abc import Callable, Iterable
@@ -16,7 +16,7 @@ from manyhands.utils import limits
 from manyhands.utils.bounds import Whole
 from manyhands.utils.config.values import Family, Value
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.machine_memory import check_memory
+from manyhands.utils.machine.machine_memory import check_memory
 
 T = TypeVar("T")
 Matrix = NDArray[np.float64]

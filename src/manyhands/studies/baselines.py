@@ -13,8 +13,8 @@ from manyhands.runs.reading import RunView
 from manyhands.strategies import Single
 from manyhands.strategies.base import DividedModel
 from manyhands.studies.grid import distinct
-from manyhands.trainer.specification import Specification
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.options.traits import traits_of
 from manyhands.utils.config.json_files import Json, flatten
 from manyhands.utils.config.lists import changed
 

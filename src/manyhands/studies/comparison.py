@@ -24,13 +24,13 @@ from manyhands.runs.run_summary import RunSummary
 from manyhands.studies.baselines import with_baselines
 from manyhands.studies.grid import StudyPlan, title, with_seeds
 from manyhands.studies.search import SearchLists, search
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.keywords import explaining_keywords
 from manyhands.utils.config.values import accept
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import jupyter, terminal
-from manyhands.utils.system.packages import optional
+from manyhands.utils.machine.packages import optional
+from manyhands.utils.terminal import jupyter, terminal
 
 if TYPE_CHECKING:
     import pandas
@@ -256,7 +256,7 @@ def run_and_report(
     from manyhands.studies.retime import add_networks, retime_for
     from manyhands.studies.study import StudyTasks, run_study
     from manyhands.studies.tuning import tune
-    from manyhands.trainer.networks import parse_network
+    from manyhands.trainer.options.networks import parse_network
     from manyhands.trainer.recognition.snapshot import CodeSnapshot
 
     networks = [parse_network(one) for one in study.networks]

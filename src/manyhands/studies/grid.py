@@ -15,15 +15,15 @@ from manyhands.optim.optimizers import AdamW
 from manyhands.runs.format import SolutionRecord, TrialRecord
 from manyhands.strategies import STRATEGIES, AllReduce, Single, Strategy, parse_strategy
 from manyhands.tasks.partition import Iid, Partition
-from manyhands.trainer.cluster import CLUSTERS, Cluster, Processes, Simulated, Sites
-from manyhands.trainer.specification import Specification
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.cluster import CLUSTERS, Cluster, Processes, Simulated, Sites
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.options.traits import traits_of
 from manyhands.utils.config.json_files import Json, flatten
-from manyhands.utils.config.own_code import errors_name_the_line
-from manyhands.utils.config.own_files import run_file
 from manyhands.utils.config.values import write
 from manyhands.utils.errors import UserError
 from manyhands.utils.grouping import group_by
+from manyhands.utils.user_code.own_code import errors_name_the_line
+from manyhands.utils.user_code.own_files import run_file
 
 FIRST = Specification(workers=8, batch_size=16, until=0.95, validation=0.104, evaluate_every=0.25)
 """What the runs of ``manyhands compare`` without options have in common.
@@ -354,7 +354,7 @@ def strategies_for(task: str) -> tuple[Strategy, ...]:
     from manyhands.nodes.layout import Layout
     from manyhands.tasks.registry import outline_task
     from manyhands.tasks.shapes import without_weights
-    from manyhands.trainer.checks import check_parallel_plan, check_task
+    from manyhands.trainer.checks.checks import check_parallel_plan, check_task
     from manyhands.trainer.experiment import Experiment
 
     outline = outline_task(task)

@@ -17,10 +17,10 @@ import torch
 from manyhands.trainer.callback import Callback, Observer, Row, RunProgress, as_callback
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError
-from manyhands.utils.system import terminal
-from manyhands.utils.system.cores import available_cores, own_cores
-from manyhands.utils.system.forks import fork, interrupt, portable, stand_apart, why_no_fork
-from manyhands.utils.system.machine_memory import free_memory
+from manyhands.utils.machine.cores import available_cores, own_cores
+from manyhands.utils.machine.machine_memory import free_memory
+from manyhands.utils.pytorch.forks import fork, interrupt, portable, stand_apart, why_no_fork
+from manyhands.utils.terminal import terminal
 
 MEMORY = 2**30
 """bytes that should be free for each run"""

@@ -10,11 +10,11 @@ from manyhands.runs.folder import RunFolder, free_path
 from manyhands.runs.migrations import NewerFormatError
 from manyhands.runs.reading import StudyView
 from manyhands.studies.planned import PlannedRun
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.growth import with_stored_length
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.specification import with_defaults
 from manyhands.trainer.recognition.stored import StoredRun
 from manyhands.trainer.recognition.verdict import RunVerdict, verdict_on
-from manyhands.trainer.specification import with_defaults
+from manyhands.trainer.stored.growth import with_stored_length
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
 

@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from math import ceil
 
-from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.networks import NETWORKS, NetworkKind, check_window, is_shared, link_rate, parse_network
-from manyhands.trainer.specification import Specification
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.networks import NETWORKS, NetworkKind, check_window, is_shared, link_rate, parse_network
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.config.units import nanoseconds
 
 INSIDE = "1us"

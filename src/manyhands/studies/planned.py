@@ -12,13 +12,13 @@ from manyhands.runs.corrections import corrections_in_words
 from manyhands.runs.format import identity, without_memory
 from manyhands.tasks.names import plain_name
 from manyhands.tasks.task import Task
+from manyhands.trainer.options.specification import Specification, with_defaults
 from manyhands.trainer.preparation import Preparations, prepare
 from manyhands.trainer.recognition.fingerprint import Findings, Fingerprint
 from manyhands.trainer.recognition.options import with_same_resources
 from manyhands.trainer.recognition.snapshot import CodeSnapshot
 from manyhands.trainer.recognition.stored import StoredRun
 from manyhands.trainer.recognition.verdict import verdict_on
-from manyhands.trainer.specification import Specification, with_defaults
 from manyhands.utils.config.json_files import Json
 
 

@@ -8,8 +8,8 @@ from manyhands.strategies import Single
 from manyhands.strategies.federated import Federated
 from manyhands.studies.grid import distinct
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.specification import Specification
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.options.traits import traits_of
 
 Prepare = Callable[[Specification], Experiment]
 

@@ -13,13 +13,13 @@ from manyhands.runs.run_summary import RunSummary
 from manyhands.studies.bench.results import Progress
 from manyhands.studies.grid import ScoredOn
 from manyhands.trainer.callback import Callback, Row
-from manyhands.trainer.display import RunBar
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.results.display import RunBar
 from manyhands.utils.errors import BusyError, RunError
-from manyhands.utils.system import terminal
-from manyhands.utils.system.pace import Pace
-from manyhands.utils.system.terminal import Bar
-from manyhands.utils.system.threads import alongside
+from manyhands.utils.processes.threads import alongside
+from manyhands.utils.terminal import terminal
+from manyhands.utils.terminal.pace import Pace
+from manyhands.utils.terminal.terminal import Bar
 
 LONG = 3600.0
 """seconds from which the user is told how long the work will take"""

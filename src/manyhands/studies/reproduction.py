@@ -25,9 +25,9 @@ from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import Estimate, estimate
 from manyhands.studies.grid import StudyPlan, load_study
 from manyhands.utils.config.json_files import read_json
-from manyhands.utils.config.own_code import errors_name_the_line
-from manyhands.utils.config.own_files import run_file
 from manyhands.utils.errors import UserError
+from manyhands.utils.user_code.own_code import errors_name_the_line
+from manyhands.utils.user_code.own_files import run_file
 
 FOLDER = next(
     folder

@@ -18,10 +18,10 @@ from typing import NamedTuple
 
 from manyhands import lab
 from manyhands.clusters.simulated.dry_run import DryRun, Follow, ModelInfo, dry_run
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.clusters.simulated.operations import write_operations
 from manyhands.clusters.simulated.outline import Outline
-from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.nodes.ledger import Ledger
+from manyhands.nodes.accounts.ledger import Ledger
 from manyhands.runs.client_models import CLIENT_MODELS
 from manyhands.runs.corrections import corrections_in_words
 from manyhands.runs.environment import hardware, revision, versions
@@ -30,16 +30,16 @@ from manyhands.runs.format import EarlyRow, timestamp
 from manyhands.runs.saved_model import copy_pretrained
 from manyhands.studies.study import StudyTasks, task_to_time
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.networks import NetworkKind, check_window
-from manyhands.trainer.own_strategy import runs_own_code
+from manyhands.trainer.checks.own_strategy import runs_own_code
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.networks import NetworkKind, check_window
+from manyhands.trainer.options.specification import Specification, read_specification
 from manyhands.trainer.preparation import prepare_as
-from manyhands.trainer.recorder import write_ledger, write_trace
-from manyhands.trainer.specification import Specification, read_specification
+from manyhands.trainer.results.recorder import write_ledger, write_trace
 from manyhands.trainer.trainer import Trainer
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 _COPIED = ("partition.json", "evaluation.json", "model.safetensors", CLIENTS, WORKERS, EPISODE)
 

@@ -6,8 +6,8 @@ import shlex
 from collections.abc import Sequence
 from typing import Literal
 
-from manyhands.trainer.cluster import Processes
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Processes
+from manyhands.trainer.options.specification import Specification
 
 Scheduler = Literal["slurm", "kubernetes"]
 

@@ -8,7 +8,7 @@ from math import ceil, sqrt
 from typing import Any, NamedTuple
 
 from manyhands.studies.grid import Tuning, distinct
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.config.json_files import Json, flatten
 from manyhands.utils.config.lists import Lists, changed, combinations, names_of
 from manyhands.utils.config.values import perhaps

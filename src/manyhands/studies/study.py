@@ -28,20 +28,20 @@ from manyhands.tasks.partition import Iid, Partition
 from manyhands.tasks.registry import load_task, outline_task, recorded_task
 from manyhands.tasks.task import Task
 from manyhands.trainer.callback import Observer
-from manyhands.trainer.checks import check_compared
-from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.checks.checks import check_compared
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.growth import Growth
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.recognition.data import forget_readings
 from manyhands.trainer.recognition.snapshot import CodeSnapshot
 from manyhands.trainer.recognition.stored import StoredRun
-from manyhands.trainer.run_record import describe_copy
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.results.run_record import describe_copy
+from manyhands.trainer.stored.growth import Growth
 from manyhands.trainer.trainer import Trainer, describe_failure
 from manyhands.utils.errors import BusyError, RunError, UserError
 from manyhands.utils.grouping import group_by
-from manyhands.utils.system import terminal
-from manyhands.utils.system.capacity import most_processes
+from manyhands.utils.machine.capacity import most_processes
+from manyhands.utils.terminal import terminal
 
 Retime = Callable[[RunFolder, Simulated, Task, Path], None]
 """writes a finished run, with its times on the network of a cluster, into a new folder; may raise UserError"""
@@ -116,7 +116,7 @@ def run_study(
 
     ``watching`` shows the progress of so many runs; ``tell`` gets a line for each run that is repeated, and why.
 
-    If the folder has a run with fewer epochs or rounds, a copy of it goes on (`manyhands.trainer.growth`).
+    If the folder has a run with fewer epochs or rounds, a copy of it goes on (`manyhands.trainer.stored.growth`).
 
     With ``retime``, a run is not trained if the folder has it on another network, where it learns the same.
 

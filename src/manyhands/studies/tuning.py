@@ -19,7 +19,7 @@ from manyhands.runs.targets import crossing
 from manyhands.studies.grid import ScoredOn, StudyPlan, Tuning, differences, distinct, with_seeds
 from manyhands.tasks.metrics import require_direction
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError, UserError
 

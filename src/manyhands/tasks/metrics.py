@@ -10,10 +10,10 @@ from typing import Any
 from torch import Tensor
 
 from manyhands.tasks.keras_models import is_of_keras
-from manyhands.utils.config.own_code import name_of_class
 from manyhands.utils.config.unstated import is_unstated, unstated
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import Measure
+from manyhands.utils.user_code.own_code import name_of_class
 
 PerSample = Callable[[Any, Tensor], Tensor]
 """Compares the outputs of a model with the targets of a batch [b, …], and returns one number per sample, [b]."""

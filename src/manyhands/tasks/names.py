@@ -7,9 +7,9 @@ import os
 import re
 
 from manyhands.tasks.plugins import tabular, zoo
-from manyhands.tasks.suffixes import COMPRESSIONS, SUFFIXES
-from manyhands.utils.config.own_code import DRIVE, file_of
+from manyhands.tasks.samples.suffixes import COMPRESSIONS, SUFFIXES
 from manyhands.utils.errors import UserError
+from manyhands.utils.user_code.own_code import DRIVE, file_of
 
 ENVIRONMENT_NAMES = ("cartpole", "acrobot", "gridworld")
 """the built-in environments; ``gym:NAME`` is one of Gymnasium"""

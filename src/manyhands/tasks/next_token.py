@@ -8,7 +8,7 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
-from manyhands.tasks.tokens import IGNORED
+from manyhands.tasks.samples.tokens import IGNORED
 
 MANY, PARTS = 2**26, 16
 

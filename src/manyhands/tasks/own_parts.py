@@ -2,10 +2,10 @@
 
 from typing import Any
 
-from manyhands.tasks.sources import Items, Source
+from manyhands.tasks.samples.sources import Items, Source
 from manyhands.tasks.task import Task
-from manyhands.utils.config.own_code import is_of_package
-from manyhands.utils.config.reachable import class_or_function_of, own_functions
+from manyhands.utils.user_code.own_code import is_of_package
+from manyhands.utils.user_code.reachable import class_or_function_of, own_functions
 
 
 def parts_with_code(task: Task) -> dict[str, Any]:

@@ -5,9 +5,9 @@ from pathlib import Path
 
 from manyhands.tasks.keras_models import keras_on_cpu
 from manyhands.tasks.task import Task
-from manyhands.utils.config.own_code import errors_name_the_line, file_of
-from manyhands.utils.config.own_files import run_file
 from manyhands.utils.errors import UserError
+from manyhands.utils.user_code.own_code import errors_name_the_line, file_of
+from manyhands.utils.user_code.own_files import run_file
 
 
 @keras_on_cpu()

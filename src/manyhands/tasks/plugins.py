@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from torch import nn
 
-    from manyhands.tasks.frames import FrameConverter, Tables
+    from manyhands.tasks.samples.frames import FrameConverter, Tables
 
 
 class Zoo(ABC):

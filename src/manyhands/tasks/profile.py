@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 import torch
 
 from manyhands.tasks.cost import Cost, ForwardWork
-from manyhands.tasks.labels import LabelCoding, ScoredCall
+from manyhands.tasks.samples.labels import LabelCoding, ScoredCall
 from manyhands.utils.observations import Observations
 
 FEW, EXAMPLES = 2, 4

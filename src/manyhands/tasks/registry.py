@@ -30,8 +30,8 @@ from typing import TYPE_CHECKING
 from manyhands.tasks import names
 from manyhands.tasks.plugins import zoo
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.errors import UserError
+from manyhands.utils.user_code.own_code import is_of_package
 
 if TYPE_CHECKING:
     from manyhands.tasks.task import Task
@@ -66,8 +66,8 @@ def load_task(name: str, data_dir: Path | str | None = None, augment: bool = Fal
 
 def with_usual_augmentation(task: Task) -> Task:
     """The task with the crops and flips of ``--augment``. Raises UserError unless its inputs are images."""
-    from manyhands.tasks.augmentation import Augmentation
-    from manyhands.tasks.batches import is_flat
+    from manyhands.tasks.samples.augmentation import Augmentation
+    from manyhands.tasks.samples.batches import is_flat
 
     if task.acting:
         raise UserError(f"--augment changes images, but the workers of {task.name} make their own data")

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from manyhands.optim.optimizers import Optimizer
 from manyhands.tasks.sampler import Batch
-from manyhands.tasks.sources import Samples
+from manyhands.tasks.samples.sources import Samples
 
 COPIES = 8
 """environments of a worker, unless the task says otherwise"""

@@ -10,9 +10,9 @@ import torch
 from torch import Generator, Tensor
 
 from manyhands.optim.schedule import Tick
-from manyhands.tasks.augmentation import PartGenerator
+from manyhands.tasks.samples.augmentation import PartGenerator
 from manyhands.utils import seeds
-from manyhands.utils.system.tensors import shard
+from manyhands.utils.pytorch.tensors import shard
 
 if TYPE_CHECKING:
     from manyhands.optim.loss_scaling import LossScaler

@@ -13,30 +13,30 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from manyhands.optim.optimizers import Optimizer
-from manyhands.tasks.augmentation import Augmentation, OwnAugmentation, augmented, read_augmentation
-from manyhands.tasks.batches import Collate, are_classes, is_flat, map_tensors
-from manyhands.tasks.classes import align
-from manyhands.tasks.data import Conversion, DataPart, ItemStream
-from manyhands.tasks.frames import Tables, has_frame
 from manyhands.tasks.keras_models import as_function, is_keras_model, is_of_keras, with_outputs_first
-from manyhands.tasks.labels import LabelCoding, are_distributions, has_one_number
-from manyhands.tasks.loaders import Loaders
 from manyhands.tasks.metrics import Metric, PerSample, as_measures
-from manyhands.tasks.pairs import read_pairs
 from manyhands.tasks.partition.features import check_groups, match_groups
 from manyhands.tasks.plugins import tabular
 from manyhands.tasks.profile import LossFit, Profile, Traits
 from manyhands.tasks.rollouts import Acting
-from manyhands.tasks.schema import Encoding, Schema
+from manyhands.tasks.samples.augmentation import Augmentation, OwnAugmentation, augmented, read_augmentation
+from manyhands.tasks.samples.batches import Collate, are_classes, is_flat, map_tensors
+from manyhands.tasks.samples.classes import align
+from manyhands.tasks.samples.data import Conversion, DataPart, ItemStream
+from manyhands.tasks.samples.frames import Tables, has_frame
+from manyhands.tasks.samples.labels import LabelCoding, are_distributions, has_one_number
+from manyhands.tasks.samples.loaders import Loaders
+from manyhands.tasks.samples.pairs import read_pairs
+from manyhands.tasks.samples.schema import Encoding, Schema
+from manyhands.tasks.samples.sources import NO_DATA, Indices, Items, NoData, Samples, Source
+from manyhands.tasks.samples.subsets import first_of_each, fixed_draw, look_shuffled, read_for_subset
 from manyhands.tasks.shapes import copy_of, takes_inputs, without_weights
-from manyhands.tasks.sources import NO_DATA, Indices, Items, NoData, Samples, Source
-from manyhands.tasks.subsets import first_of_each, fixed_draw, look_shuffled, read_for_subset
 from manyhands.tasks.wrappers import inner_model
 from manyhands.utils import seeds
 from manyhands.utils.config.keywords import explaining_keywords
-from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import ACCURACY, LOSS, Measure
+from manyhands.utils.user_code.own_code import blaming
 
 __all__ = ["Augmentation", "Metric", "PerSample", "Samples", "Task", "Traits"]
 

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from threading import RLock
 from typing import Any
 
-from manyhands.utils.system.packages import optional
+from manyhands.utils.machine.packages import optional
 
 _LOADING = RLock()
 """transformers changes global settings of torch while it loads a model"""

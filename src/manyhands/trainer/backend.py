@@ -13,12 +13,12 @@ from manyhands.nodes.calls import CALLS, Call
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies.auto import TrainingConditions
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Cluster
+from manyhands.trainer.choices.hardware import Hardware, choose_hardware
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.hardware import Hardware, choose_hardware
-from manyhands.trainer.records import partition_json
+from manyhands.trainer.options.cluster import Cluster
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.results.records import partition_json
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
 from manyhands.trainer.writer import Run
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.keywords import advice_on_keyword
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 Row = dict[str, Any]
 """one evaluation, as a line of ``history.jsonl`` or ``early.jsonl`` has it"""

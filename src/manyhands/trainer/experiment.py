@@ -24,13 +24,13 @@ from manyhands.optim.schedule import TrainingPlan, lr_scale
 from manyhands.strategies.auto import StrategyChoice
 from manyhands.tasks.sampler import SamplerConfig, micro_sizes
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Sites
 from manyhands.trainer.membership import Membership
-from manyhands.trainer.overrides import ResumeOverrides
+from manyhands.trainer.options.cluster import Sites
+from manyhands.trainer.options.overrides import ResumeOverrides
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.options.traits import traits_of
 from manyhands.trainer.placement import Architecture, Placement, holds_shares, place_model
-from manyhands.trainer.specification import Specification
 from manyhands.trainer.split import DataSplit, divides_batches, split_data
-from manyhands.trainer.traits import traits_of
 from manyhands.updates.dp_sgd import StatedSize
 from manyhands.utils import seeds
 

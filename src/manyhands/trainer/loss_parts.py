@@ -4,7 +4,7 @@ from manyhands.strategies.fedsgd import FedSGD
 from manyhands.strategies.pipeline import Pipeline
 from manyhands.tasks.profile import Traits
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from manyhands.updates.aggregation import Mean
 from manyhands.updates.privacy import NoPrivacy
 from manyhands.utils.errors import UserError

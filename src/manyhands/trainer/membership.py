@@ -19,9 +19,9 @@ from manyhands.learner.mesh import Mesh, Ranks
 from manyhands.nodes.faults import Crash, When
 from manyhands.nodes.node import Node
 from manyhands.nodes.storage import without_residuals
-from manyhands.trainer.checkpoint import Checkpoint
-from manyhands.trainer.specification import Specification
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.options.traits import traits_of
+from manyhands.trainer.results.checkpoint import Checkpoint
 from manyhands.utils.errors import UserError
 
 STATE = "state/"

@@ -17,19 +17,19 @@ from manyhands.learner.parallel.traced_plan import TracedParallelPlan, Tracer
 from manyhands.learner.precision import FP32, Precision
 from manyhands.learner.step import TaskStep
 from manyhands.strategies.base import DividedModel
+from manyhands.strategies.helpers.subclasses import built_in_base, overrides
 from manyhands.strategies.pipeline import Pipeline
-from manyhands.strategies.subclasses import built_in_base, overrides
 from manyhands.strategies.tensor_parallel import TensorParallel
 from manyhands.strategies.zero import Zero
 from manyhands.tasks.next_token import next_character
 from manyhands.tasks.profile import ForwardPasses
 from manyhands.tasks.shapes import blocks_of
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Processes
-from manyhands.trainer.specification import Specification
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.cluster import Processes
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.options.traits import traits_of
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.paging import paged
+from manyhands.utils.pytorch.paging import paged
 
 BUSY = 4
 """micro-batches for each stage of a pipeline with ``--mesh``, so that it is idle for at most a fifth of the time"""

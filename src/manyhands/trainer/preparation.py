@@ -18,35 +18,35 @@ from manyhands.nodes.faults import Crash, LabelFlip
 from manyhands.optim.optimizers import FromTask
 from manyhands.strategies.auto import AutoStrategy
 from manyhands.strategies.base import DividedModel
-from manyhands.strategies.subclasses import algorithm_of
+from manyhands.strategies.helpers.subclasses import algorithm_of
 from manyhands.tasks.own_parts import parts_with_code
 from manyhands.tasks.partition import Groups, Iid
 from manyhands.tasks.recipes import recipe_of
 from manyhands.tasks.registry import load_task, with_usual_augmentation
-from manyhands.tasks.sources import Items, is_read_lazily
+from manyhands.tasks.samples.sources import Items, is_read_lazily
 from manyhands.tasks.task import Metric, Task, learning_by
-from manyhands.trainer import checks, equivalence_checks
 from manyhands.trainer.backend import WhenLoaded, as_it_is, backend_of
-from manyhands.trainer.earlier_runs import generation_of
+from manyhands.trainer.checks import checks, equivalence_checks
+from manyhands.trainer.checks.own_strategy import runs_own_code
+from manyhands.trainer.choices.strategy_choice import AnyExperiment, with_chosen_strategy
+from manyhands.trainer.choices.target_metric import with_metric_for
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.loss_parts import check_parts_of_batch
-from manyhands.trainer.overrides import ResumeOverrides
-from manyhands.trainer.own_strategy import runs_own_code
+from manyhands.trainer.options.overrides import ResumeOverrides
+from manyhands.trainer.options.specification import QUICKLY_TESTED, Specification
+from manyhands.trainer.options.traits import traits_of
 from manyhands.trainer.placement import holds_shares
-from manyhands.trainer.pretrained import with_pretrained_weights
 from manyhands.trainer.record_privacy import record_privacy
-from manyhands.trainer.specification import QUICKLY_TESTED, Specification
 from manyhands.trainer.split import with_classes_of_data
-from manyhands.trainer.strategy_choice import AnyExperiment, with_chosen_strategy
-from manyhands.trainer.target_metric import with_metric_for
-from manyhands.trainer.traits import traits_of
-from manyhands.utils.config.own_files import use_folders_of
+from manyhands.trainer.stored.earlier_runs import generation_of
+from manyhands.trainer.stored.pretrained import with_pretrained_weights
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.capacity import check_processes
-from manyhands.utils.system.defaults import plain_modes
-from manyhands.utils.system.device import read_device
-from manyhands.utils.system.machine_memory import check_memory
-from manyhands.utils.system.paging import check_scratch_space, is_paging, paged
+from manyhands.utils.machine.capacity import check_processes
+from manyhands.utils.machine.machine_memory import check_memory
+from manyhands.utils.pytorch.defaults import plain_modes
+from manyhands.utils.pytorch.device import read_device
+from manyhands.utils.pytorch.paging import check_scratch_space, is_paging, paged
+from manyhands.utils.user_code.own_files import use_folders_of
 
 TABLE_DEFAULTS = "manyhands.plugins.tabular.defaults:with_table_defaults"
 

@@ -6,8 +6,8 @@ from manyhands.learner.private_learner import Mechanism
 from manyhands.strategies import STRATEGIES
 from manyhands.strategies.federated import Federated
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.specification import Specification
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.options.traits import traits_of
 from manyhands.updates.dp_sgd import NoisySteps, RecordPrivacy
 from manyhands.utils.errors import UserError
 

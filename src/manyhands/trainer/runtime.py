@@ -25,42 +25,42 @@ from manyhands.learner.parallel.traced_stage import PipelineStage, ZeroStage
 from manyhands.learner.private_learner import PrivateLearner
 from manyhands.learner.reader import BatchReader, holds_open_files
 from manyhands.learner.step import TaskStep
+from manyhands.nodes.accounts.ledger import NodeAccount
+from manyhands.nodes.accounts.memory import GlobalMemory, count_memory
+from manyhands.nodes.accounts.meter import WorkMeter
+from manyhands.nodes.accounts.trace import NodeTrace, limit_for
 from manyhands.nodes.batch_source import BatchSource
 from manyhands.nodes.compressor import Compressor
-from manyhands.nodes.duties import Duties
-from manyhands.nodes.guard import guard
+from manyhands.nodes.guards.duties import Duties
+from manyhands.nodes.guards.guard import guard
+from manyhands.nodes.guards.watched_plan import WatchedPlan
 from manyhands.nodes.layout import Layout
-from manyhands.nodes.ledger import NodeAccount
-from manyhands.nodes.memory import GlobalMemory, count_memory
-from manyhands.nodes.meter import WorkMeter
 from manyhands.nodes.model_part import ModelPart
 from manyhands.nodes.node import Node, Role
 from manyhands.nodes.node_setup import NodeSetup
 from manyhands.nodes.storage import Storage
 from manyhands.nodes.timeline import Timeline
-from manyhands.nodes.trace import NodeTrace, limit_for
-from manyhands.nodes.watched_plan import WatchedPlan
 from manyhands.nodes.weighting import Weighting
 from manyhands.optim.optimizers import decay_mask
-from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.next_token import next_token_of_shares
 from manyhands.tasks.profile import Feature, LossFit
 from manyhands.tasks.sampler import BatchShare, Sampler, TurnSampler
-from manyhands.tasks.sources import Columns, Items
+from manyhands.tasks.samples.batches import tensors_in
+from manyhands.tasks.samples.sources import Columns, Items
 from manyhands.tasks.task import Task
+from manyhands.trainer.checks.own_strategy import duties_of, runs_own_code
+from manyhands.trainer.choices.hardware import PLAIN_CPU, Hardware
+from manyhands.trainer.choices.kernel_choice import learner_class
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.hardware import PLAIN_CPU, Hardware
-from manyhands.trainer.kernel_choice import learner_class
 from manyhands.trainer.loss_parts import takes_global_mean
-from manyhands.trainer.own_strategy import duties_of, runs_own_code
+from manyhands.trainer.options.traits import traits_of
 from manyhands.trainer.record_privacy import mechanism_of, record_privacy
-from manyhands.trainer.traits import traits_of
-from manyhands.utils.config.own_code import is_of_package
-from manyhands.utils.system import terminal
-from manyhands.utils.system.cores import available_cores
-from manyhands.utils.system.forks import can_fork
-from manyhands.utils.system.paging import paged, windows
-from manyhands.utils.system.spill import release_pages
+from manyhands.utils.machine.cores import available_cores
+from manyhands.utils.pytorch.forks import can_fork
+from manyhands.utils.pytorch.paging import paged, windows
+from manyhands.utils.pytorch.spill import release_pages
+from manyhands.utils.terminal import terminal
+from manyhands.utils.user_code.own_code import is_of_package
 
 N = TypeVar("N", bound=Node)
 L = TypeVar("L", bound=Learner)

@@ -9,13 +9,13 @@ import torch
 
 from manyhands.learner.mesh import Mesh
 from manyhands.nodes.faults import LabelFlip, by_rank
-from manyhands.tasks.labels import LabelCoding, has_one_number
 from manyhands.tasks.partition import Groups, Iid, share_test_set, skewed
-from manyhands.tasks.sources import Samples, Source
+from manyhands.tasks.samples.labels import LabelCoding, has_one_number
+from manyhands.tasks.samples.sources import Samples, Source
 from manyhands.tasks.task import Guess, Task
-from manyhands.trainer.cluster import Sites
-from manyhands.trainer.specification import Specification
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.cluster import Sites
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.options.traits import traits_of
 from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
 

@@ -11,9 +11,9 @@ from manyhands.nodes.node import Node
 from manyhands.tasks.sampler import Batch, TurnSampler
 from manyhands.tasks.shapes import copy_of
 from manyhands.tasks.task import Task
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.preparation import prepare
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
 from manyhands.updates.replay import draw_places
 
 

@@ -13,15 +13,13 @@ from manyhands.runs.reading import RunPath
 from manyhands.runs.run_summary import RunSummary
 from manyhands.runs.shorter import forget_shorter_checkpoints, keep_shorter
 from manyhands.tasks.task import Task
-from manyhands.trainer import checks
 from manyhands.trainer.backend import Backend, backend_of
 from manyhands.trainer.callback import Observer, as_callback, check_observer
-from manyhands.trainer.checkpoint import Checkpoint
-from manyhands.trainer.chosen_layers import layer_warnings
-from manyhands.trainer.display import RunBar, SummaryCallback
+from manyhands.trainer.checks import checks
+from manyhands.trainer.checks.chosen_layers import layer_warnings
+from manyhands.trainer.checks.own_strategy import privacy_warnings
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.growth import Growth, complete_growth, length_in_words, refusal, with_stored_length
-from manyhands.trainer.own_strategy import privacy_warnings
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.preparation import Preparations, prepare
 from manyhands.trainer.recognition import files
 from manyhands.trainer.recognition.data import forget_readings
@@ -30,7 +28,9 @@ from manyhands.trainer.recognition.going_on import check_same_run, note_going_on
 from manyhands.trainer.recognition.snapshot import CodeSnapshot
 from manyhands.trainer.recognition.stored import StoredRun
 from manyhands.trainer.recognition.verdict import RunVerdict
-from manyhands.trainer.run_record import (
+from manyhands.trainer.results.checkpoint import Checkpoint
+from manyhands.trainer.results.display import RunBar, SummaryCallback
+from manyhands.trainer.results.run_record import (
     changed_options,
     describe_copy,
     describe_run,
@@ -38,18 +38,19 @@ from manyhands.trainer.run_record import (
     with_chosen_hardware,
     with_earlier_choice,
 )
+from manyhands.trainer.results.understood import understood
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
-from manyhands.trainer.stored_task import as_stored, load_as_stored, with_stored_defaults, with_stored_overrides
-from manyhands.trainer.understood import understood
+from manyhands.trainer.stored.growth import Growth, complete_growth, length_in_words, refusal, with_stored_length
+from manyhands.trainer.stored.stored_task import as_stored, load_as_stored, with_stored_defaults, with_stored_overrides
 from manyhands.trainer.writer import Run
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.errors import LateChange, RunError, UserError
-from manyhands.utils.system import jupyter, launcher, terminal
-from manyhands.utils.system.defaults import plain_modes
-from manyhands.utils.system.device import protect_forks
-from manyhands.utils.system.paging import paged
+from manyhands.utils.processes import launcher
+from manyhands.utils.pytorch.defaults import plain_modes
+from manyhands.utils.pytorch.device import protect_forks
+from manyhands.utils.pytorch.paging import paged
+from manyhands.utils.terminal import jupyter, terminal
+from manyhands.utils.user_code.own_code import in_one_line
 
 
 class Trainer:

@@ -11,30 +11,30 @@ from torch import Tensor
 from manyhands.learner.evaluation import Evaluation
 from manyhands.learner.fallback import Fallbacks
 from manyhands.learner.learner import Learner
-from manyhands.nodes.ledger import Ledger, NodeAccount
+from manyhands.nodes.accounts.ledger import Ledger, NodeAccount
+from manyhands.nodes.accounts.trace import NodeTrace
 from manyhands.nodes.node import Node
-from manyhands.nodes.trace import NodeTrace
 from manyhands.runs.client_models import write_client_models
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.saved_model import save_model
 from manyhands.strategies.federated import Federated
-from manyhands.trainer import baselines
 from manyhands.trainer.callback import Callback, Observer, as_callback
-from manyhands.trainer.checkpoint import Checkpoint
-from manyhands.trainer.checkpoint_pace import CheckpointPace
-from manyhands.trainer.earlier_privacy import with_earlier_rounds
-from manyhands.trainer.early import EarlyRows, Snapshot, position
-from manyhands.trainer.evaluator import PERSONAL, AtClient, Compute, Evaluator, Job
-from manyhands.trainer.growth_checkpoints import needs_earlier_checkpoint
-from manyhands.trainer.kernel_choice import Kernels
-from manyhands.trainer.own_results import OwnResults
-from manyhands.trainer.own_strategy import must_earn_epsilon
-from manyhands.trainer.recorder import RecordedModel, Recorder
-from manyhands.trainer.records import for_the_report
+from manyhands.trainer.checks import baselines
+from manyhands.trainer.checks.own_results import OwnResults
+from manyhands.trainer.checks.own_strategy import must_earn_epsilon
+from manyhands.trainer.choices.kernel_choice import Kernels
+from manyhands.trainer.results.checkpoint import Checkpoint
+from manyhands.trainer.results.checkpoint_pace import CheckpointPace
+from manyhands.trainer.results.early import EarlyRows, Snapshot, position
+from manyhands.trainer.results.evaluator import PERSONAL, AtClient, Compute, Evaluator, Job
+from manyhands.trainer.results.recorder import RecordedModel, Recorder
+from manyhands.trainer.results.records import for_the_report
 from manyhands.trainer.runtime import Runtime
+from manyhands.trainer.stored.earlier_privacy import with_earlier_rounds
+from manyhands.trainer.stored.growth_checkpoints import needs_earlier_checkpoint
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.system import terminal
-from manyhands.utils.system.paging import paged, windows
+from manyhands.utils.pytorch.paging import paged, windows
+from manyhands.utils.terminal import terminal
 
 
 @dataclass(frozen=True)

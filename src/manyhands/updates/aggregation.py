@@ -15,7 +15,7 @@ from manyhands.utils import limits, seeds
 from manyhands.utils.bounds import Bounds, Count, Positive, Whole
 from manyhands.utils.config.values import Family, Value
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import to_float64
+from manyhands.utils.pytorch.tensors import to_float64
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Literal, Protocol, TypeVar
 
-from manyhands.utils.system.tensors import to_device
+from manyhands.utils.pytorch.tensors import to_device
 
 if TYPE_CHECKING:
     from torch import Tensor

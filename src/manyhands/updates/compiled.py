@@ -13,9 +13,9 @@ if TYPE_CHECKING:
     from manyhands.updates.eden_layout import CodeLayout
     from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
 
-PROVIDER = "manyhands.plugins.kernels.exchange"
+PROVIDER = "manyhands.kernels.exchange"
 """the module that has the functions of `ExchangeKernels`"""
-GPU_PROVIDER = "manyhands.plugins.kernels.gpu.exchange"
+GPU_PROVIDER = "manyhands.kernels.gpu.exchange"
 """the one that has those of `CodeKernels`"""
 
 

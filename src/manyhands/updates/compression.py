@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, ClassVar, Literal, NamedTuple, cast
 
 from manyhands.updates.chunks import CHUNK, Piece, chunks
 from manyhands.utils import seeds
-from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.config.values import Family, Value
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import mark_unused, to_device
+from manyhands.utils.pytorch.tensors import mark_unused, to_device
+from manyhands.utils.user_code.own_code import is_of_package
 
 if TYPE_CHECKING:
     import numpy as np

@@ -11,7 +11,7 @@ from typing import Annotated, Any, NamedTuple
 from manyhands.updates.privacy import PRIVACIES, Privacy
 from manyhands.utils.bounds import Bounds
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import packages
+from manyhands.utils.machine import packages
 
 ORDERS = (*(1 + tenths / 10 for tenths in range(1, 100)), *range(11, 64), 96, 128, 256, 512, 1024)
 """of the Rényi divergence: those of Opacus, and larger ones for a small ε"""

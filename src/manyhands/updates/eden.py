@@ -14,8 +14,8 @@ from manyhands.updates.compression import (
     Stream,
     UnbiasedCompression,
 )
-from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.errors import UserError
+from manyhands.utils.user_code.own_code import is_of_package
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -4,7 +4,7 @@ from collections import Counter
 from contextvars import ContextVar
 
 EFFECTS: ContextVar[Counter[str] | None] = ContextVar("effects", default=None)
-"""the counts of the run in this thread, if `manyhands.nodes.duties.Duties` watch its strategy"""
+"""the counts of the run in this thread, if `manyhands.nodes.guards.duties.Duties` watch its strategy"""
 
 
 def note_effect(*effects: str) -> None:

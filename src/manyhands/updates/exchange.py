@@ -33,7 +33,7 @@ from manyhands.updates.compression import (
     Feedback,
     gathering_is_shorter,
 )
-from manyhands.utils.system.tensors import shard, to_device
+from manyhands.utils.pytorch.tensors import shard, to_device
 
 T = TypeVar("T")
 Started = Callable[[], Awaitable[T]]

@@ -18,7 +18,7 @@ from manyhands.utils import seeds
 from manyhands.utils.bounds import Bounds, Positive
 from manyhands.utils.config.values import Family, Value
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import exact_norm, to_float64
+from manyhands.utils.pytorch.tensors import exact_norm, to_float64
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -20,9 +20,9 @@ from manyhands.updates.compression import (
 )
 from manyhands.utils import limits
 from manyhands.utils.bounds import Bounds
-from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import to_device
+from manyhands.utils.pytorch.tensors import to_device
+from manyhands.utils.user_code.own_code import is_of_package
 
 if TYPE_CHECKING:
     import torch

@@ -11,7 +11,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands.utils.system.tensors import to_float64
+from manyhands.utils.pytorch.tensors import to_float64
 
 BITS = 52
 """of a uniform number; with one more, the middle of its interval would not be a float64"""

@@ -6,9 +6,9 @@ from manyhands.advice.plan.job import TrainingJob
 from manyhands.advice.plan.machines import Machines, memory_for_tensors
 from manyhands.advice.plan.model import PlannedModel
 from manyhands.advice.plan.transformer import SHAPES
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.studies.networks import link_inside
-from manyhands.trainer.networks import parse_network
+from manyhands.trainer.options.networks import parse_network
 
 LLAMA = SHAPES["llama-3.2-1b"].model("llama", 2048)
 SLOW_RATE = 0.95 * 1e8 / 8 / 1.08

@@ -11,9 +11,9 @@ from manyhands.advice.plan.catalogue import find_model
 from manyhands.advice.plan.commands import train_options
 from manyhands.advice.plan.layout import ParallelLayout, read_layout
 from manyhands.advice.plan.memory import needs_of
-from manyhands.cli.flags import parse
-from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.trainer.cluster import Processes
+from manyhands.cli.parser.flags import parse
+from manyhands.clusters.processes.start.pool import ProcessPool
+from manyhands.trainer.options.cluster import Processes
 
 pytestmark = pytest.mark.slow
 
@@ -23,7 +23,7 @@ LAYOUTS = ("data=2", "data=2,zero=1", "data=2,zero=2", "data=2,zero=3", "pipelin
 
 def test_the_command_holds_what_the_plan_counts(tmp_path, monkeypatch):
     job, cluster, shares = job_of(find_model(TASK, None), 1, 2, batch=2), Processes(threads=1), {}
-    monkeypatch.setattr("manyhands.utils.system.device.gpu_count", lambda: 1)
+    monkeypatch.setattr("manyhands.utils.pytorch.device.gpu_count", lambda: 1)
     words = f"--task {TASK} --workers 2 --samples 4 --test-samples 2 --epochs 1 --device cuda --kernels torch".split()
     with ProcessPool(2, cluster) as pool:
         pool.call(count_storages)

@@ -14,12 +14,12 @@ from manyhands.advice.plan.stages import stages_of
 from manyhands.advice.plan.step import StepModel
 from manyhands.advice.plan.tracing import model_of_task
 from manyhands.advice.plan.transformer import gpt
-from manyhands.cli.flags import parse
+from manyhands.cli.parser.flags import parse
 from manyhands.clusters.simulated.dry_run import dry_run
-from manyhands.clusters.simulated.network import Network
+from manyhands.clusters.simulated.hardware.network import Network
 from manyhands.strategies.pipeline_schedules import Interleaved, OneForwardOneBackward
 from manyhands.tasks.registry import outline_task
-from manyhands.trainer.networks import parse_network
+from manyhands.trainer.options.networks import parse_network
 
 
 @pytest.mark.parametrize("chunks", [1, 2])

@@ -9,7 +9,7 @@ from manyhands.advice.plan.ways import ways_of
 from manyhands.learner.lora import Lora
 from manyhands.strategies import parse_strategy
 from manyhands.studies.networks import on_named_network
-from manyhands.trainer.networks import network_options, parse_network, window_warning
+from manyhands.trainer.options.networks import network_options, parse_network, window_warning
 from manyhands.utils.config.units import bytes_per_second
 from manyhands.utils.errors import UserError
 

@@ -21,7 +21,7 @@ from manyhands.advice.predict.accuracy import (
 )
 from manyhands.advice.predict.calibrate import write_profile
 from manyhands.advice.predict.validate import Case, CaseOutcome, MeasuredRun, StepPrediction
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.studies.bench.results import Result
 from manyhands.utils.errors import UserError
 

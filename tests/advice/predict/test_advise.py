@@ -8,13 +8,13 @@ import pytest
 from manyhands.advice.predict.advise import RankedOptions, averages_gradients, rank
 from manyhands.advice.predict.configurations import grid
 from manyhands.advice.predict.predictor import Predictor, RunPredictions, predict
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.strategies import parse_strategy
 from manyhands.studies.bench.noise_scale import GradientNoise, Reference
 from manyhands.tasks.registry import outline_task
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.networks import parse_network
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.networks import parse_network
+from manyhands.trainer.options.specification import Specification
 
 NOMINAL = DeviceProfile.load("nominal")
 

@@ -12,11 +12,11 @@ from manyhands import lab
 from manyhands.advice.predict import calibrate
 from manyhands.advice.predict.calibrate import MESSAGES
 from manyhands.advice.predict.probes import EmulatedLink, fit_limits, fit_line, fit_speeds
-from manyhands.clusters.simulated.devices import PERIOD_NS
-from manyhands.clusters.simulated.profile import DeviceProfile, TransferCosts
-from manyhands.trainer.cluster import Processes
+from manyhands.clusters.simulated.hardware.devices import PERIOD_NS
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile, TransferCosts
+from manyhands.trainer.options.cluster import Processes
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import UserError
 from measured import measure_cost
 

@@ -15,12 +15,12 @@ import pytest
 from manyhands import lab
 from manyhands.advice.predict.calibrate import as_simulated, quick_task
 from manyhands.advice.predict.validate import Case, ProfiledTask, measure, predict_step
-from manyhands.clusters.processes.pool import ProcessPool
+from manyhands.clusters.processes.start.pool import ProcessPool
 from manyhands.clusters.simulated.dry_run import dry_run
-from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.nodes.trace import Span, decode
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
+from manyhands.nodes.accounts.trace import Span, decode
 from manyhands.runs.folder import RunFolder
-from manyhands.trainer.cluster import Processes
+from manyhands.trainer.options.cluster import Processes
 
 pytestmark = pytest.mark.slow
 

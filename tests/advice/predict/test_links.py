@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from manyhands.advice.predict.links import MeasuredLink, describe_network, fit_link
-from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.trainer.networks import network_options, parse_network
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
+from manyhands.trainer.options.networks import network_options, parse_network
 from manyhands.utils.errors import UserError
 
 

@@ -9,7 +9,7 @@ from manyhands import lab
 from manyhands.advice.predict.configurations import Configuration, grid
 from manyhands.advice.predict.predictor import Prediction, Predictor, check_profile, mismatches, predict
 from manyhands.clusters.simulated.dry_run import DryRun
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.nodes.node import Node
 from manyhands.plugins.rl.environments import CartPole
 from manyhands.plugins.rl.task import acting_task
@@ -19,9 +19,9 @@ from manyhands.strategies.base import register
 from manyhands.tasks.partition import Dirichlet
 from manyhands.tasks.task import Task
 from manyhands.trainer import preparation
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.networks import parse_network
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.networks import parse_network
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import RunError, UserError
 
 pytestmark = pytest.mark.slow

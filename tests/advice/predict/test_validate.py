@@ -7,8 +7,8 @@ import pytest
 
 from manyhands.advice.predict.calibrate import quick_task, write_profile
 from manyhands.advice.predict.validate import Design, ProfiledTask
-from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.trainer.cluster import Processes
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
+from manyhands.trainer.options.cluster import Processes
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ from manyhands import lab
 from manyhands.clusters.emulated_hosts import counters
 from manyhands.clusters.emulated_hosts.counters import Counters, Meter, Unreadable, own_interface, read_counters
 from manyhands.strategies import parse_strategy
-from manyhands.trainer.cluster import Processes
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Processes
+from manyhands.trainer.options.specification import Specification
 
 SAMPLE = """Inter-|   Receive                            |  Transmit
  face |bytes packets errs drop fifo frame compressed multicast|bytes packets errs drop fifo colls carrier compressed

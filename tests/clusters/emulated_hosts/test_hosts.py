@@ -26,12 +26,12 @@ from manyhands.clusters.emulated_hosts.cgroups import PREFIX
 from manyhands.clusters.emulated_hosts.hosts import Hosts, bucket, check_machine
 from manyhands.clusters.emulated_hosts.namespaces import within
 from manyhands.clusters.processes.backend import ProcessBackend, TorchrunBackend
-from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.worker_process import ProcessRank
+from manyhands.clusters.processes.start.pool import ProcessPool
+from manyhands.clusters.processes.start.worker_process import ProcessRank
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import AllReduce, LocalSGD
-from manyhands.trainer.cluster import RATES, Processes, check_rate
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import RATES, Processes, check_rate
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import UserError
 from waiting import until
 

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from manyhands.clusters.processes import account as module
 from manyhands.clusters.processes.account import Stopwatch, Timer, Transfer
-from manyhands.nodes.ledger import NodeAccount
-from manyhands.utils.system.device import CPU
+from manyhands.nodes.accounts.ledger import NodeAccount
+from manyhands.utils.pytorch.device import CPU
 
 METER: Any = SimpleNamespace(start=lambda: None, stop=lambda: None)
 

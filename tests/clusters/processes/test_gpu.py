@@ -12,12 +12,12 @@ from torch import Tensor
 
 from emulated_gpu import faults, turn_on
 from manyhands import lab
-from manyhands.clusters.processes.pool import ProcessPool
+from manyhands.clusters.processes.start.pool import ProcessPool
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Processes, Simulated
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Processes, Simulated
+from manyhands.trainer.options.specification import Specification
 
 pytestmark = pytest.mark.slow
 
@@ -52,7 +52,7 @@ def test_workers_that_share_a_gpu(
         strategy=parse_strategy(strategy), cluster=Simulated(threads=1), workers=3, epochs=2, batch_size=16, seed=1
     )
     expected = weights(lab.train(simulated, task=squares(), out=tmp_path / "simulated"))
-    monkeypatch.setattr("manyhands.utils.system.device.gpu_count", lambda: 1)  # all that the launcher asks of the GPU
+    monkeypatch.setattr("manyhands.utils.pytorch.device.gpu_count", lambda: 1)  # all that the launcher asks of the GPU
     real = replace(simulated, cluster=OPTIONS, device="cuda")
     run = lab.train(real, task=squares(), out=tmp_path / "real", pool=pool)
     assert RunFolder(run).read_run()["device"] == {"chosen": "cuda", "why": "asked for"}

@@ -9,7 +9,7 @@ import torch
 from emulated_gpu import Event, emulated_gpu
 from manyhands.clusters.processes import heartbeat
 from manyhands.clusters.processes.heartbeat import USERS_WAIT, Beat, Monitor, beat_of, period, waiting
-from manyhands.utils.system import device
+from manyhands.utils.pytorch import device
 
 WORKS, FOR_0, FOR_1 = Beat(), Beat(7, "waits for node 0"), Beat(3, "waits for node 1")
 IN_GROUP = Beat(5, "waits for the other nodes", (0, 1))

@@ -15,7 +15,7 @@ from proc import TWO_WORKERS, alive, descendants
 
 import forked
 from manyhands import Processes, lab
-from manyhands.clusters.processes.pool import ProcessPool
+from manyhands.clusters.processes.start.pool import ProcessPool
 from manyhands.runs.folder import RunFolder
 from waiting import PATIENCE, until
 

@@ -20,16 +20,16 @@ from safetensors.torch import load
 from manyhands import lab
 from manyhands.clusters.processes.backend import TorchrunBackend
 from manyhands.clusters.processes.heartbeat import Monitor
-from manyhands.clusters.processes.worker_process import ProcessRank
+from manyhands.clusters.processes.start.worker_process import ProcessRank
 from manyhands.nodes.faults import FAULTS
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.reading import RunView
 from manyhands.strategies import FedAvg, LocalSGD, ParameterServer, Strategy, parse_strategy
-from manyhands.trainer.cluster import Processes
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Processes
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.system.network import loopback_interface
-from manyhands.utils.system.processes import is_computing
+from manyhands.utils.machine.network import loopback_interface
+from manyhands.utils.processes.processes import is_computing
 from waiting import until
 
 
@@ -123,7 +123,7 @@ def test_a_kill_while_all_wait_for_a_worker_changes_nothing(tmp_path: Path, monk
                 child.join()
 
     monkeypatch.setattr(
-        "manyhands.clusters.processes.pool.time", SimpleNamespace(sleep=sleep, monotonic=time.monotonic)
+        "manyhands.clusters.processes.start.pool.time", SimpleNamespace(sleep=sleep, monotonic=time.monotonic)
     )
     faults = (FAULTS.parse("crash:0@epoch:2,rejoin@time:1000s"),)
     crash = specify(parse_strategy("zero"), epochs=4, samples=640, faults=faults)
@@ -192,7 +192,8 @@ def judge(monkeypatch: pytest.MonkeyPatch, when: Callable[[list[bool]], object],
 
     monkeypatch.setattr(Monitor, "verdict", verdict_if_due)
     monkeypatch.setattr(
-        "manyhands.clusters.processes.pool.is_computing", lambda process: process.name != name or is_computing(process)
+        "manyhands.clusters.processes.start.pool.is_computing",
+        lambda process: process.name != name or is_computing(process),
     )
 
 

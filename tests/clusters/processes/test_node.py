@@ -19,9 +19,9 @@ from manyhands.clusters.processes.wire import Kind, MessageHeader
 from manyhands.learner.loss import Objective
 from manyhands.nodes.cluster_calls import ClusterCalls
 from manyhands.strategies import LocalSGD
-from manyhands.trainer.cluster import Processes
+from manyhands.trainer.options.cluster import Processes
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
 
 CALLS: dict[str, Callable[[ProcessNode], Awaitable[Any]]] = {
     "_gradient": lambda node: node.gradient(node.next_batch()),

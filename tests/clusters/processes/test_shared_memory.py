@@ -23,14 +23,14 @@ from manyhands.cli.main import main
 from manyhands.clusters.processes import exchanges
 from manyhands.clusters.processes.connections import Connections
 from manyhands.clusters.processes.memory import ReusedVectors
-from manyhands.clusters.processes.pool import ProcessPool
 from manyhands.clusters.processes.shared import mailbox, segment
 from manyhands.clusters.processes.shared.group import SharedGroup, shared_group
+from manyhands.clusters.processes.start.pool import ProcessPool
 from manyhands.clusters.processes.wire import Kind
 from manyhands.nodes.collectives import sum_of_parts
 from manyhands.runs.run_summary import lines_of
 from manyhands.utils.errors import RunError
-from manyhands.utils.system import shared_memory
+from manyhands.utils.machine import shared_memory
 
 pytestmark = [pytest.mark.unix, pytest.mark.slow]
 OPTIONS = mh.Processes(threads=1)

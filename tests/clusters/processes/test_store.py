@@ -8,7 +8,7 @@ import torch.distributed as dist
 from manyhands.clusters.processes.store import StoreChannel
 from manyhands.nodes.message import NOTHING
 from manyhands.tasks.sampler import Batch
-from manyhands.utils.system.network import LOOPBACK, listen, store_has_libuv
+from manyhands.utils.machine.network import LOOPBACK, listen, store_has_libuv
 
 
 @pytest.fixture

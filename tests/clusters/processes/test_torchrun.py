@@ -20,8 +20,8 @@ import forked
 from manyhands import lab
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import LocalSGD
-from manyhands.trainer.specification import Specification, read_specification
-from manyhands.utils.system import network
+from manyhands.trainer.options.specification import Specification, read_specification
+from manyhands.utils.machine import network
 from ports import free_port
 from waiting import until
 

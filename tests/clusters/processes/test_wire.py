@@ -17,7 +17,7 @@ from torch import Tensor
 import forked
 from manyhands.clusters.processes.exchanges import PeerLost
 from manyhands.clusters.processes.wire import SMALL, Kind, Wire, _decode, _describe, _encode
-from manyhands.utils.system.network import loopback_interface
+from manyhands.utils.machine.network import loopback_interface
 
 LIMIT = timedelta(seconds=120)
 ECHO = """

@@ -5,8 +5,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile
-from manyhands.trainer.cluster import Simulated
+from manyhands.clusters.simulated.hardware.profile import BackendCosts, DeviceProfile
+from manyhands.trainer.options.cluster import Simulated
 
 
 def clockwork(folder: Path, rendezvous: bool = False, **options: Any) -> Simulated:

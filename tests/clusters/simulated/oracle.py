@@ -13,7 +13,7 @@ from math import ceil
 from typing import NamedTuple
 
 from manyhands.clusters.simulated.clock import Clock
-from manyhands.clusters.simulated.network import Flows, Network
+from manyhands.clusters.simulated.hardware.network import Flows, Network
 
 NANO = 10**9
 

@@ -11,7 +11,7 @@ from torch import Tensor
 from manyhands.clusters.simulated.collective_calls import Parcel, schedule
 from manyhands.nodes.collectives import COLLECTIVES, Collective, Native
 from manyhands.nodes.node import Node
-from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.options.cluster import Simulated
 
 OWN = [kind() for name, kind in COLLECTIVES.items() if name != "native"]
 RING = COLLECTIVES.parse("ring")

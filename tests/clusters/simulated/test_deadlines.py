@@ -19,9 +19,9 @@ from manyhands import lab
 from manyhands.clusters.simulated.backend import SimulatedBackend
 from manyhands.nodes.node import Node
 from manyhands.strategies import FedAvg, Strategy, parse_strategy
-from manyhands.strategies.cohort import COHORTS
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.specification import Specification
+from manyhands.strategies.helpers.cohort import COHORTS
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.trainer import Trainer
 from manyhands.utils.errors import RunError, UserError
 

@@ -18,9 +18,9 @@ from manyhands.optim.optimizers import AdamW, Muon
 from manyhands.strategies import STRATEGIES, AllReduce, Strategy, parse_strategy
 from manyhands.tasks.registry import outline_task
 from manyhands.tasks.shapes import without_weights
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.heterogeneity import UniformFactors
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.heterogeneity import UniformFactors
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import RunError
 
 

@@ -16,9 +16,9 @@ from manyhands import lab
 from manyhands.nodes.collectives import COLLECTIVES, Collective
 from manyhands.nodes.node import Node
 from manyhands.strategies import AllReduce, FedAvg
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.heterogeneity import HETEROGENEITIES, Even, LogNormal, UniformFactors
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.heterogeneity import HETEROGENEITIES, Even, LogNormal, UniformFactors
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import UserError
 
 CLIENTS = 20_000

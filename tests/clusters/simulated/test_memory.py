@@ -12,15 +12,16 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import lab
-from manyhands.clusters.simulated import executor, sharing
+from manyhands.clusters.simulated import sharing
 from manyhands.clusters.simulated.collective_calls import Arrival, CollectiveCalls
+from manyhands.clusters.simulated.executors import executor
 from manyhands.nodes.message import Tensors
 from manyhands.optim.optimizers import AdamW
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import FedAvg
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.specification import Specification
 
 pytestmark = pytest.mark.slow
 

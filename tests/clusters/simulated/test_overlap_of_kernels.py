@@ -9,12 +9,12 @@ from torch import nn
 from earlier import as_of_release
 from manyhands import RunView, Specification, Task, lab, train
 from manyhands.clusters.simulated.dry_run import dry_run
-from manyhands.clusters.simulated.profile import DeviceProfile
-from manyhands.plugins.kernels import native
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
+from manyhands.kernels import native
 from manyhands.runs.folder import OPERATIONS, RunFolder
 from manyhands.trainer.callback import Callback
-from manyhands.trainer.cluster import Processes, Simulated
-from manyhands.trainer.kernel_choice import kernels_for
+from manyhands.trainer.choices.kernel_choice import kernels_for
+from manyhands.trainer.options.cluster import Processes, Simulated
 
 RUN = Specification(strategy="all-reduce", workers=2, batch_size=8, epochs=2, device="cpu", evaluate_early=False)
 

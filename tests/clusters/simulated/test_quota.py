@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from manyhands.clusters.simulated.devices import PERIOD_NS, Quota, together
+from manyhands.clusters.simulated.hardware.devices import PERIOD_NS, Quota, together
 
 UNIT = PERIOD_NS // 100
 SHARES = st.integers(1, 100).map(lambda percent: percent / 100)

@@ -10,7 +10,7 @@ from torch import nn
 from manyhands.nodes.node import Node
 from manyhands.strategies import AllReduce, FedAvg, ParameterServer, Strategy
 from manyhands.strategies.parameter_server import CONSISTENCIES
-from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.options.cluster import Simulated
 from manyhands.utils.errors import RunError
 
 

@@ -9,7 +9,7 @@ from clockwork import clockwork
 from scripted import Scripted, make_task, simulate
 
 from manyhands.nodes.node import Node
-from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.options.cluster import Simulated
 
 pytestmark = pytest.mark.slow
 

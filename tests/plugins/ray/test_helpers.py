@@ -9,8 +9,8 @@ import pytest
 from manyhands import lab
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.specification import Specification
 from waiting import until
 
 ray = pytest.importorskip("ray")

@@ -19,9 +19,9 @@ from manyhands.plugins.rl.task import acting_task
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.sampler import Batch, TurnSampler
-from manyhands.trainer.hardware import PLAIN_CPU
+from manyhands.trainer.choices.hardware import PLAIN_CPU
 from manyhands.trainer.runtime import Runtime
-from manyhands.utils.system.device import CPU
+from manyhands.utils.pytorch.device import CPU
 
 TWICE = PPO(minibatches=3, passes=2, length=5)
 """a turn of acting gives 3 batches, which are used twice"""

@@ -13,7 +13,7 @@ from manyhands.plugins.rl.gym import GymEnvironment
 from manyhands.plugins.rl.policy import mlp
 from manyhands.plugins.rl.task import acting_task
 from manyhands.runs.reading import RunView
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from manyhands.plugins.rl.task import acting_task
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.registry import load_task
 from manyhands.tasks.task import learning_by
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import RunError, UserError
 
 

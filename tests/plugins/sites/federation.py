@@ -14,9 +14,10 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import Sites, Specification, Task, lab
-from manyhands.plugins.sites import joining, messages
-from manyhands.plugins.sites.backend import SitesBackend
-from manyhands.plugins.sites.hub import Hub
+from manyhands.plugins.sites import messages
+from manyhands.plugins.sites.at_server.backend import SitesBackend
+from manyhands.plugins.sites.at_server.hub import Hub
+from manyhands.plugins.sites.at_site import joining
 from manyhands.plugins.sites.messages import Done, Finished, Hello, Offer, Packet, Ready, Tested
 from manyhands.plugins.sites.options import SiteOptions
 from manyhands.plugins.sites.transport import Connection, LostError, RefusedError

@@ -31,7 +31,8 @@ from federation import (
 )
 
 from manyhands import lab
-from manyhands.plugins.sites import hub, joining, site
+from manyhands.plugins.sites.at_server import hub
+from manyhands.plugins.sites.at_site import joining, site
 from manyhands.plugins.sites.messages import Packet
 from manyhands.plugins.sites.options import SiteOptions
 from manyhands.plugins.sites.transport import LostError

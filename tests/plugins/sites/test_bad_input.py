@@ -36,7 +36,8 @@ from manyhands.cli import join
 from manyhands.cli.main import main
 from manyhands.nodes.faults import FAULTS
 from manyhands.nodes.message import VERSION
-from manyhands.plugins.sites import hub, messages, replies
+from manyhands.plugins.sites import messages
+from manyhands.plugins.sites.at_server import hub, replies
 from manyhands.plugins.sites.checks import job_of, read_job
 from manyhands.plugins.sites.messages import BadMessageError, Done, Hello, Job, Packet, Ready
 from manyhands.plugins.sites.scores import check_tested

@@ -27,7 +27,8 @@ from torch import nn
 
 from manyhands import RunView, Task, lab
 from manyhands.nodes.faults import Fault
-from manyhands.plugins.sites import delivery, hub, site
+from manyhands.plugins.sites.at_server import delivery, hub
+from manyhands.plugins.sites.at_site import site
 from manyhands.runs.folder import RunFolder
 from manyhands.trainer.record_privacy import ACCOUNTED
 from manyhands.updates import secret_noise

@@ -17,11 +17,11 @@ from federation import NAMES, everything, finish, in_thread, network, own, speci
 
 from manyhands import Sites, Task, lab
 from manyhands.cli.main import main
-from manyhands.plugins.sites import joining
+from manyhands.plugins.sites.at_site import joining
+from manyhands.plugins.sites.at_site.site_worker import SiteWorker
 from manyhands.plugins.sites.invitations import Keys
 from manyhands.plugins.sites.messages import Packet
 from manyhands.plugins.sites.options import SiteOptions
-from manyhands.plugins.sites.site_worker import SiteWorker
 from ports import unheld_port
 from waiting import PATIENCE, until
 
@@ -59,7 +59,7 @@ def test_laptops_are_killed_at_random_moments(
     monkeypatch.chdir(tmp_path)
     Path("tasks.py").write_text(TASKS)
     pretend = os.pathsep.join(
-        [str(Path(__file__).parents[2] / "utils/system/pretend"), os.environ.get("PYTHONPATH", "")]
+        [str(Path(__file__).parents[2] / "utils/machine/pretend"), os.environ.get("PYTHONPATH", "")]
     )
 
     def start(system: str, command: str) -> subprocess.Popen[bytes]:

@@ -11,9 +11,9 @@ from federation import finish, in_thread, states
 from websockets.protocol import Protocol
 
 import forked
-from manyhands.plugins.sites import joining
+from manyhands.plugins.sites.at_site import joining
+from manyhands.plugins.sites.at_site.site_worker import SiteWorker
 from manyhands.plugins.sites.invitations import Keys
-from manyhands.plugins.sites.site_worker import SiteWorker
 from manyhands.utils.errors import RunError, UserError
 from ports import free_port
 from waiting import PATIENCE

@@ -12,7 +12,8 @@ from torch import nn
 
 from manyhands import Sites, Task, lab, load_task
 from manyhands.cli.main import main
-from manyhands.plugins.sites import joining, outlet, websocket
+from manyhands.plugins.sites import websocket
+from manyhands.plugins.sites.at_site import joining, outlet
 from manyhands.plugins.sites.messages import Finished, Packet
 from manyhands.plugins.sites.options import SiteOptions
 from manyhands.runs.folder import RunFolder

@@ -11,15 +11,15 @@ from federation import NAMES, PATIENT, Federation, Killed, events, finish, in_th
 from torch import nn
 
 from manyhands import Task, lab, load_model
-from manyhands.plugins.sites import agreement
-from manyhands.plugins.sites.backend import SitesBackend
-from manyhands.plugins.sites.consent import Consent
-from manyhands.plugins.sites.site_task import SiteTask
+from manyhands.plugins.sites.at_server import agreement
+from manyhands.plugins.sites.at_server.backend import SitesBackend
+from manyhands.plugins.sites.at_site.consent import Consent
+from manyhands.plugins.sites.at_site.site_task import SiteTask
 from manyhands.plugins.tabular import defaults
 from manyhands.plugins.tabular.summary import merge
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.registry import load_task
-from manyhands.tasks.schema import Schema
+from manyhands.tasks.samples.schema import Schema
 from manyhands.trainer.trainer import Trainer
 from manyhands.utils.errors import RunError, UserError
 from waiting import PATIENCE, until

@@ -21,7 +21,9 @@ from federation import NAMES, everything, finish, in_thread, network, own, speci
 
 from manyhands import Sites, Task, lab
 from manyhands.cli.main import main
-from manyhands.plugins.sites import hub, invitations, joining, websocket
+from manyhands.plugins.sites import invitations, websocket
+from manyhands.plugins.sites.at_server import hub
+from manyhands.plugins.sites.at_site import joining
 from manyhands.plugins.sites.invitations import SERVER, Address, Invitation, Keys
 from manyhands.plugins.sites.options import SiteOptions
 from manyhands.plugins.sites.transport import PART, Connection, LostError, RefusedError

@@ -23,7 +23,7 @@ from federation import (
 
 from manyhands import RunView, lab
 from manyhands.cli import train
-from manyhands.cli.flags import Output
+from manyhands.cli.parser.flags import Output
 from manyhands.runs.folder import RunFolder
 from manyhands.utils.errors import RunError, UserError
 from waiting import PATIENCE

@@ -7,12 +7,12 @@ import pytest
 
 from manyhands import Specification, load_task
 from manyhands.plugins.sites import checks
-from manyhands.plugins.sites.consent import Consent
+from manyhands.plugins.sites.at_site.consent import Consent
 from manyhands.plugins.sites.options import SiteOptions
 from manyhands.plugins.tabular.summary import merge
 from manyhands.plugins.tabular.task import open_table
 from manyhands.strategies.fedavg import FedAvg
-from manyhands.trainer.cluster import Sites
+from manyhands.trainer.options.cluster import Sites
 from manyhands.utils.errors import UserError
 
 ROWS = range(60)

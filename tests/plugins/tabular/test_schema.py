@@ -12,7 +12,7 @@ from torch import nn
 
 from manyhands import Task, load_task
 from manyhands.plugins.tabular.placeholders import placeholders
-from manyhands.tasks.schema import Schema
+from manyhands.tasks.samples.schema import Schema
 from manyhands.utils.errors import UserError
 
 ROWS = np.arange(40)

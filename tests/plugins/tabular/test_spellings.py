@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from manyhands.plugins.tabular.readers import read_rows
-from manyhands.plugins.tabular.words import names_of
-from manyhands.strategies.cohort import AvailabilityTrace
+from manyhands.plugins.tabular.reading.readers import read_rows
+from manyhands.plugins.tabular.reading.words import names_of
+from manyhands.strategies.helpers.cohort import AvailabilityTrace
 from manyhands.tasks.partition.features import read_groups
-from manyhands.trainer.heterogeneity import FactorsFromFile
+from manyhands.trainer.options.heterogeneity import FactorsFromFile
 from manyhands.utils.errors import UserError
 
 SEEDS = range(100)

@@ -11,8 +11,8 @@ from manyhands.plugins.tabular.stored import stored_table
 from manyhands.runs.folder import RunFolder
 from manyhands.tasks.registry import load_task
 from manyhands.trainer.preparation import with_task_defaults
-from manyhands.trainer.pretrained import check_pretrained
-from manyhands.trainer.stored_task import as_stored, load_as_stored, with_stored_defaults
+from manyhands.trainer.stored.pretrained import check_pretrained
+from manyhands.trainer.stored.stored_task import as_stored, load_as_stored, with_stored_defaults
 from manyhands.utils.errors import UserError
 
 NAME = "a.csv/logistic:missing=mean"

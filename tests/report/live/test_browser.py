@@ -24,8 +24,8 @@ from manyhands.report.live.server import Application, LiveServer, bind
 from manyhands.report.views import write_report
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.reading import RunView
-from manyhands.utils.system.network import LOOPBACK
-from manyhands.utils.system.processes import Background
+from manyhands.utils.machine.network import LOOPBACK
+from manyhands.utils.processes.processes import Background
 from ports import free_port
 from waiting import PATIENCE, until
 

@@ -9,15 +9,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from manyhands.cli.compare import Compare
-from manyhands.cli.hand_in import HandIn
+from manyhands.cli.parser.hand_in import HandIn
 from manyhands.cli.train import parse_specification
 from manyhands.cli.ui import forms
 from manyhands.report.live.form import Form
 from manyhands.report.live.stored import StoredCommand
 from manyhands.strategies import STRATEGIES
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import shell
+from manyhands.utils.processes import shell
 
 TRAIN, COMPARE = forms()["train"], forms()["compare"]
 LOSS = {"loss.label_smoothing", "loss.one_hot"}

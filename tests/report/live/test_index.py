@@ -10,7 +10,7 @@ import pytest
 
 from manyhands.report.live import index as module
 from manyhands.report.live.index import Index, OutsideError
-from manyhands.strategies.graphs import Networkx
+from manyhands.strategies.helpers.graphs import Networkx
 from manyhands.utils.errors import UserError
 
 

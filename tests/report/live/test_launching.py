@@ -16,8 +16,8 @@ from manyhands.report.live.index import Index
 from manyhands.report.live.launching import LaunchedJob, Launcher
 from manyhands.report.live.stored import repeating, resuming
 from manyhands.report.live.watch import Watch
-from manyhands.utils.config.own_files import run_file
 from manyhands.utils.errors import UserError
+from manyhands.utils.user_code.own_files import run_file
 from waiting import PATIENCE, until
 
 

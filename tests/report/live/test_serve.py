@@ -18,7 +18,7 @@ from manyhands.cli.main import main
 from manyhands.report.live.server import bind
 from manyhands.runs.folder import RunFolder
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.network import LOOPBACK
+from manyhands.utils.machine.network import LOOPBACK
 
 COMMAND = [sys.executable, "-m", "manyhands", "ui", "runs", "--no-browser", "--allow-launch"]
 

@@ -9,8 +9,8 @@ from toys import toy
 
 from manyhands.studies.bench import batch_size
 from manyhands.studies.bench.results import Result, Spread, bench_folder
-from manyhands.trainer.cluster import Processes
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Processes
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import UserError
 from noting import Noting
 

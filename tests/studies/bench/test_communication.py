@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from manyhands.clusters.processes.pool import ProcessPool
+from manyhands.clusters.processes.start.pool import ProcessPool
 from manyhands.studies.bench.communication import (
     FACTORS,
     NUMBER,
@@ -19,7 +19,7 @@ from manyhands.studies.bench.communication import (
     time_operation,
 )
 from manyhands.studies.bench.results import Spread
-from manyhands.trainer.cluster import Processes
+from manyhands.trainer.options.cluster import Processes
 from manyhands.utils.errors import UserError
 
 

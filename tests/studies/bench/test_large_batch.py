@@ -9,7 +9,7 @@ from toys import toy
 from manyhands.optim.optimizers import SGD
 from manyhands.studies.bench import large_batch
 from manyhands.studies.bench.results import Result, Spread, bench_folder
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import UserError
 
 BASE = Specification(epochs=2, batch_size=8)

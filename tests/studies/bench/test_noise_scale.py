@@ -23,7 +23,7 @@ from manyhands.studies.bench.noise_scale import (
     train_reference,
 )
 from manyhands.tasks.task import Task
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import RunError, UserError
 
 

@@ -6,8 +6,8 @@ import json
 import pytest
 
 from manyhands.cli.main import main
-from manyhands.clusters.simulated.gpus import PAYLOAD
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.gpus import PAYLOAD
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 
 SMALL = "--samples 256 --test-samples 20 --workers 2 4"
 CNN_BYTES = 4 * 1_663_370

@@ -25,8 +25,8 @@ from manyhands.studies.bench.scaling import (
     with_strategy,
 )
 from manyhands.studies.bench.step_time import Overlap
-from manyhands.trainer.cluster import Cluster, Processes, Simulated
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Cluster, Processes, Simulated
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import UserError
 from noting import Noting
 

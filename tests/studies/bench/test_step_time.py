@@ -7,13 +7,13 @@ import torch
 from toys import toy
 
 from manyhands import lab
-from manyhands.clusters.processes.pool import ProcessPool
+from manyhands.clusters.processes.start.pool import ProcessPool
 from manyhands.studies.bench.step_time import Overlap, _as_in_a_run, time_alone, time_overlap
 from manyhands.studies.bench.timed_steps import TimedSteps
-from manyhands.trainer.cluster import Processes
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.options.cluster import Processes
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
 
 
 def test_exposed_and_overlap_are_the_formulas() -> None:

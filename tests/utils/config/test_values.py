@@ -16,15 +16,15 @@ from manyhands.optim.optimizers import SGD
 from manyhands.optim.schedule import SCHEDULES, Step
 from manyhands.strategies import STRATEGIES, Strategy, parse_strategy
 from manyhands.strategies.asynchronous import STALENESS
-from manyhands.strategies.cohort import COHORTS, Available
 from manyhands.strategies.fedopt import SERVER_OPTIMIZERS
-from manyhands.strategies.graphs import Edges, Networkx
+from manyhands.strategies.helpers.cohort import COHORTS, Available
+from manyhands.strategies.helpers.graphs import Edges, Networkx
 from manyhands.strategies.parameter_server import CONSISTENCIES
 from manyhands.strategies.pipeline_schedules import PIPELINE_SCHEDULES
 from manyhands.strategies.topology import TOPOLOGIES
 from manyhands.tasks.partition import PARTITIONS, Groups, Portions
-from manyhands.trainer.cluster import CLUSTERS, Processes, Simulated
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import CLUSTERS, Processes, Simulated
+from manyhands.trainer.options.specification import Specification
 from manyhands.updates.aggregation import AGGREGATIONS, TrimmedMean
 from manyhands.updates.compression import COMPRESSIONS
 from manyhands.updates.dp_sgd import RecordPrivacy
@@ -278,7 +278,7 @@ def test_a_list_is_split_only_where_a_member_begins() -> None:
 
 OWN_CLUSTER = """
 from dataclasses import dataclass
-from manyhands.trainer.cluster import Cluster
+from manyhands.trainer.options.cluster import Cluster
 
 @dataclass(frozen=True, kw_only=True)
 class FarAway(Cluster):

@@ -18,9 +18,9 @@ from manyhands.nodes.faults import Attack
 from manyhands.plugins.rl import algorithms  # noqa: F401  # one more family
 from manyhands.strategies.topology import Complete, Ring, Topology
 from manyhands.utils.config.options import options_of
-from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.config.values import Family, Value, write
 from manyhands.utils.errors import UserError
+from manyhands.utils.user_code.own_code import is_of_package
 
 WORDS = {
     "task": "mnist-mini/mlp",

@@ -13,7 +13,7 @@ from manyhands.advice.plan.machines import Machines, memory_for_tensors
 from manyhands.advice.plan.memory import needs_of
 from manyhands.advice.plan.search import PredictedPlan, advisable, divisors, meshes_of, search
 from manyhands.advice.plan.step import StepModel, StepTime
-from manyhands.clusters.simulated.gpus import GPUS, USABLE
+from manyhands.clusters.simulated.hardware.gpus import GPUS, USABLE
 from manyhands.learner.lora import Lora
 from manyhands.utils.config.units import format_size
 from manyhands.utils.errors import UserError

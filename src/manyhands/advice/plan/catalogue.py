@@ -33,9 +33,9 @@ from manyhands.tasks.registry import outline_task
 from manyhands.tasks.shapes import on_meta
 from manyhands.utils import seeds
 from manyhands.utils.config.json_files import read_json
-from manyhands.utils.config.own_code import file_of, in_one_line
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
+from manyhands.utils.user_code.own_code import file_of, in_one_line
 
 ALIKE = 0.005
 """share by which biases and norms may change the counts of a shape"""

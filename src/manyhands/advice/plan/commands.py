@@ -15,7 +15,7 @@ from manyhands.strategies.pipeline import Pipeline
 from manyhands.strategies.zero import Zero
 from manyhands.utils.config.options import options_of
 from manyhands.utils.config.units import format_size
-from manyhands.utils.system import shell
+from manyhands.utils.processes import shell
 
 
 def why_not_train(job: TrainingJob, layout: ParallelLayout, strategy: Strategy | None = None) -> str:

@@ -16,7 +16,7 @@ from manyhands.advice.plan.step import StepModel
 from manyhands.advice.plan.uncertainty import range_of
 from manyhands.advice.plan.ways import Way
 from manyhands.strategies import AllReduce, Strategy, parse_strategy
-from manyhands.trainer.specification import usual_optimizer
+from manyhands.trainer.options.specification import usual_optimizer
 from manyhands.updates.compression import Uncompressed
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.units import bytes_per_second

@@ -6,12 +6,12 @@ from functools import cached_property
 from itertools import chain
 from math import ceil, inf
 
-from manyhands.clusters.simulated.fabric import Fabric, Tier
-from manyhands.clusters.simulated.gpus import USABLE
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.fabric import Fabric, Tier
+from manyhands.clusters.simulated.hardware.gpus import USABLE
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.studies.networks import INSIDE, in_hosts
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.networks import SHARED, NetworkKind, is_shared
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.networks import SHARED, NetworkKind, is_shared
 from manyhands.utils.config.units import bytes_of, bytes_per_second, nanoseconds
 from manyhands.utils.errors import UserError
 

@@ -18,12 +18,12 @@ from manyhands.advice.plan.search import TIGHT, PredictedPlan, best_with
 from manyhands.advice.plan.stages import stages_of
 from manyhands.advice.stand_in import StandInModel
 from manyhands.optim.optimizers import SGD, AdamW, FromTask
-from manyhands.own_loop.suitability import Usage, check_usage
+from manyhands.scripts.distribute.suitability import Usage, check_usage
 from manyhands.strategies import AllReduce, Strategy
 from manyhands.strategies.base import DividedModel
+from manyhands.strategies.helpers.subclasses import algorithm_of
 from manyhands.strategies.local_sgd import Periodic
-from manyhands.strategies.subclasses import algorithm_of
-from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.options.cluster import Simulated
 from manyhands.updates.compression import Uncompressed
 from manyhands.utils.errors import UserError
 

@@ -7,7 +7,7 @@ from math import ceil
 from typing import NamedTuple
 
 from manyhands.clusters.simulated.clock import Clock, resumed
-from manyhands.clusters.simulated.network import Channels, Flows, Network
+from manyhands.clusters.simulated.hardware.network import Channels, Flows, Network
 from manyhands.strategies.pipeline_schedules import PipelineSchedule
 
 SETTLED = 32

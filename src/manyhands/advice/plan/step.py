@@ -17,8 +17,8 @@ from manyhands.advice.plan.layout import ParallelLayout
 from manyhands.advice.plan.machines import Machines
 from manyhands.advice.plan.pipeline import PassCosts, StageChain
 from manyhands.advice.plan.stages import Chunk, Stage, stages_of, tied_share
-from manyhands.clusters.simulated.network import Network
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.network import Network
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 
 TRANSPOSING = 2
 """matrix units need images with channels last, so cuDNN reads and writes any others once more"""

@@ -23,18 +23,18 @@ from manyhands.learner.scheduler import as_list
 from manyhands.learner.torch_optimizer import optimizer_for
 from manyhands.optim.optimizers import AdamW, FromTask
 from manyhands.strategies.zero import Zero
-from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.cost import ForwardWork
 from manyhands.tasks.layers.protocols import Shareable
 from manyhands.tasks.layers.vocabulary import Head, TokenEmbedding
 from manyhands.tasks.profile import ForwardPass, ForwardPasses, ForwardProgress
+from manyhands.tasks.samples.batches import tensors_in
 from manyhands.tasks.shapes import blocks_of, copy_of, without_weights
 from manyhands.tasks.task import Task
-from manyhands.trainer.checks import check_strategy
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.checks.checks import check_strategy
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
-from manyhands.utils.system.tensors import count_parameters, trainable
+from manyhands.utils.pytorch.tensors import count_parameters, trainable
+from manyhands.utils.terminal import terminal
 
 
 def model_of_task(task: Task, lora: Lora | None = None) -> PlannedModel:

@@ -5,7 +5,7 @@ from dataclasses import replace
 from manyhands.advice.plan.job import TrainingJob
 from manyhands.advice.plan.search import PredictedPlan
 from manyhands.advice.plan.step import StepModel
-from manyhands.clusters.simulated.gpus import UNCHECKED
+from manyhands.clusters.simulated.hardware.gpus import UNCHECKED
 
 EXPERTS = 2.2
 """the factor for mixtures of experts, whose kernels and balance a plan does not know"""

@@ -7,7 +7,7 @@ from manyhands.advice.plan.job import TrainingJob
 from manyhands.advice.plan.layout import ParallelLayout
 from manyhands.advice.plan.machines import memory_for_tensors
 from manyhands.advice.plan.step import StepModel
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.runs.pace import apportion
 
 

@@ -11,7 +11,7 @@ from statistics import fmean
 import numpy as np
 
 from manyhands.advice.predict.validate import CaseOutcome
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.report.builders.bench import written_table
 from manyhands.report.renderers.text_tables import to_markdown
 from manyhands.studies.bench.results import Result, ResultColumn, ResultTable, Row, Spread

@@ -14,9 +14,9 @@ from manyhands import lab
 from manyhands.advice.predict import probes
 from manyhands.advice.predict.compression_times import time_compressions
 from manyhands.advice.predict.probes import Nodes
-from manyhands.clusters.processes.pool import ProcessPool
+from manyhands.clusters.processes.start.pool import ProcessPool
 from manyhands.clusters.simulated.dry_run import dry_run
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.report.files import write_file
 from manyhands.runs.environment import hardware
 from manyhands.runs.folder import RunFolder
@@ -25,16 +25,16 @@ from manyhands.strategies import AllReduce, LocalSGD, Strategy
 from manyhands.tasks.names import plain_name
 from manyhands.tasks.registry import load_task
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Processes, Simulated
+from manyhands.trainer.choices.hardware import choose_hardware
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.hardware import choose_hardware
-from manyhands.trainer.networks import link_rate
+from manyhands.trainer.options.cluster import Processes, Simulated
+from manyhands.trainer.options.networks import link_rate
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.units import bytes_per_second
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 ROUNDS, BLOCKS, REPEATS = 4, 2, 20
 TRAINED, TRAINING_STEPS = 24, 8

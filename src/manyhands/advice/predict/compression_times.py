@@ -10,12 +10,12 @@ from typing import get_args
 import torch
 from torch import Tensor
 
-from manyhands.clusters.processes.worker_process import ProcessRank
-from manyhands.clusters.simulated.profile import SIZES
+from manyhands.clusters.processes.start.worker_process import ProcessRank
+from manyhands.clusters.simulated.hardware.profile import SIZES
 from manyhands.updates.chunks import chunks
 from manyhands.updates.compression import COMPRESSIONS, ChunkedCompression, Coder, Compression, UseKind
 from manyhands.updates.exchange import ChunkedMean, SoleCarrier, Update, done
-from manyhands.utils.system.cores import processor_seconds
+from manyhands.utils.machine.cores import processor_seconds
 
 Times = dict[str, dict[str, list[float]]]
 """seconds by the compression's name and the kind of use, for each length in `SIZES`"""

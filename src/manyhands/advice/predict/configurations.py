@@ -6,14 +6,14 @@ from itertools import product
 from math import ceil
 from typing import Any
 
-from manyhands.clusters.simulated.gpus import gpu_named
+from manyhands.clusters.simulated.hardware.gpus import gpu_named
 from manyhands.strategies import Single, Strategy
 from manyhands.studies.networks import in_hosts
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.heterogeneity import Even
-from manyhands.trainer.networks import NetworkKind
-from manyhands.trainer.specification import Specification
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.heterogeneity import Even
+from manyhands.trainer.options.networks import NetworkKind
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.options.traits import traits_of
 from manyhands.utils.config.lists import check_combinations
 
 

@@ -18,10 +18,10 @@ import torch
 import torch.distributed as dist
 
 from manyhands.clusters.link_speed import time_transfer
-from manyhands.clusters.processes.rendezvous import Rendezvous, meet
-from manyhands.clusters.processes.worker_process import BACKEND, ProcessRank, is_loss
-from manyhands.nodes.ledger import HEADERS, SEGMENT
-from manyhands.trainer.cluster import Processes
+from manyhands.clusters.processes.start.rendezvous import Rendezvous, meet
+from manyhands.clusters.processes.start.worker_process import BACKEND, ProcessRank, is_loss
+from manyhands.nodes.accounts.ledger import HEADERS, SEGMENT
+from manyhands.trainer.options.cluster import Processes
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.units import format_rate, format_seconds
 from manyhands.utils.errors import RunError, UserError

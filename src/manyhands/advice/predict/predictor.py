@@ -22,17 +22,17 @@ from numpy.typing import NDArray
 from manyhands import lab
 from manyhands.advice.predict.configurations import Configuration, undivided
 from manyhands.clusters.simulated.dry_run import DryRun, ModelInfo, dry_run
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.clusters.simulated.outline import Outline
-from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.runs.environment import hardware
 from manyhands.strategies import Single
+from manyhands.strategies.helpers.subclasses import algorithm_of
 from manyhands.strategies.local_sgd import Periodic
-from manyhands.strategies.subclasses import algorithm_of
 from manyhands.tasks.task import Task, learning_by
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.networks import window_warning
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.networks import window_warning
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.preparation import Preparations
-from manyhands.trainer.specification import Specification
 from manyhands.utils.errors import RunError, UserError
 
 FORMULAS = {

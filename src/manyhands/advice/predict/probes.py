@@ -21,19 +21,19 @@ from torch import Tensor
 
 from manyhands.clusters.processes.driver import Driver
 from manyhands.clusters.processes.node import ProcessNode
-from manyhands.clusters.processes.worker_process import ProcessRank
-from manyhands.clusters.simulated.profile import BackendCosts, TransferCosts, packets
+from manyhands.clusters.processes.start.worker_process import ProcessRank
+from manyhands.clusters.simulated.hardware.profile import BackendCosts, TransferCosts, packets
 from manyhands.learner.inspection.profiling import profile_of
 from manyhands.learner.learner import Learner
-from manyhands.nodes.ledger import HEADERS, SEGMENT
+from manyhands.nodes.accounts.ledger import HEADERS, SEGMENT
 from manyhands.studies.bench.timed_steps import SMALL, TimedSteps, at_once
-from manyhands.trainer.cluster import PERIOD_NS
+from manyhands.trainer.options.cluster import PERIOD_NS
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.writer import NodeReport
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.units import format_rate
-from manyhands.utils.system.cores import processor_seconds
-from manyhands.utils.system.machine_memory import keep_freed_memory
+from manyhands.utils.machine.cores import processor_seconds
+from manyhands.utils.machine.machine_memory import keep_freed_memory
 
 Nodes = list[list[Json]]
 """for each node, its measurements by size"""

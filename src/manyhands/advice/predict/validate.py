@@ -20,22 +20,22 @@ from manyhands import lab
 from manyhands.advice.predict import probes
 from manyhands.advice.predict.calibrate import as_simulated, check_share
 from manyhands.clusters.emulated_hosts.cgroups import MIN_CPUS
-from manyhands.clusters.processes.pool import ProcessPool
+from manyhands.clusters.processes.start.pool import ProcessPool
 from manyhands.clusters.simulated.dry_run import ModelInfo, dry_run
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies import AllReduce
 from manyhands.strategies.base import parse_strategy
 from manyhands.studies.bench.results import Progress
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Processes, Simulated
-from manyhands.trainer.hardware import choose_hardware
+from manyhands.trainer.choices.hardware import choose_hardware
+from manyhands.trainer.options.cluster import Processes, Simulated
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
 from manyhands.utils.config.lists import check_combinations
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
-from manyhands.utils.system.cores import available_cores, seconds_of_others
+from manyhands.utils.machine.cores import available_cores, seconds_of_others
+from manyhands.utils.terminal import terminal
 
 EPOCHS = 2
 """of a run; the first one is a warm-up, unless the strategy is asynchronous"""

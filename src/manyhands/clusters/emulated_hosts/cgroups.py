@@ -17,7 +17,7 @@ from pathlib import Path
 from manyhands.clusters.emulated_hosts import cleanup
 from manyhands.clusters.emulated_hosts.awake import keep_awake
 from manyhands.clusters.emulated_hosts.errors import CannotEmulate
-from manyhands.trainer.cluster import PERIOD_NS
+from manyhands.trainer.options.cluster import PERIOD_NS
 from manyhands.utils.errors import UserError
 
 MIN_CPUS = 0.1

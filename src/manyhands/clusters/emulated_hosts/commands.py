@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TextIO
 
 from manyhands.clusters.emulated_hosts.hosts import INTERFACE, Hosts
-from manyhands.utils.system import output, signals
+from manyhands.utils.processes import output, signals
 
 VARIABLES = {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", "GLOO_SOCKET_IFNAME": INTERFACE}
 

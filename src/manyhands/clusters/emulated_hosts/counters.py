@@ -5,9 +5,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from manyhands.clusters.emulated_hosts.hosts import here
-from manyhands.trainer.cluster import Processes
+from manyhands.trainer.options.cluster import Processes
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import launcher
+from manyhands.utils.processes import launcher
 
 DEVICES = Path("/proc/self/net/dev")
 """the interfaces in the namespace of the process that reads it, unlike /sys/class/net"""

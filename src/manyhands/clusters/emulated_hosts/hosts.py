@@ -23,10 +23,10 @@ from manyhands.clusters.emulated_hosts.cgroups import ControlGroups
 from manyhands.clusters.emulated_hosts.errors import CannotEmulate
 from manyhands.clusters.emulated_hosts.medium import ENTRANCE, Medium
 from manyhands.clusters.link_speed import LinkProbe
-from manyhands.trainer.cluster import PACKET_SECONDS, check_count, check_rate
-from manyhands.trainer.networks import is_shared, link_rate
+from manyhands.trainer.options.cluster import PACKET_SECONDS, check_count, check_rate
+from manyhands.trainer.options.networks import is_shared, link_rate
 from manyhands.utils.config.units import nanoseconds
-from manyhands.utils.system.threads import in_background
+from manyhands.utils.processes.threads import in_background
 
 INTERFACE = "eth0"
 QUEUE_SECONDS = 0.05

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.threads import in_background
+from manyhands.utils.processes.threads import in_background
 
 T = TypeVar("T")
 

@@ -12,9 +12,9 @@ import torch.distributed as dist
 
 from manyhands.clusters.processes.heartbeat import waiting
 from manyhands.clusters.processes.peers import Ending, Peers
-from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.rendezvous import Rendezvous, meet
-from manyhands.clusters.processes.worker_process import (
+from manyhands.clusters.processes.start.pool import ProcessPool
+from manyhands.clusters.processes.start.rendezvous import Rendezvous, meet
+from manyhands.clusters.processes.start.worker_process import (
     ProcessRank,
     describe_failure,
     form_group,
@@ -27,14 +27,14 @@ from manyhands.nodes.calls import CALLS
 from manyhands.runs.folder import Stage
 from manyhands.tasks.registry import hub_revision
 from manyhands.trainer.backend import Backend
+from manyhands.trainer.choices.hardware import PLAIN_CPU, Hardware
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.hardware import PLAIN_CPU, Hardware
-from manyhands.trainer.overrides import ResumeOverrides
+from manyhands.trainer.options.overrides import ResumeOverrides
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.writer import Run
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.system import launcher, signals
+from manyhands.utils.processes import launcher, signals
 
 
 class ProcessBackend(Backend):

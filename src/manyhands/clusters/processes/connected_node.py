@@ -12,12 +12,12 @@ from torch import Tensor
 
 from manyhands.clusters.processes import exchanges
 from manyhands.clusters.processes.account import Stopwatch, Timer, Timestamp, Transfer
-from manyhands.clusters.processes.background_swap import BackgroundSwaps
-from manyhands.clusters.processes.carrier import ProcessCarrier
 from manyhands.clusters.processes.connections import Connections
-from manyhands.clusters.processes.ddp import count, count_numbers
 from manyhands.clusters.processes.exchanges import Exchange, add_up
 from manyhands.clusters.processes.heartbeat import waiting
+from manyhands.clusters.processes.means.background_swap import BackgroundSwaps
+from manyhands.clusters.processes.means.carrier import ProcessCarrier
+from manyhands.clusters.processes.means.ddp import count, count_numbers
 from manyhands.clusters.processes.memory import ReusedVectors
 from manyhands.clusters.processes.shared.group import SharedGroup, shared_group
 from manyhands.clusters.processes.wire import Abandoned, Kind, MessageHeader

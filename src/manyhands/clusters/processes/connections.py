@@ -13,7 +13,7 @@ from manyhands.clusters.processes.shared.group import SharedGroup, shared_group
 from manyhands.clusters.processes.store import StoreChannel
 from manyhands.clusters.processes.wire import Wire
 from manyhands.learner.mesh import Ranks
-from manyhands.utils.system.plain import wants_gloo
+from manyhands.utils.machine.plain import wants_gloo
 
 
 class Connections:

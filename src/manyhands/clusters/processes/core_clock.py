@@ -8,7 +8,7 @@ from zlib import crc32
 
 import torch
 
-from manyhands.utils.system import cores
+from manyhands.utils.machine import cores
 
 
 class CoreClock:

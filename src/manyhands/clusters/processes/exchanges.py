@@ -20,9 +20,9 @@ from manyhands.clusters.processes.shared.group import shared_group
 from manyhands.learner.mesh import Ranks
 from manyhands.updates.chunks import ranges
 from manyhands.utils.errors import RunError, brief
-from manyhands.utils.system.device import to_host
-from manyhands.utils.system.network import nccl_orders_groups
-from manyhands.utils.system.tensors import to_device
+from manyhands.utils.machine.network import nccl_orders_groups
+from manyhands.utils.pytorch.device import to_host
+from manyhands.utils.pytorch.tensors import to_device
 
 
 class PeerLost(RunError):

@@ -28,9 +28,9 @@ import torch
 import torch.distributed as dist
 
 from manyhands.clusters.processes.notices import notify
-from manyhands.nodes.where import runs_at
-from manyhands.utils.system.device import beside_recordings, is_recording, recordings_seen, synchronize
-from manyhands.utils.system.threads import alongside
+from manyhands.nodes.guards.where import runs_at
+from manyhands.utils.processes.threads import alongside
+from manyhands.utils.pytorch.device import beside_recordings, is_recording, recordings_seen, synchronize
 
 FOREVER = timedelta(days=21)
 """about the most that torch takes: it counts milliseconds in 32 bits"""

@@ -15,10 +15,10 @@ from manyhands.strategies.pipeline import Pipeline
 from manyhands.strategies.single import Single
 from manyhands.strategies.tensor_parallel import TensorParallel
 from manyhands.strategies.zero import Zero
+from manyhands.trainer.options.traits import traits_of
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.traits import traits_of
-from manyhands.utils.system.paging import WINDOW, Scratch, windows
-from manyhands.utils.system.spill import release_pages
+from manyhands.utils.pytorch.paging import WINDOW, Scratch, windows
+from manyhands.utils.pytorch.spill import release_pages
 
 FORGETFUL = (AllReduce, Pipeline, Single, TensorParallel, Zero)
 """strategies that never read `Node.initial_weights`; their subclasses may"""

@@ -3,9 +3,9 @@
 import torch
 from torch import Tensor
 
+from manyhands.nodes.accounts.ledger import Ledger
 from manyhands.nodes.layout import Layout
-from manyhands.nodes.ledger import Ledger
-from manyhands.utils.system.machine_memory import forget_peak, freeing_at_once, peak_memory, return_freed_memory
+from manyhands.utils.machine.machine_memory import forget_peak, freeing_at_once, peak_memory, return_freed_memory
 
 LARGE_MODEL = 2**22
 """weights from which a process gives freed memory back between training and evaluating"""

@@ -14,8 +14,8 @@ from contextlib import suppress
 from typing import Any, NamedTuple, Self
 
 from manyhands.clusters.processes.heartbeat import TIMEOUT, Beat, Monitor, beat_of, period
-from manyhands.clusters.processes.pool import GRACE, STOPPED
-from manyhands.clusters.processes.rendezvous import Rendezvous
+from manyhands.clusters.processes.start.pool import GRACE, STOPPED
+from manyhands.clusters.processes.start.rendezvous import Rendezvous
 
 NAP = 0.2
 """the most seconds between two looks at the connections"""

@@ -7,9 +7,9 @@ import torch
 from torch import Tensor
 
 from manyhands.clusters.processes.wire import Kind, Wire
-from manyhands.utils.system.paging import WINDOW, Scratch, windows
-from manyhands.utils.system.spill import release_pages
-from manyhands.utils.system.tensors import same_bits
+from manyhands.utils.pytorch.paging import WINDOW, Scratch, windows
+from manyhands.utils.pytorch.spill import release_pages
+from manyhands.utils.pytorch.tensors import same_bits
 
 AT_ONCE = 2**22
 """bytes of tensors that travel in one message with the numbers; the others go before them, piece by piece"""

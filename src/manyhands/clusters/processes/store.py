@@ -15,7 +15,7 @@ from torch._C._distributed_c10d import Store
 from manyhands.nodes.message import NOTHING
 from manyhands.trainer.callback import Callback, RunProgress
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.system.threads import alongside
+from manyhands.utils.processes.threads import alongside
 
 T = TypeVar("T")
 

@@ -4,19 +4,19 @@ import gc
 from collections.abc import Mapping, Sequence
 
 from manyhands.clusters.simulated.conditions import conditions_of
-from manyhands.clusters.simulated.executor_choice import choose_executor
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.executors.executor_choice import choose_executor
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.clusters.simulated.simulation import Simulation
 from manyhands.nodes.calls import CALLS
 from manyhands.strategies.auto import TrainingConditions
 from manyhands.trainer.backend import Backend
-from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.choices.hardware import Hardware, choose_hardware
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.hardware import Hardware, choose_hardware
+from manyhands.trainer.options.cluster import Simulated
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.writer import Run
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.system.cores import available_cores
+from manyhands.utils.machine.cores import available_cores
 
 
 class SimulatedBackend(Backend):

@@ -11,21 +11,21 @@ import torch
 from torch import Tensor
 
 from manyhands.clusters.simulated.clock import Clock, Resume, resumed
-from manyhands.clusters.simulated.costs import Costs, traffic
-from manyhands.clusters.simulated.devices import Devices
+from manyhands.clusters.simulated.hardware.costs import Costs, traffic
+from manyhands.clusters.simulated.hardware.devices import Devices
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.clusters.simulated.local_steps import Pending
-from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.learner.mesh import Ranks
-from manyhands.nodes.coded_traffic import as_collective
+from manyhands.nodes.accounts.coded_traffic import as_collective
+from manyhands.nodes.accounts.ledger import Ledger
 from manyhands.nodes.collectives import ALL_GATHER, REDUCE_SCATTER, Collective, Native, Share, Slices, sum_of_parts
-from manyhands.nodes.ledger import Ledger
 from manyhands.nodes.node import Node
 from manyhands.tasks.sampler import Batch
 from manyhands.updates.chunks import chunks, equal_parts
 from manyhands.updates.eden_coder import EdenCoder
 from manyhands.updates.exchange import Update
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.spill import release_pages
+from manyhands.utils.pytorch.spill import release_pages
 
 T = TypeVar("T")
 

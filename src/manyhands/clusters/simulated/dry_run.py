@@ -9,25 +9,25 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.clusters.simulated.loop import Loop, clock_profile
 from manyhands.clusters.simulated.meta_tensors import as_meta
 from manyhands.clusters.simulated.node import SimulatedNode
 from manyhands.clusters.simulated.outline import DryRuntime, Outline
-from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.learner.inspection.profiling import profile_of
 from manyhands.learner.learner import Learner
 from manyhands.learner.loss import Contrast, Objective
-from manyhands.nodes.ledger import Ledger
+from manyhands.nodes.accounts.ledger import Ledger
+from manyhands.nodes.accounts.trace import NodeTrace
 from manyhands.nodes.message import Tensors
 from manyhands.nodes.node import Node
-from manyhands.nodes.trace import NodeTrace
-from manyhands.strategies.subclasses import is_symmetric
-from manyhands.tasks.batches import tensors_in
+from manyhands.strategies.helpers.subclasses import is_symmetric
 from manyhands.tasks.cost import Cost
 from manyhands.tasks.rollouts import Actor
 from manyhands.tasks.sampler import Batch
-from manyhands.trainer.cluster import Simulated
+from manyhands.tasks.samples.batches import tensors_in
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.options.cluster import Simulated
 from manyhands.trainer.runtime import Runtime
 from manyhands.utils.errors import UserError
 

@@ -9,7 +9,7 @@ from typing import Generic, Protocol, TypeVar
 from torch import Tensor
 
 from manyhands.clusters.simulated.clock import Clock, Resume, resumed
-from manyhands.clusters.simulated.devices import Devices, Mark
+from manyhands.clusters.simulated.hardware.devices import Devices, Mark
 from manyhands.clusters.simulated.order import ReplayedOrder
 from manyhands.learner.loss import Contrast, Objective
 from manyhands.learner.products import StepProducts

@@ -18,12 +18,12 @@ from typing import Any, TypeVar
 from torch import Tensor, nn
 
 from manyhands.clusters.simulated.collective_calls import Vector, coded_buckets
-from manyhands.clusters.simulated.costs import exchange
 from manyhands.clusters.simulated.dry_run import ModelInfo, dry_loop
+from manyhands.clusters.simulated.hardware.costs import exchange
+from manyhands.clusters.simulated.hardware.profile import BackendCosts, DeviceProfile
 from manyhands.clusters.simulated.node import SimulatedNode
 from manyhands.clusters.simulated.outline import Outline
 from manyhands.clusters.simulated.overlap import overlaps
-from manyhands.clusters.simulated.profile import BackendCosts, DeviceProfile
 from manyhands.learner.loss import Contrast, Objective
 from manyhands.learner.mesh import Axis
 from manyhands.nodes.collectives import NATIVE, Collective, Native, RingAllReduce, Slices
@@ -33,18 +33,18 @@ from manyhands.runs.folder import OPERATIONS, RunFolder
 from manyhands.tasks.partition import Iid
 from manyhands.tasks.rollouts import Actor
 from manyhands.tasks.sampler import Batch
-from manyhands.trainer.checks import check_batches, check_strategy
-from manyhands.trainer.cluster import Simulated
+from manyhands.trainer.checks.checks import check_batches, check_strategy
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.heterogeneity import Even
-from manyhands.trainer.networks import is_shared
-from manyhands.trainer.overrides import ResumeOverrides
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.heterogeneity import Even
+from manyhands.trainer.options.networks import is_shared
+from manyhands.trainer.options.overrides import ResumeOverrides
+from manyhands.trainer.options.specification import Specification
 from manyhands.updates.chunks import equal_parts
 from manyhands.updates.compression import Uncompressed
 from manyhands.updates.exchange import Started
-from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.user_code.own_code import in_one_line
 
 WORKERS = (2, 4, 8, 16, 32)
 """the numbers of workers that are recorded, in addition to that of the run"""

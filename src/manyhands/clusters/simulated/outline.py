@@ -29,13 +29,13 @@ from manyhands.nodes.node import Node
 from manyhands.optim.schedule import TrainingPlan
 from manyhands.tasks.partition import Iid
 from manyhands.tasks.sampler import Batch, Sampler
+from manyhands.trainer.choices.hardware import PLAIN_CPU
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.hardware import PLAIN_CPU
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.options.traits import traits_of
 from manyhands.trainer.placement import Architecture
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
 from manyhands.trainer.split import DataSplit, split_data
-from manyhands.trainer.traits import traits_of
 from manyhands.utils.errors import UserError
 
 

@@ -1,8 +1,8 @@
 """Whether simulated workers send their gradients during the backward pass: only if real ones on several hosts would."""
 
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
+from manyhands.trainer.choices.kernel_choice import kernel_provider
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.kernel_choice import kernel_provider
 
 ALL_AT_THE_END = ("native", "compiled", "cuda-graph")
 """the kernels that have no gradient before their whole pass has ended"""

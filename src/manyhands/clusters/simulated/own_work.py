@@ -11,17 +11,17 @@ from dataclasses import dataclass
 
 import torch
 
-from manyhands.clusters.simulated.profile import DeviceProfile
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.learner.counting import ProductWatcher, counting_step, not_counting
 from manyhands.learner.learner import Learner
 from manyhands.learner.products import Products, StepProducts
 from manyhands.learner.state import ModelState
+from manyhands.nodes.guards.where import is_own_computation
 from manyhands.nodes.node import Node
-from manyhands.nodes.where import is_own_computation
-from manyhands.tasks.batches import map_tensors
+from manyhands.tasks.samples.batches import map_tensors
 from manyhands.tasks.shapes import copy_of
 from manyhands.utils import seeds
-from manyhands.utils.config.own_code import in_one_line
+from manyhands.utils.user_code.own_code import in_one_line
 
 
 @contextmanager

@@ -16,12 +16,12 @@ from manyhands.strategies.base import Strategy
 from manyhands.strategies.diloco import DiLoCo
 from manyhands.strategies.federated import Federated
 from manyhands.tasks.profile import Feature
-from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.traits import traits_of
 from manyhands.updates.compression import Uncompressed
-from manyhands.utils.config.own_code import is_of_package
-from manyhands.utils.system.tensors import same_bits
+from manyhands.utils.pytorch.tensors import same_bits
+from manyhands.utils.user_code.own_code import is_of_package
 
 WORTH_SHARING = 2**22
 """bytes of the weights of all workers together; sharing also saves all their optimizers' steps but one"""

@@ -20,8 +20,8 @@ from manyhands.learner.inspection.watch import global_generators
 from manyhands.learner.step import TaskStep
 from manyhands.tasks.layers.dropout import Dropout
 from manyhands.utils import seeds
-from manyhands.utils.system.dispatch_modes import EagerDispatchMode
-from manyhands.utils.system.tensors import trainable
+from manyhands.utils.pytorch.dispatch_modes import EagerDispatchMode
+from manyhands.utils.pytorch.tensors import trainable
 
 _KEPT = 1000
 """numbers of each parameter's gradient that are compared"""

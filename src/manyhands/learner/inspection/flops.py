@@ -16,8 +16,8 @@ from torch.overrides import TorchFunctionMode
 
 from manyhands.learner.counting import KernelWatcher, kernel_flops, recurrent_flops, uncompiled
 from manyhands.learner.inspection.activations import storage_of
-from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.cost import ForwardWork
+from manyhands.tasks.samples.batches import tensors_in
 
 
 class Count:

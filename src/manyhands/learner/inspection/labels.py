@@ -21,14 +21,14 @@ from manyhands.learner.loss_calls import LossCalls, LossPair
 from manyhands.learner.state import device_of
 from manyhands.learner.step import StepOutput, logits_of, outputs_of
 from manyhands.learner.torch_losses import CLASS, Values
-from manyhands.tasks.batches import are_classes, on_device, targets_of, tensors_in
-from manyhands.tasks.labels import LOGIT, PROBABILITY, LabelCoding, ScoredCall
 from manyhands.tasks.profile import EXAMPLES
-from manyhands.tasks.sources import Source, evenly_spread
+from manyhands.tasks.samples.batches import are_classes, on_device, targets_of, tensors_in
+from manyhands.tasks.samples.labels import LOGIT, PROBABILITY, LabelCoding, ScoredCall
+from manyhands.tasks.samples.sources import Source, evenly_spread
 from manyhands.tasks.task import Guess, Task
 from manyhands.utils import seeds
 from manyhands.utils.measures import ACCURACY
-from manyhands.utils.system.tensors import evaluation_mode
+from manyhands.utils.pytorch.tensors import evaluation_mode
 
 DISTINCT_TARGETS, ITEMS = 16, 64
 """the test samples that show whether a loss gets hard labels: one for each target in memory, or items of a Dataset"""

@@ -14,8 +14,8 @@ from manyhands.learner.counting import uncompiled
 from manyhands.learner.loss import are_probabilities, by_class
 from manyhands.learner.step import StepOutput, is_of_torch, logits_of
 from manyhands.learner.torch_losses import CLASS, OF_PAIRS, TORCH_LOSSES, YES_OR_NO, TorchLoss, Values
-from manyhands.tasks.labels import has_one_number
 from manyhands.tasks.profile import LossFit
+from manyhands.tasks.samples.labels import has_one_number
 from manyhands.tasks.task import Task
 from manyhands.utils.errors import UserError
 

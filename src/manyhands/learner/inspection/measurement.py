@@ -18,15 +18,15 @@ from manyhands.learner.loss import loss_of
 from manyhands.learner.precision import FP32, Precision
 from manyhands.learner.state import device_of
 from manyhands.learner.step import TaskStep
-from manyhands.tasks.batches import on_device, tensors_in
 from manyhands.tasks.cost import Cost, loss_work
 from manyhands.tasks.profile import EXAMPLES, FEW, ForwardPass, ForwardPasses, ForwardProgress, ProfiledBlock
-from manyhands.tasks.sources import Samples
+from manyhands.tasks.samples.batches import on_device, tensors_in
+from manyhands.tasks.samples.sources import Samples
 from manyhands.tasks.task import Task
 from manyhands.utils import seeds
-from manyhands.utils.config.own_code import in_one_line
-from manyhands.utils.system.model_context import model_context
-from manyhands.utils.system.tensors import graph_of, trainable
+from manyhands.utils.pytorch.model_context import model_context
+from manyhands.utils.pytorch.tensors import graph_of, trainable
+from manyhands.utils.user_code.own_code import in_one_line
 
 
 def measure_passes(

@@ -17,19 +17,19 @@ from manyhands.learner.lightning import as_lightning, is_lightning
 from manyhands.learner.loss import loss_of
 from manyhands.learner.state import device_of
 from manyhands.learner.synced_norm import with_own_norms
-from manyhands.tasks.batches import describe
 from manyhands.tasks.keras_models import adapt, check_backend, is_keras_model, keras_on_cpu
+from manyhands.tasks.samples.batches import describe
 from manyhands.tasks.shapes import copy_of, emptied, has_weights, on_meta
 from manyhands.tasks.task import Task
 from manyhands.tasks.wrappers import has_own_wrapper, inner_model, on_one_device, prefix_of, unwrapped
 from manyhands.utils import seeds
-from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.model_context import model_context
-from manyhands.utils.system.output import quietly
-from manyhands.utils.system.paging import paged
-from manyhands.utils.system.spill import release_pages
-from manyhands.utils.system.tensors import evaluation_mode, training_mode
+from manyhands.utils.processes.output import quietly
+from manyhands.utils.pytorch.model_context import model_context
+from manyhands.utils.pytorch.paging import paged
+from manyhands.utils.pytorch.spill import release_pages
+from manyhands.utils.pytorch.tensors import evaluation_mode, training_mode
+from manyhands.utils.user_code.own_code import blaming
 
 WAS_EVALUATING = "_manyhands_was_evaluating"
 """attribute of a model that was made in other modes: the paths of the layers that were put into training mode"""

@@ -7,11 +7,11 @@ from torch import nn
 
 from manyhands.learner.known_layers import is_ordinary
 from manyhands.tasks.next_token import next_character
+from manyhands.tasks.samples.sources import Samples
 from manyhands.tasks.shapes import without_weights
-from manyhands.tasks.sources import Samples
 from manyhands.tasks.task import Task
 from manyhands.utils import seeds
-from manyhands.utils.system.tensors import count_parameters
+from manyhands.utils.pytorch.tensors import count_parameters
 
 SMALL = 1_000_000
 """parameters of the largest model that is kept"""

@@ -22,19 +22,19 @@ from manyhands.learner.loss import CrossEntropy, OwnLoss, by_class, loss_of, per
 from manyhands.learner.metric_state import MetricState, is_listed
 from manyhands.learner.state import device_of
 from manyhands.learner.step import TaskStep, is_of_torch, logits_of
-from manyhands.tasks.batches import are_classes, is_flat, on_device, targets_of, tensors_in
-from manyhands.tasks.classes import is_composed
-from manyhands.tasks.labels import LabelCoding, label_metrics
 from manyhands.tasks.metrics import Metric
 from manyhands.tasks.own_parts import sources_of
 from manyhands.tasks.profile import Traits
-from manyhands.tasks.sources import Columns, Items, Samples
-from manyhands.tasks.spelling import listed
+from manyhands.tasks.samples.batches import are_classes, is_flat, on_device, targets_of, tensors_in
+from manyhands.tasks.samples.classes import is_composed
+from manyhands.tasks.samples.labels import LabelCoding, label_metrics
+from manyhands.tasks.samples.sources import Columns, Items, Samples
+from manyhands.tasks.samples.spelling import listed
 from manyhands.tasks.task import Guess, Task
-from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import ACCURACY, LOSS, Measure
-from manyhands.utils.system.tensors import evaluation_mode, tensor_of
+from manyhands.utils.pytorch.tensors import evaluation_mode, tensor_of
+from manyhands.utils.user_code.own_code import blaming
 
 EVALUATED_BYTES = 2**28
 """the largest tensor in the evaluation of a batch; the whole takes a few times as much"""

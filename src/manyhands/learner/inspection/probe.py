@@ -22,17 +22,16 @@ from manyhands.learner.loss import loss_of
 from manyhands.learner.loss_calls import LossCalls
 from manyhands.learner.state import checksum, device_of, is_unfrozen, unfrozen, untrained
 from manyhands.learner.step import TaskStep
-from manyhands.tasks.batches import on_device
 from manyhands.tasks.keras_models import AdaptedModel
 from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.own_parts import is_all_built_in
 from manyhands.tasks.profile import EXAMPLES, FEW, Feature, State, Traits
-from manyhands.tasks.sources import Items, Samples, listed_labels
+from manyhands.tasks.samples.batches import on_device
+from manyhands.tasks.samples.sources import Items, Samples, listed_labels
 from manyhands.tasks.task import Task
 from manyhands.utils import seeds
-from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import (
+from manyhands.utils.pytorch.tensors import (
     acts_as,
     count_parameters,
     evaluation_mode,
@@ -40,6 +39,7 @@ from manyhands.utils.system.tensors import (
     statistics_of,
     trainable,
 )
+from manyhands.utils.user_code.own_code import blaming
 
 STEPS, FEW_STEPS = 32, 2
 """of a small model with code of its own, which may change a buffer only now and then, and of any other model"""

@@ -32,16 +32,16 @@ from manyhands.learner.state import device_of, mark
 from manyhands.learner.step import TaskStep
 from manyhands.learner.torch_optimizer import FlatOptimizer, base_lr, optimizer_for, optimizers_for
 from manyhands.tasks.profile import FEW, Feature, ForwardPasses, Profile
+from manyhands.tasks.samples.sources import Items
 from manyhands.tasks.shapes import without_weights
-from manyhands.tasks.sources import Items
 from manyhands.tasks.task import Task
 from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.machine_memory import check_memory
-from manyhands.utils.system.model_context import model_context
-from manyhands.utils.system.output import quietly
-from manyhands.utils.system.paging import is_paging
-from manyhands.utils.system.tensors import count_parameters, trainable
+from manyhands.utils.machine.machine_memory import check_memory
+from manyhands.utils.processes.output import quietly
+from manyhands.utils.pytorch.model_context import model_context
+from manyhands.utils.pytorch.paging import is_paging
+from manyhands.utils.pytorch.tensors import count_parameters, trainable
 
 T = TypeVar("T")
 

@@ -14,13 +14,13 @@ from manyhands.learner.evaluation_step import EvaluationStep
 from manyhands.learner.inspection.watch import GENERATORS
 from manyhands.learner.state import ModelState, checksum, mark, marks_of, untrained
 from manyhands.learner.step import TaskStep, logits_of
-from manyhands.tasks.batches import leaves, tensors_in
 from manyhands.tasks.profile import FEW
+from manyhands.tasks.samples.batches import leaves, tensors_in
 from manyhands.tasks.task import Task
 from manyhands.utils import seeds
-from manyhands.utils.config.own_code import in_one_line, is_yours
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import CALLED, MARKS, evaluation_mode, tensor_of
+from manyhands.utils.pytorch.tensors import CALLED, MARKS, evaluation_mode, tensor_of
+from manyhands.utils.user_code.own_code import in_one_line, is_yours
 
 
 class SavingCheck:

@@ -13,13 +13,13 @@ from torch.overrides import TorchFunctionMode
 
 from manyhands.learner.counting import uncompiled
 from manyhands.learner.state import device_of
-from manyhands.tasks.batches import is_flat, on_device, tensors_in
 from manyhands.tasks.keras_models import AdaptedModel
 from manyhands.tasks.profile import FEW, Traits
+from manyhands.tasks.samples.batches import is_flat, on_device, tensors_in
 from manyhands.tasks.task import Task
 from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import evaluation_mode
+from manyhands.utils.pytorch.tensors import evaluation_mode
 
 SCALED = "the run scales inputs of type uint8 to 0 to 1"
 _SCALED_FOR_STEP = (

@@ -13,12 +13,12 @@ from manyhands.learner.evaluation_step import EvaluationStep, has_loss
 from manyhands.learner.inspection.watch import global_generators
 from manyhands.learner.state import device_of
 from manyhands.learner.step import StepOutput, is_of_torch, logits_of, outputs_of
-from manyhands.tasks.batches import are_classes, describe, on_device, targets_of
 from manyhands.tasks.keras_models import AdaptedModel
 from manyhands.tasks.profile import EXAMPLES
+from manyhands.tasks.samples.batches import are_classes, describe, on_device, targets_of
 from manyhands.utils import seeds
-from manyhands.utils.config.own_code import blaming
-from manyhands.utils.system.tensors import evaluation_mode
+from manyhands.utils.pytorch.tensors import evaluation_mode
+from manyhands.utils.user_code.own_code import blaming
 
 
 class StepFindings(NamedTuple):

@@ -18,9 +18,9 @@ from torch.overrides import TorchFunctionMode
 
 from manyhands.learner.inspection.activations import storage_of
 from manyhands.learner.known_layers import is_of_library
-from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.profile import Feature
-from manyhands.utils.config.own_code import is_installed
+from manyhands.tasks.samples.batches import tensors_in
+from manyhands.utils.user_code.own_code import is_installed
 
 GENERATORS = (torch._C.Generator, np.random.Generator, np.random.RandomState, random.Random)
 _READING = {

@@ -7,8 +7,8 @@ from functools import cached_property
 import torch
 from torch import Tensor, nn
 
-from manyhands.utils.system.paging import resident_copy
-from manyhands.utils.system.tensors import statistics_buffers
+from manyhands.utils.pytorch.paging import resident_copy
+from manyhands.utils.pytorch.tensors import statistics_buffers
 
 
 def absent(tensor: Tensor, device: torch.device | None = None) -> Tensor:

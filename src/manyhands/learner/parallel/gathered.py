@@ -13,9 +13,9 @@ from manyhands.learner.inspection.activations import storage_of
 from manyhands.learner.parallel.empty_weights import absent
 from manyhands.learner.parallel.route import Storages
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.dispatch_modes import EagerDispatchMode
-from manyhands.utils.system.spill import release_pages
-from manyhands.utils.system.tensors import bytes_of, shard
+from manyhands.utils.pytorch.dispatch_modes import EagerDispatchMode
+from manyhands.utils.pytorch.spill import release_pages
+from manyhands.utils.pytorch.tensors import bytes_of, shard
 
 ALIGNMENT = 64
 """bytes, as torch aligns tensors: kernels can round differently at other addresses"""

@@ -11,8 +11,8 @@ from torch.utils._pytree import tree_map_only
 
 from manyhands.learner.counting import uncompiled
 from manyhands.learner.learner import Learner
-from manyhands.utils.system.device import CPU
-from manyhands.utils.system.spill import has_files, release_pages
+from manyhands.utils.pytorch.device import CPU
+from manyhands.utils.pytorch.spill import has_files, release_pages
 
 _WITHOUT_VALUES = {"shape", "size", "dim", "ndim", "numel", "dtype", "is_floating_point", "requires_grad", "__set__"}
 

@@ -18,7 +18,7 @@ from manyhands.learner.precision import FP32, Precision
 from manyhands.tasks.shapes import blocks_of
 from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.model_context import model_context
+from manyhands.utils.pytorch.model_context import model_context
 
 INPUTS: Hashable = "inputs"
 OUTPUTS: Hashable = "outputs"

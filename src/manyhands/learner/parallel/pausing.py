@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from manyhands.utils import seeds
-from manyhands.utils.system.defaults import with_default_device
+from manyhands.utils.pytorch.defaults import with_default_device
 
 
 class _Closed(BaseException):

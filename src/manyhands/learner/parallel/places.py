@@ -10,8 +10,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands.utils.system.paging import WINDOW, windows
-from manyhands.utils.system.spill import release_pages
+from manyhands.utils.pytorch.paging import WINDOW, windows
+from manyhands.utils.pytorch.spill import release_pages
 
 Spans = NDArray[np.int64]
 """[k, 2]: the start and the end of each range of consecutive positions, in the order in which a worker has them"""

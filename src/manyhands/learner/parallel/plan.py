@@ -21,16 +21,16 @@ from manyhands.learner.parallel.places import Holders, Places, Spans, joined, sl
 from manyhands.learner.parallel.splitting import Chunk, Splitting, blocks_in, ends_of, modules_of, parameters_of
 from manyhands.learner.state import device_of, starts_of, tensors_in_vector
 from manyhands.optim.optimizers import Optimizer
-from manyhands.tasks.batches import is_flat
 from manyhands.tasks.profile import FEW, ForwardPass
+from manyhands.tasks.samples.batches import is_flat
 from manyhands.tasks.shapes import blocks_of, copy_of
 from manyhands.tasks.task import Task
 from manyhands.updates.compression import Compression, Uncompressed
 from manyhands.utils import seeds
-from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.device import CPU
-from manyhands.utils.system.tensors import shard, statistics_buffers, trainable
+from manyhands.utils.pytorch.device import CPU
+from manyhands.utils.pytorch.tensors import shard, statistics_buffers, trainable
+from manyhands.utils.user_code.own_code import in_one_line
 
 if TYPE_CHECKING:
     from manyhands.learner.mesh import Mesh

@@ -15,12 +15,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.layers.protocols import may_recompute
 from manyhands.tasks.profile import ForwardPass, ForwardProgress
+from manyhands.tasks.samples.batches import tensors_in
 from manyhands.tasks.shapes import blocks_of
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.tensors import count_parameters, statistics_of
+from manyhands.utils.pytorch.tensors import count_parameters, statistics_of
 
 _COUNTER = "num_batches_tracked"
 _FLOPS = "_manyhands_recomputed"

@@ -16,8 +16,8 @@ from manyhands.learner.counting import uncompiled
 from manyhands.learner.inspection.activations import saved_activations, storage_of
 from manyhands.learner.inspection.blocks import BlockCall, Gates, backward, mark
 from manyhands.learner.state import tensors_by_name
-from manyhands.utils.system.dispatch_modes import EagerDispatchMode
-from manyhands.utils.system.tensors import statistics_buffers
+from manyhands.utils.pytorch.dispatch_modes import EagerDispatchMode
+from manyhands.utils.pytorch.tensors import statistics_buffers
 
 Loss = Callable[[nn.Module], Tensor]
 """computes the loss of a model on a batch"""

@@ -13,7 +13,7 @@ from manyhands.tasks.shapes import blocks_of, copy_of
 from manyhands.tasks.task import Task
 from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import trainable
+from manyhands.utils.pytorch.tensors import trainable
 
 TOLERANCE = 1e-3
 """the relative error that is allowed in float32; sums in another order give 1e-6"""

@@ -18,7 +18,7 @@ from manyhands.learner.known_layers import hooks_of, is_known
 from manyhands.tasks.layers.protocols import ResidualBlock, ResidualStack, Shareable
 from manyhands.tasks.layers.shares import columns, rows
 from manyhands.tasks.layers.vocabulary import EmbeddingShare, Head, HeadShare, TokenEmbedding
-from manyhands.utils.system.tensors import statistics_buffers, trainable
+from manyhands.utils.pytorch.tensors import statistics_buffers, trainable
 
 M = TypeVar("M", bound=nn.Module)
 BETWEEN = (nn.ReLU, nn.GELU, nn.Tanh, nn.SiLU, nn.Sigmoid)

@@ -27,9 +27,9 @@ from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.profile import Traits
 from manyhands.tasks.sampler import Batch
 from manyhands.utils import seeds
-from manyhands.utils.system.device import is_gpu, seed_torch
-from manyhands.utils.system.model_context import model_context
-from manyhands.utils.system.tensors import (
+from manyhands.utils.pytorch.device import is_gpu, seed_torch
+from manyhands.utils.pytorch.model_context import model_context
+from manyhands.utils.pytorch.tensors import (
     cut,
     mark_unused,
     shard,

@@ -13,7 +13,7 @@ from manyhands.learner.learner import Learner
 from manyhands.learner.parallel.pausing import Pausing
 from manyhands.learner.synced_norm import SyncBatchNorm
 from manyhands.tasks.sampler import Batch
-from manyhands.tasks.sources import Samples
+from manyhands.tasks.samples.sources import Samples
 
 AddUp = Callable[[Tensor], Awaitable[Tensor]]
 

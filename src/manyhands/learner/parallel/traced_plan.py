@@ -25,15 +25,15 @@ from manyhands.learner.precision import Precision
 from manyhands.learner.state import device_of, names_of_tensors, starts_of, tensors_by_name
 from manyhands.learner.step import TaskStep
 from manyhands.optim.optimizers import Optimizer
-from manyhands.tasks.batches import on_device
 from manyhands.tasks.profile import FEW, ForwardPass, ForwardProgress
+from manyhands.tasks.samples.batches import on_device
 from manyhands.tasks.shapes import copy_of, without_weights
 from manyhands.updates.compression import Compression, Uncompressed
 from manyhands.utils import seeds
-from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.machine_memory import check_memory
-from manyhands.utils.system.tensors import MARKS, statistics_buffers
+from manyhands.utils.machine.machine_memory import check_memory
+from manyhands.utils.pytorch.tensors import MARKS, statistics_buffers
+from manyhands.utils.user_code.own_code import in_one_line
 
 if TYPE_CHECKING:
     from manyhands.learner.mesh import Mesh

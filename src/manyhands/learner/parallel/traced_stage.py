@@ -35,11 +35,11 @@ from manyhands.tasks.layers.dropout import Dropout
 from manyhands.tasks.profile import FEW, Traits
 from manyhands.tasks.sampler import Batch
 from manyhands.utils import seeds
-from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.system.device import CPU
-from manyhands.utils.system.paging import windows
-from manyhands.utils.system.tensors import cut, graph_of, statistics_buffers, statistics_of, trainable
+from manyhands.utils.pytorch.device import CPU
+from manyhands.utils.pytorch.paging import windows
+from manyhands.utils.pytorch.tensors import cut, graph_of, statistics_buffers, statistics_of, trainable
+from manyhands.utils.user_code.own_code import in_one_line
 
 TOLERANCE = 1e-3
 """relative error that the trial of a pipeline allows; sums in another order give 1e-6, or 4e-3 in bfloat16"""

@@ -26,28 +26,28 @@ from manyhands.plugins.zoo.datasets.hub_images import fitted
 from manyhands.plugins.zoo.models import pretrained
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.model_description import ModelDescription, describe, read_description, read_schema
-from manyhands.tasks.batches import on_device, targets_of
-from manyhands.tasks.classes import as_given
 from manyhands.tasks.keras_models import adapt, is_keras_model
-from manyhands.tasks.labels import LabelCoding, has_one_number
 from manyhands.tasks.names import HUB, parse_name
 from manyhands.tasks.registry import outline_task, recorded_task
-from manyhands.tasks.schema import Schema, stored_schema
-from manyhands.tasks.spelling import listed
+from manyhands.tasks.samples.batches import on_device, targets_of
+from manyhands.tasks.samples.classes import as_given
+from manyhands.tasks.samples.labels import LabelCoding, has_one_number
+from manyhands.tasks.samples.schema import Schema, stored_schema
+from manyhands.tasks.samples.spelling import listed
 from manyhands.tasks.task import Guess, Samples, Task, Traits
 from manyhands.tasks.transformers_library import library
 from manyhands.tasks.wrappers import on_one_device, with_names_of
-from manyhands.trainer.evaluating import final_state
+from manyhands.trainer.results.evaluating import final_state
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.keywords import explaining_keywords
-from manyhands.utils.config.own_code import blaming, file_of
-from manyhands.utils.config.own_files import loaded
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import ACCURACY
-from manyhands.utils.system import terminal
-from manyhands.utils.system.defaults import plain_modes
-from manyhands.utils.system.model_context import UNFUSED_ATTENTION
-from manyhands.utils.system.tensors import tensor_of
+from manyhands.utils.pytorch.defaults import plain_modes
+from manyhands.utils.pytorch.model_context import UNFUSED_ATTENTION
+from manyhands.utils.pytorch.tensors import tensor_of
+from manyhands.utils.terminal import terminal
+from manyhands.utils.user_code.own_code import blaming, file_of
+from manyhands.utils.user_code.own_files import loaded
 
 if TYPE_CHECKING:
     from manyhands.plugins.inference.new_data import NewData

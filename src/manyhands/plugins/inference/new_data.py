@@ -14,26 +14,26 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands.plugins.tabular.encoding import aligned, inputs_of, targets_of
-from manyhands.plugins.tabular.layout import UNNAMED
 from manyhands.plugins.tabular.parts import TARGETS, check_options
-from manyhands.plugins.tabular.readers import read_rows, rows_of_frame
-from manyhands.plugins.tabular.rows import Rows
+from manyhands.plugins.tabular.reading.layout import UNNAMED
+from manyhands.plugins.tabular.reading.readers import read_rows, rows_of_frame
+from manyhands.plugins.tabular.reading.rows import Rows
+from manyhands.plugins.tabular.reading.totals import without_totals
+from manyhands.plugins.tabular.reading.words import NO_NAME, places_among
 from manyhands.plugins.tabular.table import SPELLING, read_as, several
-from manyhands.plugins.tabular.totals import without_totals
-from manyhands.plugins.tabular.words import NO_NAME, places_among
 from manyhands.plugins.zoo.datasets import hub, hub_images
 from manyhands.plugins.zoo.datasets.fine_tuning import TEXTS, TextBatch, input_columns
 from manyhands.plugins.zoo.datasets.folders import files_in
 from manyhands.plugins.zoo.datasets.image_folder import images_among
 from manyhands.plugins.zoo.datasets.image_table import FILES, paths_in
 from manyhands.runs.model_description import TableRecord
-from manyhands.tasks.frames import is_frame
 from manyhands.tasks.names import parse_options
-from manyhands.tasks.schema import Encoding, Schema
-from manyhands.tasks.spelling import listed, tidy
-from manyhands.tasks.suffixes import PLAIN
+from manyhands.tasks.samples.frames import is_frame
+from manyhands.tasks.samples.schema import Encoding, Schema
+from manyhands.tasks.samples.spelling import listed, tidy
+from manyhands.tasks.samples.suffixes import PLAIN
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.terminal import warn
+from manyhands.utils.terminal.terminal import warn
 
 _ROWS, _ITEMS = 4096, 32
 """in a batch: of a table, and of images or texts"""

@@ -10,12 +10,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from manyhands.learner.evaluation import Evaluation
-from manyhands.utils.config.csv_text import csv_text, write_csv
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.files import replacing
+from manyhands.utils.files.csv_text import csv_text, write_csv
+from manyhands.utils.files.files import replacing
 
 if TYPE_CHECKING:
-    from manyhands.plugins.tabular.rows import Rows
+    from manyhands.plugins.tabular.reading.rows import Rows
 
 _AT_ONCE = 10_000
 """rows that are written together"""
@@ -60,7 +60,7 @@ class Predictions:
             raise UserError(f"cannot write {file}: {error.strerror}") from None
 
     def _texts(self) -> Iterator[str]:
-        from manyhands.plugins.tabular.cells import as_text
+        from manyhands.plugins.tabular.reading.cells import as_text
 
         given = dict(self.rows.columns) if self.rows.index is None else {"": self.rows.index, **self.rows.columns}
         found = {"prediction": self.values}

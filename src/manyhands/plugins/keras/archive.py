@@ -20,7 +20,7 @@ from manyhands.plugins.keras import parts
 from manyhands.tasks.keras_models import is_of_keras
 from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 MODEL, WEIGHTS = "model.keras", "model.weights.h5"
 Values = Sequence[tuple[Any, Tensor]]

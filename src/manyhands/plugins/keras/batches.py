@@ -9,10 +9,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from manyhands.tasks.batches import are_classes, map_tensors, target_key, targets_of
-from manyhands.tasks.data import ItemStream
-from manyhands.tasks.labels import PROBABILITY, LabelCoding
-from manyhands.tasks.sources import PROBED, Items, Samples, Source
+from manyhands.tasks.samples.batches import are_classes, map_tensors, target_key, targets_of
+from manyhands.tasks.samples.data import ItemStream
+from manyhands.tasks.samples.labels import PROBABILITY, LabelCoding
+from manyhands.tasks.samples.sources import PROBED, Items, Samples, Source
 
 
 def probe(data: Source) -> Any:

@@ -15,8 +15,8 @@ from torch.utils._python_dispatch import _get_current_dispatch_mode
 from manyhands.plugins.keras import parts
 from manyhands.plugins.keras.scope import computing_with
 from manyhands.utils import seeds
-from manyhands.utils.system.device import CPU
-from manyhands.utils.system.plain import wants_plain
+from manyhands.utils.machine.plain import wants_plain
+from manyhands.utils.pytorch.device import CPU
 
 _FOR_EACH_RANK = ("Conv", "MaxPooling", "AveragePooling", "GlobalMaxPooling", "GlobalAveragePooling", "ZeroPadding")
 _NAMES = [f"{stem}{rank}D" for stem in _FOR_EACH_RANK for rank in (1, 2, 3)]

@@ -14,7 +14,7 @@ from manyhands.plugins.keras.scope import computing_with
 from manyhands.tasks.metrics import Metric
 from manyhands.utils import seeds
 from manyhands.utils.measures import ACCURACY, Measure
-from manyhands.utils.system.device import CPU
+from manyhands.utils.pytorch.device import CPU
 
 
 class CompiledMetrics:

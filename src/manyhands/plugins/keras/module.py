@@ -13,12 +13,12 @@ from torch.utils.hooks import RemovableHandle
 from manyhands.plugins.keras import archive, parts
 from manyhands.plugins.keras.direct import DirectCalls
 from manyhands.plugins.keras.scope import computing_with, deriving_anew
-from manyhands.tasks.batches import tensors_in
 from manyhands.tasks.keras_models import AdaptedModel
-from manyhands.tasks.sources import digest_of
+from manyhands.tasks.samples.batches import tensors_in
+from manyhands.tasks.samples.sources import digest_of
 from manyhands.utils import seeds
-from manyhands.utils.system import terminal
-from manyhands.utils.system.tensors import ACTS_AS
+from manyhands.utils.pytorch.tensors import ACTS_AS
+from manyhands.utils.terminal import terminal
 
 _TOLERANCE = 0.01  # above the rounding errors of bfloat16
 _OTHER_OUTPUTS = (

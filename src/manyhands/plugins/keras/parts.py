@@ -10,7 +10,7 @@ from keras.src.utils.naming import to_snake_case
 from torch import Tensor
 
 from manyhands.tasks.keras_models import is_of_keras
-from manyhands.utils.config.own_code import is_yours
+from manyhands.utils.user_code.own_code import is_yours
 
 
 def layers_of(model: Any) -> list[Any]:

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from manyhands.utils import seeds
-from manyhands.utils.config.own_code import fails_to_convert_tensor
+from manyhands.utils.user_code.own_code import fails_to_convert_tensor
 
 _WRAPPED_MESSAGE = re.compile(r"Exception encountered when calling (?P<layer>\w+).*\s+\x1b\[1m(?P<reason>[^\x1b]*)")
 _FOREIGN_FUNCTION = "functions of TensorFlow and NumPy cannot train a tensor of torch: replace them with keras.ops"

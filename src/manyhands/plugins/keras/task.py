@@ -15,13 +15,13 @@ from manyhands.plugins.keras.metrics import CompiledMetrics, is_accuracy
 from manyhands.plugins.keras.module import KerasModule
 from manyhands.plugins.keras.optimizer import compiled_optimizer, compiled_schedule, has_schedule
 from manyhands.plugins.keras.reduction import counted_positions, with_reduction
-from manyhands.tasks.batches import are_classes
 from manyhands.tasks.profile import FEW
+from manyhands.tasks.samples.batches import are_classes
 from manyhands.tasks.task import Augmentation, Guess, Task
 from manyhands.utils import seeds
-from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import Measure
+from manyhands.utils.user_code.own_code import blaming
 
 
 def adapt(task: Task, model: Any) -> tuple[Task, KerasModule]:

@@ -16,15 +16,21 @@ from ray.exceptions import RayActorError, RayError, RayTaskError
 from torch import Tensor
 
 from manyhands.clusters.payload import check_sendable
-from manyhands.clusters.simulated.helpers import ByProducts, HelperPool, LearnerProxy, by_products_of, set_by_products
+from manyhands.clusters.simulated.executors.helpers import (
+    ByProducts,
+    HelperPool,
+    LearnerProxy,
+    by_products_of,
+    set_by_products,
+)
 from manyhands.learner.learner import ClientSteps
 from manyhands.optim.optimizers import Optimizer
 from manyhands.plugins.ray.connection import connected
 from manyhands.tasks.sampler import Batch
 from manyhands.trainer.runtime import Runtime
-from manyhands.utils.config.own_files import own_modules
 from manyhands.utils.errors import RunError, brief
-from manyhands.utils.system.defaults import ScriptDefaults
+from manyhands.utils.pytorch.defaults import ScriptDefaults
+from manyhands.utils.user_code.own_files import own_modules
 
 
 class RayCluster(HelperPool):

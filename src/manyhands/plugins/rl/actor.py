@@ -17,12 +17,12 @@ from manyhands.plugins.rl.gym import GymEnvironment
 from manyhands.plugins.rl.policy import Policy
 from manyhands.tasks import rollouts
 from manyhands.tasks.sampler import Batch
-from manyhands.tasks.sources import Samples
+from manyhands.tasks.samples.sources import Samples
 from manyhands.utils import seeds
-from manyhands.utils.config.own_code import in_one_line
-from manyhands.utils.config.svg import is_picture
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.system.tensors import evaluation_mode, to_device
+from manyhands.utils.files.svg import is_picture
+from manyhands.utils.pytorch.tensors import evaluation_mode, to_device
+from manyhands.utils.user_code.own_code import in_one_line
 
 USUAL = PPO()
 """the algorithm of a task that names none"""

@@ -11,10 +11,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands.plugins.rl.copies import Copies, Transition
-from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.pytorch.device import CPU
 from manyhands.utils.seeds import stream
-from manyhands.utils.system.device import CPU
+from manyhands.utils.user_code.own_code import blaming
 
 ACCENT = "#e8803a"
 """an orange that can be seen on light and on dark pages"""

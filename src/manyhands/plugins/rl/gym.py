@@ -15,12 +15,12 @@ import torch
 from torch import Tensor
 
 from manyhands.plugins.rl.copies import Copies, Transition
-from manyhands.tasks.images import picture
+from manyhands.tasks.samples.images import picture
 from manyhands.utils import seeds
-from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.system.device import CPU
-from manyhands.utils.system.packages import optional
+from manyhands.utils.machine.packages import optional
+from manyhands.utils.pytorch.device import CPU
+from manyhands.utils.user_code.own_code import blaming
 
 NO_LIMIT = 10_000
 """steps after which an episode is cut off if Gymnasium sets no limit"""

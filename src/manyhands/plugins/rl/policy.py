@@ -9,7 +9,7 @@ from math import prod, sqrt
 import torch
 from torch import Tensor, nn
 
-from manyhands.utils.system.defaults import built_in_layers
+from manyhands.utils.pytorch.defaults import built_in_layers
 
 WIDTH = 64
 """of a hidden layer"""

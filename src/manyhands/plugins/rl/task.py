@@ -16,8 +16,8 @@ from manyhands.plugins.rl.policy import WIDTH, each_step, mlp
 from manyhands.tasks.names import parse_name, whole_option
 from manyhands.tasks.rollouts import COPIES
 from manyhands.tasks.task import Metric, Samples, Task
-from manyhands.utils.config.own_code import split_name
 from manyhands.utils.errors import UserError
+from manyhands.utils.user_code.own_code import split_name
 
 EPISODES = 100
 """of a test"""

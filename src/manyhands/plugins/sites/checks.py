@@ -8,21 +8,21 @@ from manyhands.nodes.calls import CALLS
 from manyhands.nodes.layout import Layout
 from manyhands.plugins.sites.transport import PART
 from manyhands.strategies import STRATEGIES, Strategy
-from manyhands.strategies.cohort import Poisson, Weighted
 from manyhands.strategies.federated import Federated
+from manyhands.strategies.helpers.cohort import Poisson, Weighted
+from manyhands.strategies.helpers.subclasses import is_symmetric, overrides
 from manyhands.strategies.parameter_server import ParameterServer
-from manyhands.strategies.subclasses import is_symmetric, overrides
 from manyhands.tasks.partition import Partition
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Sites
-from manyhands.trainer.specification import Specification, read_strategy
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.cluster import Sites
+from manyhands.trainer.options.specification import Specification, read_strategy
+from manyhands.trainer.options.traits import traits_of
 from manyhands.updates.aggregation import UniformMean
 from manyhands.utils import limits
 from manyhands.utils.config.json_files import Json, flatten
-from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.config.values import parts_of
 from manyhands.utils.errors import UserError
+from manyhands.utils.user_code.own_code import is_of_package
 
 SAME_CLASSES = "give each task classes= with all names in one order, and number plain targets alike"
 """the advice for sites whose classes differ"""

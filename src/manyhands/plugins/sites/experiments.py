@@ -9,12 +9,12 @@ import numpy as np
 
 from manyhands.learner.learner import Learner
 from manyhands.learner.state import mark, marks_of
-from manyhands.plugins.sites.account import Account
+from manyhands.plugins.sites.at_site.account import Account
 from manyhands.runs.format import SitesModelRecord
-from manyhands.tasks.classes import are_names
-from manyhands.tasks.labels import LabelCoding, label_metrics
 from manyhands.tasks.profile import Traits
-from manyhands.tasks.sources import NO_DATA
+from manyhands.tasks.samples.classes import are_names
+from manyhands.tasks.samples.labels import LabelCoding, label_metrics
+from manyhands.tasks.samples.sources import NO_DATA
 from manyhands.tasks.task import Guess, Task
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.record_privacy import record_privacy

@@ -21,12 +21,12 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from manyhands.trainer.cluster import invited
+from manyhands.trainer.options.cluster import invited
 from manyhands.utils.bounds import Bounds
 from manyhands.utils.config.json_files import parse_json, read_json
-from manyhands.utils.config.text_files import read_bytes
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.files import keep_private, write_private
+from manyhands.utils.files.files import keep_private, write_private
+from manyhands.utils.files.text_files import read_bytes
 
 SERVER = "manyhands-server"
 """the name in the server's certificate. Sites trust only this one certificate, so the server's address may change"""

@@ -17,15 +17,15 @@ from manyhands.learner.inspection.model_factory import build
 from manyhands.learner.inspection.sketches import ROUNDING, Sketch
 from manyhands.learner.loss import loss_of
 from manyhands.learner.step import TaskStep
-from manyhands.tasks.batches import tensors_in
+from manyhands.tasks.samples.batches import tensors_in
 from manyhands.tasks.task import Task
 from manyhands.utils import seeds
 from manyhands.utils.observations import Observations
-from manyhands.utils.system.defaults import exact_products
-from manyhands.utils.system.device import CPU
-from manyhands.utils.system.model_context import model_context
-from manyhands.utils.system.output import quietly
-from manyhands.utils.system.tensors import trainable
+from manyhands.utils.processes.output import quietly
+from manyhands.utils.pytorch.defaults import exact_products
+from manyhands.utils.pytorch.device import CPU
+from manyhands.utils.pytorch.model_context import model_context
+from manyhands.utils.pytorch.tensors import trainable
 
 SAMPLES, LENGTH = 16, 8
 """of the batch, and of a sequence"""

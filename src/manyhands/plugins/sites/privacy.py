@@ -14,15 +14,15 @@ from typing import TypedDict, TypeGuard
 from manyhands.nodes.message import Tensors
 from manyhands.runs.folder import RunFolder
 from manyhands.strategies.base import Strategy
-from manyhands.strategies.cohort import SecretPoisson
 from manyhands.strategies.federated import Federated
+from manyhands.strategies.helpers.cohort import SecretPoisson
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from manyhands.updates.aggregation import Mean, UniformMean
 from manyhands.updates.privacy import DifferentialPrivacy
 from manyhands.utils.config.json_files import read_json
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import exact_norm
+from manyhands.utils.pytorch.tensors import exact_norm
 
 RELEASES = "releases.json"
 """the file in a run's folder that counts its noisy models"""

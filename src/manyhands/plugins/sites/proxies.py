@@ -11,7 +11,7 @@ from websockets.exceptions import InvalidProxy, InvalidProxyStatus, ProxyError
 from websockets.proxy import parse_proxy
 
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import packages
+from manyhands.utils.machine import packages
 
 KINDS = ("wss", "socks", "https", "all")
 """the variables KIND_proxy, of which the first counts"""

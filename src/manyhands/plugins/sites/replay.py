@@ -8,8 +8,8 @@ from manyhands.runs.format import SitesRecord
 from manyhands.tasks.registry import load_task
 from manyhands.tasks.task import Task
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.preparation import prepare
-from manyhands.trainer.specification import Specification
 from manyhands.utils.config.json_files import read_json
 from manyhands.utils.errors import UserError
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Protocol
 
-from manyhands.utils.system import packages
+from manyhands.utils.machine import packages
 
 PART = 2**20
 """the most bytes that are sent at once"""

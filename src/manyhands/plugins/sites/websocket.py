@@ -17,7 +17,7 @@ from manyhands.plugins.sites.invitations import SERVER, Address, Invitation, Key
 from manyhands.plugins.sites.proxies import proxy_for, wants_password
 from manyhands.plugins.sites.transport import PART, Connection, LostError, RefusedError
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import network
+from manyhands.utils.machine import network
 
 CLOSING = 5.0
 """seconds after which a connection is cut, if the other side does not confirm its end"""

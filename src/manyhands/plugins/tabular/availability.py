@@ -3,7 +3,7 @@
 from math import isnan
 from pathlib import Path
 
-from manyhands.plugins.tabular.readers import read_rows
+from manyhands.plugins.tabular.reading.readers import read_rows
 from manyhands.tasks.plugins import OnlineInterval
 from manyhands.utils.errors import UserError
 

@@ -10,18 +10,18 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands.plugins.tabular.cells import Numbers
 from manyhands.plugins.tabular.model import TableModel
 from manyhands.plugins.tabular.parts import numbered, one_in_ten
-from manyhands.plugins.tabular.readers import read_rows
-from manyhands.plugins.tabular.rows import Rows, names_in, where
+from manyhands.plugins.tabular.reading.cells import Numbers
+from manyhands.plugins.tabular.reading.readers import read_rows
+from manyhands.plugins.tabular.reading.rows import Rows, names_in, where
+from manyhands.plugins.tabular.reading.words import is_number
 from manyhands.plugins.tabular.table import DataTable
 from manyhands.plugins.tabular.task import TaskName, groups_of, roles_of
-from manyhands.plugins.tabular.words import is_number
-from manyhands.tasks.schema import Column, Encoding, Schema
+from manyhands.tasks.samples.schema import Column, Encoding, Schema
 from manyhands.tasks.task import Samples, Task
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.terminal import silenced
+from manyhands.utils.terminal.terminal import silenced
 
 
 def earlier_task(name: str) -> Task:

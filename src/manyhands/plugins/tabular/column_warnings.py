@@ -2,8 +2,8 @@
 
 from collections import Counter
 
-from manyhands.plugins.tabular.rows import Rows
-from manyhands.utils.system.terminal import warn
+from manyhands.plugins.tabular.reading.rows import Rows
+from manyhands.utils.terminal.terminal import warn
 
 _WIDE = 50
 """columns of the widest table that gets every warning"""

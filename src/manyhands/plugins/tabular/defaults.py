@@ -10,12 +10,12 @@ from math import ceil
 from manyhands.optim.optimizers import SGD
 from manyhands.optim.schedule import Linear
 from manyhands.plugins.tabular.model import TableModel
-from manyhands.tasks.schema import BY_PEOPLE
+from manyhands.tasks.samples.schema import BY_PEOPLE
 from manyhands.tasks.task import Task
+from manyhands.trainer.options.specification import DEFAULT_EPOCHS, Specification
+from manyhands.trainer.options.traits import traits_of
 from manyhands.trainer.record_privacy import record_privacy
-from manyhands.trainer.specification import DEFAULT_EPOCHS, Specification
-from manyhands.trainer.traits import traits_of
-from manyhands.utils.system.terminal import warn
+from manyhands.utils.terminal.terminal import warn
 
 STEPS = {"logistic": 4000, "mlp": 500}
 """of SGD without momentum, by model; the larger one would go on to learn its rows by heart"""

@@ -7,18 +7,18 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands.plugins.tabular.cells import Numbers, Places
-from manyhands.plugins.tabular.layout import UNNAMED
 from manyhands.plugins.tabular.placeholders import placeholders
-from manyhands.plugins.tabular.rows import Rows
+from manyhands.plugins.tabular.reading.cells import Numbers, Places
+from manyhands.plugins.tabular.reading.layout import UNNAMED
+from manyhands.plugins.tabular.reading.rows import Rows
+from manyhands.plugins.tabular.reading.words import places_among, whole, without_decimals
 from manyhands.plugins.tabular.summary import OTHER_UNIT
 from manyhands.plugins.tabular.table import DataTable, raise_all
-from manyhands.plugins.tabular.words import places_among, whole, without_decimals
-from manyhands.tasks.schema import Column, Encoding, Schema
-from manyhands.tasks.spelling import listed
+from manyhands.tasks.samples.schema import Column, Encoding, Schema
+from manyhands.tasks.samples.spelling import listed
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.machine_memory import check_memory
-from manyhands.utils.system.terminal import warn
+from manyhands.utils.machine.machine_memory import check_memory
+from manyhands.utils.terminal.terminal import warn
 
 _AT_ONCE = 4096
 """rows that are written together, so that they stay in the processor's cache"""

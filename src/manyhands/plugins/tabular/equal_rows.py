@@ -11,7 +11,7 @@ from math import sqrt
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands.tasks.schema import Schema
+from manyhands.tasks.samples.schema import Schema
 from manyhands.tasks.task import Samples
 
 Cells = NDArray[np.float32]

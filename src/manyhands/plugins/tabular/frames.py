@@ -12,18 +12,18 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.plugins.tabular.leakage import VALIDATED_ON_TRAINING_ROWS, leakage_of_frames
+from manyhands.plugins.tabular.reading.words import is_word, loose
 from manyhands.plugins.tabular.summary import fewest_rows, merged_inputs
-from manyhands.plugins.tabular.words import is_word, loose
 from manyhands.runs.format import TESTED_ON_TRAINING_ROWS
-from manyhands.tasks.batches import target_key, tensors_in
-from manyhands.tasks.frames import FrameConverter, Tables, is_frame
-from manyhands.tasks.schema import Column, Encoding, Schema
-from manyhands.tasks.sources import Samples, Source
-from manyhands.tasks.spelling import listed
+from manyhands.tasks.samples.batches import target_key, tensors_in
+from manyhands.tasks.samples.frames import FrameConverter, Tables, is_frame
+from manyhands.tasks.samples.schema import Column, Encoding, Schema
+from manyhands.tasks.samples.sources import Samples, Source
+from manyhands.tasks.samples.spelling import listed
 from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import evaluation_mode
-from manyhands.utils.system.terminal import silenced, warn
+from manyhands.utils.pytorch.tensors import evaluation_mode
+from manyhands.utils.terminal.terminal import silenced, warn
 
 _ADVICE = "Correct such cells, or convert the columns with pandas.to_numeric, pandas.to_datetime or astype('category')"
 
@@ -82,7 +82,7 @@ class SchemaAligner(FrameConverter):
         if tables.encoding.whole and tables.columns and all(kind.kind in "iu" for kind in data[0].dtypes):
             return data  # as floating-point numbers, the largest would lose digits
         from manyhands.plugins.tabular.encoding import aligned, inputs_of, targets_of
-        from manyhands.plugins.tabular.readers import rows_of_frame
+        from manyhands.plugins.tabular.reading.readers import rows_of_frame
 
         (frame, targets), schema, rows = data, tables.schema, np.arange(len(data[0]))
         table = aligned(rows_of_frame(frame, name), schema, {})
@@ -167,7 +167,7 @@ def _of_numbers(frame: Any, target: Column, model: Callable[[], nn.Module] | Non
 def _of_mixed(frame: Any, target: Column) -> Schema:
     """The schema that a file with these columns would have."""
     from manyhands.plugins.tabular.inference import Roles, kinds_of, summed_up
-    from manyhands.plugins.tabular.readers import rows_of_frame
+    from manyhands.plugins.tabular.reading.readers import rows_of_frame
     from manyhands.plugins.tabular.table import DataTable
 
     rows = rows_of_frame(frame, "train=")

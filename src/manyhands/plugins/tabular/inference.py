@@ -9,19 +9,19 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from manyhands.plugins.tabular import cells
-from manyhands.plugins.tabular.cells import Numbers, Places
-from manyhands.plugins.tabular.layout import DELIMITERS, SNIFFED
 from manyhands.plugins.tabular.people import PERSON, SUBJECT, People
 from manyhands.plugins.tabular.placeholders import placeholders
-from manyhands.plugins.tabular.rows import Ambiguous
+from manyhands.plugins.tabular.reading import cells
+from manyhands.plugins.tabular.reading.cells import Numbers, Places
+from manyhands.plugins.tabular.reading.layout import DELIMITERS, SNIFFED
+from manyhands.plugins.tabular.reading.rows import Ambiguous
+from manyhands.plugins.tabular.reading.units import WITH_UNIT
+from manyhands.plugins.tabular.reading.words import FEW, TRUTHS, doubts, is_number, words_of
 from manyhands.plugins.tabular.summary import ColumnSummary, Kind, Sums
 from manyhands.plugins.tabular.table import DataTable, raise_all
-from manyhands.plugins.tabular.units import WITH_UNIT
-from manyhands.plugins.tabular.words import FEW, TRUTHS, doubts, is_number, words_of
-from manyhands.tasks.spelling import listed
+from manyhands.tasks.samples.spelling import listed
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.terminal import warn
+from manyhands.utils.terminal.terminal import warn
 
 _AMOUNT = re.compile(r"[-(<>~≤≥ ]*[\d.,]+([-)]| ?[a-zµ°][\w/]{0,5}| [A-Z][\w/]{0,5})?")
 """a number that cannot be used as it is, such as 72 kg, <0.5 or (12.50)"""

@@ -5,8 +5,8 @@ from pathlib import Path
 
 from manyhands.plugins.tabular.equal_rows import HashedRows, can_be_hashed
 from manyhands.runs.format import TESTED_ON_TRAINING_ROWS
-from manyhands.tasks.schema import Schema
-from manyhands.tasks.spelling import listed
+from manyhands.tasks.samples.schema import Schema
+from manyhands.tasks.samples.spelling import listed
 from manyhands.tasks.task import Samples
 
 VALIDATED_ON_TRAINING_ROWS = "the validation score may be too good: "

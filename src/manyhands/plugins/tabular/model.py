@@ -11,11 +11,11 @@ from torch import Tensor, nn
 
 from manyhands.plugins.tabular.rare_classes import CLASS_OPTIONS, for_rare_classes
 from manyhands.tasks.plugins import zoo
-from manyhands.tasks.schema import Encoding, Schema
+from manyhands.tasks.samples.schema import Encoding, Schema
 from manyhands.tasks.task import Metric, Task
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import LOSS
-from manyhands.utils.system.defaults import built_in_layers
+from manyhands.utils.pytorch.defaults import built_in_layers
 
 
 class Standardise(nn.Module):

@@ -13,13 +13,13 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from manyhands.plugins.tabular import cells
-from manyhands.plugins.tabular.cells import Places
-from manyhands.plugins.tabular.layout import SNIFFED
 from manyhands.plugins.tabular.parts import one_in_ten
-from manyhands.plugins.tabular.rows import Rows
-from manyhands.plugins.tabular.words import FEW, MISSING, is_number, words_of
-from manyhands.tasks.spelling import tidy
+from manyhands.plugins.tabular.reading import cells
+from manyhands.plugins.tabular.reading.cells import Places
+from manyhands.plugins.tabular.reading.layout import SNIFFED
+from manyhands.plugins.tabular.reading.rows import Rows
+from manyhands.plugins.tabular.reading.words import FEW, MISSING, is_number, words_of
+from manyhands.tasks.samples.spelling import tidy
 
 # These match the name of a column, as in patient_id.
 PERSON = re.compile(

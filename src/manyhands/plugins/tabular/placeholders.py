@@ -5,7 +5,7 @@ from math import isfinite
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands.plugins.tabular.cells import Numbers
+from manyhands.plugins.tabular.reading.cells import Numbers
 
 _MOST_CODES = 3
 """at one end of a column, such as 77, 88 and 99 for different reasons"""

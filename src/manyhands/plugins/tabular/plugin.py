@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands.plugins.tabular.files import files_of, has_suffix, nearest_tables, split_name
-from manyhands.plugins.tabular.lists import read_names
+from manyhands.plugins.tabular.reading.files import files_of, has_suffix, nearest_tables, split_name
+from manyhands.plugins.tabular.reading.lists import read_names
 from manyhands.tasks.names import HUB, parse_name
 from manyhands.tasks.plugins import OnlineInterval, Tabular, zoo
 
 if TYPE_CHECKING:
-    from manyhands.tasks.frames import FrameConverter, Tables
+    from manyhands.tasks.samples.frames import FrameConverter, Tables
 
 
 class TabularPlugin(Tabular):
@@ -50,7 +50,7 @@ def _has_tables_of_sites(folder: Path) -> bool:
     """Whether a folder has tables that are data themselves, and do not describe images or texts."""
     if not (tables := nearest_tables(folder)):
         return False
-    from manyhands.plugins.tabular.readers import has_only_cells
+    from manyhands.plugins.tabular.reading.readers import has_only_cells
 
     if zoo().has_images(folder):
         return False

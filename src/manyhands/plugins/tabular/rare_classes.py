@@ -11,7 +11,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from manyhands.runs.guessing import AUC, BALANCED_ACCURACY, has_rare_class
-from manyhands.tasks.schema import Column
+from manyhands.tasks.samples.schema import Column
 from manyhands.tasks.task import Metric, Task
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import ACCURACY, Measure

@@ -7,11 +7,11 @@ from manyhands.plugins.tabular.before_schemas import earlier_task
 from manyhands.plugins.tabular.model import TableModel
 from manyhands.plugins.tabular.task import given_schema, table_task
 from manyhands.tasks.names import is_table
-from manyhands.tasks.schema import BY_PEOPLE, FORMAT, stored_schema
+from manyhands.tasks.samples.schema import BY_PEOPLE, FORMAT, stored_schema
 from manyhands.tasks.task import Task
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.terminal import warn
+from manyhands.utils.terminal.terminal import warn
 
 _FROM_A_TABLE = ("model", "schema", "encoding", "classes", "train", "test", "groups", "test_groups")
 

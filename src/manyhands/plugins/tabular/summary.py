@@ -9,13 +9,13 @@ from dataclasses import replace
 from math import fsum, isclose, sqrt
 from typing import Annotated, Literal, NotRequired, TypedDict
 
-from manyhands.plugins.tabular.words import in_order, is_number, loose, meaning
-from manyhands.tasks.schema import LARGEST, Column, Schema, Type
-from manyhands.tasks.spelling import listed
+from manyhands.plugins.tabular.reading.words import in_order, is_number, loose, meaning
+from manyhands.tasks.samples.schema import LARGEST, Column, Schema, Type
+from manyhands.tasks.samples.spelling import listed
 from manyhands.utils.bounds import Bounds, Count, Whole
 from manyhands.utils.config.json_files import check_type
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.terminal import warn
+from manyhands.utils.terminal.terminal import warn
 
 LEAST = 5
 """by default, a site withholds a value that fewer of its people share"""

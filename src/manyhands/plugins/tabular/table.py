@@ -12,19 +12,19 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from manyhands.plugins.tabular import cells
-from manyhands.plugins.tabular.cells import Numbers, Places
 from manyhands.plugins.tabular.column_warnings import ColumnWarnings
-from manyhands.plugins.tabular.files import split_name
-from manyhands.plugins.tabular.layout import SNIFFED, StatedHeader
-from manyhands.plugins.tabular.readers import read_table
-from manyhands.plugins.tabular.rows import Ambiguous, Rows
-from manyhands.plugins.tabular.totals import without_subheaders
-from manyhands.plugins.tabular.units import usual_unit, without_unit
-from manyhands.plugins.tabular.words import MISSING, NO_NAME, is_number, meaning, whole, without_decimals
-from manyhands.tasks.schema import LARGEST, Type
-from manyhands.tasks.spelling import listed, tidy
-from manyhands.tasks.suffixes import JSON_LINES, PARQUET
+from manyhands.plugins.tabular.reading import cells
+from manyhands.plugins.tabular.reading.cells import Numbers, Places
+from manyhands.plugins.tabular.reading.files import split_name
+from manyhands.plugins.tabular.reading.layout import SNIFFED, StatedHeader
+from manyhands.plugins.tabular.reading.readers import read_table
+from manyhands.plugins.tabular.reading.rows import Ambiguous, Rows
+from manyhands.plugins.tabular.reading.totals import without_subheaders
+from manyhands.plugins.tabular.reading.units import usual_unit, without_unit
+from manyhands.plugins.tabular.reading.words import MISSING, NO_NAME, is_number, meaning, whole, without_decimals
+from manyhands.tasks.samples.schema import LARGEST, Type
+from manyhands.tasks.samples.spelling import listed, tidy
+from manyhands.tasks.samples.suffixes import JSON_LINES, PARQUET
 from manyhands.utils.errors import UserError
 
 SPELLING = {"decimal": ("point", "comma"), "dates": tuple(cells.ORDERS), "header": (), "sheet": (), "na": ()}

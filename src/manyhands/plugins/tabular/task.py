@@ -9,31 +9,31 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands.plugins.tabular.cells import Places
-from manyhands.plugins.tabular.client_files import files_of_clients
 from manyhands.plugins.tabular.encoding import aligned, inputs_of, targets_of
-from manyhands.plugins.tabular.files import files_of
 from manyhands.plugins.tabular.inference import Roles, kinds_of, summed_up
-from manyhands.plugins.tabular.json_documents import TARGET, USER
-from manyhands.plugins.tabular.layout import UNNAMED
 from manyhands.plugins.tabular.leakage import leakage_warnings
 from manyhands.plugins.tabular.model import TableModel
 from manyhands.plugins.tabular.parts import TARGETS, check_options, one_in_ten
 from manyhands.plugins.tabular.people import People, are_few, find_people, is_measured, personal_columns
 from manyhands.plugins.tabular.rare_classes import CLASS_OPTIONS
-from manyhands.plugins.tabular.rows import Rows, names_in, where
+from manyhands.plugins.tabular.reading.cells import Places
+from manyhands.plugins.tabular.reading.client_files import files_of_clients
+from manyhands.plugins.tabular.reading.files import files_of
+from manyhands.plugins.tabular.reading.json_documents import TARGET, USER
+from manyhands.plugins.tabular.reading.layout import UNNAMED
+from manyhands.plugins.tabular.reading.rows import Rows, names_in, where
+from manyhands.plugins.tabular.reading.totals import without_totals
+from manyhands.plugins.tabular.reading.words import as_option, is_number, is_word, loose, places_among
 from manyhands.plugins.tabular.summary import LEAST, ColumnSummary, Kind, TableSummary, fewest_rows, merge
 from manyhands.plugins.tabular.table import SPELLING, DataTable, column_and_cell, read_as, several
-from manyhands.plugins.tabular.totals import without_totals
-from manyhands.plugins.tabular.words import as_option, is_number, is_word, loose, places_among
 from manyhands.tasks.names import HUB, NO_TABLE, parse_name, whole_option
 from manyhands.tasks.plugins import zoo
-from manyhands.tasks.schema import BY_PEOPLE, FORMAT, Column, Encoding, Schema
-from manyhands.tasks.spelling import listed
-from manyhands.tasks.suffixes import SUFFIXES
+from manyhands.tasks.samples.schema import BY_PEOPLE, FORMAT, Column, Encoding, Schema
+from manyhands.tasks.samples.spelling import listed
+from manyhands.tasks.samples.suffixes import SUFFIXES
 from manyhands.tasks.task import Samples, Task
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.terminal import tell, warn
+from manyhands.utils.terminal.terminal import tell, warn
 
 _MEANING = {
     **dict.fromkeys(("targets", "inputs", "skip", "categories", "numbers", "classes"), ()),

@@ -32,7 +32,7 @@ from manyhands.report.results.series import styles
 from manyhands.report.results.target import goal
 from manyhands.runs.commands import quoted
 from manyhands.runs.statistics import Interval
-from manyhands.trainer.networks import link_rate
+from manyhands.trainer.options.networks import link_rate
 from manyhands.utils.config.json_files import Json, check_type
 from manyhands.utils.config.units import format_rate
 from manyhands.utils.measures import Measure

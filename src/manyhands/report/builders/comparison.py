@@ -45,7 +45,7 @@ from manyhands.report.results.clients import training_set_table
 from manyhands.report.results.columns import first_columns
 from manyhands.report.results.rows import labels_of
 from manyhands.report.results.status import naming_absent
-from manyhands.utils.system import shell
+from manyhands.utils.processes import shell
 
 ESSENTIAL, SCREEN, OVERVIEW, PAPER, DETAIL = Priority
 MOST_FILMS = 8  # side by side

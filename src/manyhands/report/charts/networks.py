@@ -18,7 +18,7 @@ from manyhands.report.results.rows import Row
 from manyhands.report.results.series import Series, prefixes
 from manyhands.report.results.target import Needed, aim, data_of, missed, too_far_apart
 from manyhands.runs.statistics import Estimate, Interval, difference
-from manyhands.trainer.networks import link_rate
+from manyhands.trainer.options.networks import link_rate
 from manyhands.utils.config.json_files import Json
 
 BANDWIDTH = Axis(title="bandwidth of each worker", unit="bit/s", scale="steps", write=numbers.general)

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
-from manyhands.nodes.trace import Kind, Span
+from manyhands.nodes.accounts.trace import Kind, Span
 from manyhands.report import numbers
 from manyhands.report.charts.axes import Axis, axis
 from manyhands.report.charts.failures import or_note

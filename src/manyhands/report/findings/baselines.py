@@ -12,7 +12,7 @@ from manyhands.report.results.settings import trust_for, written_out
 from manyhands.runs import reading
 from manyhands.runs.files import finite
 from manyhands.runs.reading import BASELINE, RunView
-from manyhands.utils.system import shell
+from manyhands.utils.processes import shell
 
 
 def missing_baselines(series: Sequence[Series]) -> tuple[Command, ...]:

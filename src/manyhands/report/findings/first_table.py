@@ -17,7 +17,7 @@ from manyhands.report.results.rows import FALLS_WORDS, ONE_WORKER, Row
 from manyhands.report.results.series import CONDITION_KEYS, Series, has_own_strategy, written_options
 from manyhands.report.results.settings import settings
 from manyhands.runs.reading import final
-from manyhands.trainer.specification import with_defaults
+from manyhands.trainer.options.specification import with_defaults
 from manyhands.utils.grouping import group_by
 
 UNEQUAL_WORDS = "The runs differ in length, so the speedup compares their throughput."

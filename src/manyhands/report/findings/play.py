@@ -26,8 +26,8 @@ from manyhands.runs.files import finite
 from manyhands.runs.reading import RunView
 from manyhands.runs.statistics import estimate
 from manyhands.runs.targets import crossing
-from manyhands.trainer.cluster import Simulated
-from manyhands.trainer.networks import link_rate
+from manyhands.trainer.options.cluster import Simulated
+from manyhands.trainer.options.networks import link_rate
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.units import nanoseconds
 from manyhands.utils.errors import UserError

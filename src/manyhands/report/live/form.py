@@ -13,7 +13,7 @@ from manyhands.utils.config.options import Option, alternatives, first_line, opt
 from manyhands.utils.config.unstated import plain
 from manyhands.utils.config.values import is_list, is_value
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import shell
+from manyhands.utils.processes import shell
 
 _FLAG = re.compile(r"--[a-z][\w.-]*")
 _SEE_HELP = re.compile(r" \(see manyhands \w+ --help\)$")

@@ -26,13 +26,13 @@ from manyhands.runs.folder import has_diverged, read_record
 from manyhands.runs.format import StudyRecord, clock_of
 from manyhands.runs.reading import BASELINE, RunView, condition, read_present_record
 from manyhands.runs.targets import score_at_target
-from manyhands.trainer.specification import DEFAULT_EPOCHS, read_strategy
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.specification import DEFAULT_EPOCHS, read_strategy
+from manyhands.trainer.options.traits import traits_of
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.units import timestamp
 from manyhands.utils.errors import UserError
+from manyhands.utils.files import locks
 from manyhands.utils.measures import primary_metric_of
-from manyhands.utils.system import locks
 
 KINDS = {ADVICE: "advice", PLAN: "plan", PREDICTION: "prediction", RESULT: "benchmark"}
 """of findings, by the file that such a folder has"""

@@ -15,8 +15,8 @@ from manyhands.report.live.stored import resuming
 from manyhands.runs.folder import new_run_path
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import shell
-from manyhands.utils.system.processes import Background
+from manyhands.utils.processes import shell
+from manyhands.utils.processes.processes import Background
 
 TOLD = 4_000  # bytes at the end of a command's output that the page shows
 PATIENCE = 20.0  # seconds that jobs have to end when the server stops

@@ -36,9 +36,9 @@ from manyhands.report.renderers.spreadsheet import spreadsheet
 from manyhands.report.views import render
 from manyhands.utils.config.json_files import Json, parse_json
 from manyhands.utils.errors import UserError
+from manyhands.utils.machine.network import LOOPBACK, listen
 from manyhands.utils.observations import short_digest
-from manyhands.utils.system import signals
-from manyhands.utils.system.network import LOOPBACK, listen
+from manyhands.utils.processes import signals
 
 T = TypeVar("T")
 

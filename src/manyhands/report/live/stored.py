@@ -10,11 +10,11 @@ from pathlib import Path
 
 from manyhands.runs.folder import RunFolder, read_record
 from manyhands.runs.format import StudyRecord
-from manyhands.trainer.specification import own_code
+from manyhands.trainer.options.specification import own_code
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.config.known_files import has_run
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import shell
+from manyhands.utils.processes import shell
+from manyhands.utils.user_code.known_files import has_run
 
 Arguments = dict[str, list[str]]
 """the words after each flag of a command, in the command's order"""

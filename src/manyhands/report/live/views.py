@@ -47,7 +47,7 @@ from manyhands.runs.reading import RunView
 from manyhands.utils.config.json_files import Json, flatten
 from manyhands.utils.config.units import timestamp
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import shell
+from manyhands.utils.processes import shell
 
 SCALES = {"steps": STEPS, "epoch": EPOCH, "round": ROUND, "step": STEP, "time": TIME, "bytes": BYTES}
 """what accuracy and loss are drawn against, by the name that the page uses"""

@@ -5,9 +5,9 @@ from tempfile import TemporaryDirectory
 from urllib.parse import unquote
 
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.config.text_files import check_size, read_bytes
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.files.text_files import check_size, read_bytes
+from manyhands.utils.terminal import terminal
 
 _BEGINNINGS = {b"\x89PNG": "png", b"\xff\xd8": "jpg"}
 _MEDIA_TYPES = {"png": "image/png", "jpg": "image/jpeg", "svg": "image/svg+xml"}

@@ -20,9 +20,9 @@ from manyhands.report.renderers.formulas import FormulaDrawer
 from manyhands.report.renderers.images import read_image
 from manyhands.report.renderers.markdown import parse
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.config.text_files import read_text
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.files.text_files import read_text
+from manyhands.utils.terminal import terminal
 
 DEEPEST = 12
 """levels of blocks in blocks, where a list and its item are two. The parser drops what is deeper than 20"""

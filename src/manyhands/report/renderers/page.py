@@ -17,7 +17,7 @@ from manyhands.report.files import write_file
 from manyhands.report.renderers.own_text import AuthorText
 from manyhands.report.renderers.spreadsheet import csv_address
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.files import user_cache
+from manyhands.utils.files.files import user_cache
 
 if TYPE_CHECKING:
     from jinja2 import Environment

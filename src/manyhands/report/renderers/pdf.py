@@ -26,7 +26,7 @@ from manyhands.report.files import write_file
 from manyhands.report.renderers.own_text import AuthorText
 from manyhands.report.renderers.pictures import WIDTH, convert, draw, read_width
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.system import shell
+from manyhands.utils.processes import shell
 
 TEXT_WIDTH = "17cm"
 MOST_COLUMNS, LINE = 9, 88  # columns of a table and characters of a command that fit across a page

@@ -18,8 +18,8 @@ from manyhands.report.document import Figure
 from manyhands.report.files import write_file
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.files import LocalPath
-from manyhands.utils.system.terminal import printable
+from manyhands.utils.files.files import LocalPath
+from manyhands.utils.terminal.terminal import printable
 
 FORMATS = ("pdf", "svg", "png")
 WIDTH = "3.3in"

@@ -11,7 +11,7 @@ from manyhands.report.cells import Cell
 from manyhands.report.document import Figure, Table
 from manyhands.report.renderers.text_tables import to_csv
 from manyhands.runs.statistics import Estimate
-from manyhands.utils.config.csv_text import csv_bytes
+from manyhands.utils.files.csv_text import csv_bytes
 
 _PREFIXES = {"": 1.0, "k": 1e3, "M": 1e6, "G": 1e9, "T": 1e12, "P": 1e15}
 _UNITS = {

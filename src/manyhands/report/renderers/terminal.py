@@ -7,8 +7,8 @@ from itertools import groupby
 from manyhands.report import numbers
 from manyhands.report.document import Block, Command, Document, Facts, Priority, Section, Sentence, Table
 from manyhands.report.renderers.terminal_tables import compact_table, whole_table, wrapped_lines
-from manyhands.utils.system import terminal
-from manyhands.utils.system.terminal import printable
+from manyhands.utils.terminal import terminal
+from manyhands.utils.terminal.terminal import printable
 
 CONCLUSION = 7
 """lines that the sentences may take even if a table then has no room for all its rows"""

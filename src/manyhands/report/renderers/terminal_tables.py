@@ -13,7 +13,7 @@ from manyhands.report import numbers
 from manyhands.report.cells import Cell, Label
 from manyhands.report.document import Priority, RowMarks, Table, TableColumn
 from manyhands.report.renderers.short_names import shortened, spaced, with_initials
-from manyhands.utils.system.terminal import COLUMNS, printable, wrapped
+from manyhands.utils.terminal.terminal import COLUMNS, printable, wrapped
 
 SHORTEST_NAME = 12
 """columns that names keep however wide the numbers are"""

@@ -5,8 +5,8 @@ from collections.abc import Callable, Sequence
 
 from manyhands.report.cells import Cell
 from manyhands.report.document import Table
-from manyhands.utils.config.csv_text import csv_text
 from manyhands.utils.config.json_files import Json
+from manyhands.utils.files.csv_text import csv_text
 
 
 def rows_to_csv(rows: Sequence[Json]) -> str:

@@ -13,13 +13,13 @@ from manyhands.runs import commands
 from manyhands.runs.files import finite
 from manyhands.runs.reading import RunView
 from manyhands.tasks.recipes import recipe_of
-from manyhands.trainer.specification import Specification, own_code, with_defaults
+from manyhands.trainer.options.specification import Specification, own_code, with_defaults
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.options import Option, options_of
-from manyhands.utils.config.own_code import file_of
-from manyhands.utils.config.own_files import loaded
 from manyhands.utils.config.values import is_value, write
-from manyhands.utils.system import shell
+from manyhands.utils.processes import shell
+from manyhands.utils.user_code.own_code import file_of
+from manyhands.utils.user_code.own_files import loaded
 
 DEVICES = {"nominal": "a nominal CPU core (30\u00a0GFLOP/s)", "a100": "a simulated A100"}
 """the profiles that come with the package"""

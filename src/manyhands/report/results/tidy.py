@@ -16,7 +16,7 @@ from manyhands.runs.quantities import noted
 from manyhands.runs.reading import RunView, node_accounts
 from manyhands.runs.statistics import Estimate, Interval
 from manyhands.runs.targets import crossing
-from manyhands.trainer.specification import with_defaults
+from manyhands.trainer.options.specification import with_defaults
 from manyhands.utils.config.json_files import Json, flatten
 
 _ALWAYS = ("strategy", "workers", "seed")

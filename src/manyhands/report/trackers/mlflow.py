@@ -22,7 +22,7 @@ from manyhands.report.trackers import Content
 from manyhands.runs.client_models import CLIENT_MODELS
 from manyhands.runs.reading import RunView
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import shell
+from manyhands.utils.processes import shell
 
 STORE, ARTIFACTS = "mlflow.db", "mlflow-artifacts"  # next to the runs
 FOLDER = "manyhands.folder"  # the tag that identifies a run

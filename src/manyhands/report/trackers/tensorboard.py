@@ -16,7 +16,7 @@ from tensorboard.summary.writer.record_writer import RecordWriter
 from manyhands.report.trackers import Content, Scalars
 from manyhands.runs.folder import RunFolder
 from manyhands.runs.reading import RunView
-from manyhands.utils.system import shell
+from manyhands.utils.processes import shell
 
 FILE = "events.out.tfevents.manyhands"
 """TensorBoard reads all files with ``tfevents`` in their name"""

@@ -18,7 +18,7 @@ from wandb.errors import Error
 from manyhands.report.trackers import Content
 from manyhands.runs.reading import RunView
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import shell
+from manyhands.utils.processes import shell
 
 
 def export(runs: Sequence[RunView], folder: Path) -> str:

@@ -27,16 +27,16 @@ from manyhands.studies.bench.results import (
 )
 from manyhands.studies.bench.timed_steps import RepeatedAction, TimedSteps
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Processes
+from manyhands.trainer.choices.hardware import choose_hardware
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.hardware import choose_hardware
+from manyhands.trainer.options.cluster import Processes
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
 from manyhands.utils.config.units import format_seconds
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.cores import physical_cores
-from manyhands.utils.system.device import synchronize
-from manyhands.utils.system.machine_memory import keep_freed_memory
+from manyhands.utils.machine.cores import physical_cores
+from manyhands.utils.machine.machine_memory import keep_freed_memory
+from manyhands.utils.pytorch.device import synchronize
 
 BATCH_SIZES = (8, 32, 128, 512, 2048)
 REPEAT_SECONDS = 0.2

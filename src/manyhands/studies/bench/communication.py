@@ -14,8 +14,8 @@ import torch
 import torch.distributed as dist
 
 from manyhands.clusters.link_speed import LinkProbe, LinkSpeed
-from manyhands.clusters.processes.pool import ProcessPool
-from manyhands.clusters.processes.worker_process import ProcessRank
+from manyhands.clusters.processes.start.pool import ProcessPool
+from manyhands.clusters.processes.start.worker_process import ProcessRank
 from manyhands.report.findings.shared_cores import CoreShare, in_words
 from manyhands.studies.bench.results import (
     BenchFolder,
@@ -28,13 +28,13 @@ from manyhands.studies.bench.results import (
     percent,
 )
 from manyhands.studies.bench.step_time import time_in_turns
-from manyhands.trainer.cluster import Processes
-from manyhands.trainer.networks import link_rate
+from manyhands.trainer.options.cluster import Processes
+from manyhands.trainer.options.networks import link_rate
 from manyhands.utils.config.units import format_seconds
 from manyhands.utils.errors import UserError
 from manyhands.utils.grouping import group_by
-from manyhands.utils.system.cores import physical_cores
-from manyhands.utils.system.device import CPU
+from manyhands.utils.machine.cores import physical_cores
+from manyhands.utils.pytorch.device import CPU
 
 KIB = 1024
 UNITS = {"B": 1, "KiB": KIB, "MiB": KIB**2, "GiB": KIB**3}

@@ -23,7 +23,7 @@ from manyhands.studies.bench.results import BenchFolder, ResultColumn, ResultTab
 from manyhands.tasks.registry import load_task
 from manyhands.tasks.task import Task
 from manyhands.trainer.callback import Observer
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import RunError, UserError
 
 Show = Callable[[str, Specification], AbstractContextManager[Observer | None]]

@@ -30,10 +30,10 @@ from manyhands import lab
 from manyhands.strategies import Single
 from manyhands.tasks.sampler import Batch, Sampler
 from manyhands.tasks.task import Task
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.runtime import Runtime
-from manyhands.trainer.specification import Specification
 from manyhands.utils.measures import ACCURACY, Measure
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 Floats = NDArray[np.float64]
 

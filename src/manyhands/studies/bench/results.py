@@ -16,8 +16,8 @@ from manyhands.runs.environment import hardware, revision, versions
 from manyhands.runs.folder import RunFolder, disk_errors
 from manyhands.runs.format import timestamp
 from manyhands.runs.statistics import estimate
-from manyhands.utils.config.csv_text import csv_bytes, csv_text
 from manyhands.utils.errors import UserError
+from manyhands.utils.files.csv_text import csv_bytes, csv_text
 
 RESULT = "result.json"
 TABLES = "tables"

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Self
 
 from manyhands import lab
 from manyhands.clusters.simulated.dry_run import ModelInfo, dry_run
+from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.clusters.simulated.loop import clock_profile
-from manyhands.clusters.simulated.profile import DeviceProfile
 from manyhands.report.results.computing import computing_of
 from manyhands.runs.reading import RunView, bandwidth, final, seconds
 from manyhands.runs.run_summary import transport_of
@@ -21,17 +21,17 @@ from manyhands.studies.bench.sharing import HardwareUse
 from manyhands.studies.bench.step_time import Overlap, time_alone, time_overlap, with_conditions
 from manyhands.studies.networks import INSIDE
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Cluster, Processes, Simulated
+from manyhands.trainer.checks.own_strategy import runs_own_code
 from manyhands.trainer.experiment import Experiment
-from manyhands.trainer.own_strategy import runs_own_code
-from manyhands.trainer.specification import Specification
-from manyhands.trainer.traits import traits_of
+from manyhands.trainer.options.cluster import Cluster, Processes, Simulated
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.options.traits import traits_of
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 if TYPE_CHECKING:
-    from manyhands.clusters.processes.pool import ProcessPool
+    from manyhands.clusters.processes.start.pool import ProcessPool
 
 NOTHING = 1e-9
 """factor that makes a duration negligible"""
@@ -91,7 +91,7 @@ class Runner:
     def __enter__(self) -> Self:
         self._scratch = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="manyhands-bench-")))
         if not self.simulated:
-            from manyhands.clusters.processes.pool import ProcessPool
+            from manyhands.clusters.processes.start.pool import ProcessPool
 
             self.progress.expect(1)
             self.progress(f"starting {self.nodes} processes")

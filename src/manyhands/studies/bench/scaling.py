@@ -19,11 +19,11 @@ from manyhands.studies.bench.large_batch import LargeBatchRun, measure_large_bat
 from manyhands.studies.bench.results import BenchFolder, Progress
 from manyhands.studies.bench.runner import RunCost, Runner
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Cluster, Processes, Simulated
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Cluster, Processes, Simulated
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.bounds import Bounds, Count, check_bounds
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 Part = Literal["strong", "weak", "overlap", "load", "accuracy", "large-batch"]
 PARTS: tuple[Part, ...] = get_args(Part)

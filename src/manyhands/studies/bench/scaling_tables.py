@@ -10,7 +10,7 @@ from manyhands.runs.statistics import LEVEL, equivalence
 from manyhands.studies.bench.results import ResultColumn, ResultTable, Row, Spread, number, percent
 from manyhands.studies.bench.runner import RunCost
 from manyhands.studies.bench.step_time import Overlap
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.specification import Specification
 
 Found = tuple[ResultTable, list[str]]
 """a table, and its findings in sentences"""

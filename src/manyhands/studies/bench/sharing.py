@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from manyhands.report import numbers
 from manyhands.report.findings.shared_cores import CoreShare, in_words, lacking
 from manyhands.runs.environment import accelerators
-from manyhands.trainer.cluster import Processes
-from manyhands.trainer.specification import Specification
+from manyhands.trainer.options.cluster import Processes
+from manyhands.trainer.options.specification import Specification
 from manyhands.utils.config.json_files import Json
 
 

@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from manyhands.clusters.processes.core_clock import CoreClock
 from manyhands.clusters.processes.exchanges import nccl_group
-from manyhands.clusters.processes.worker_process import ProcessRank, runtime_in_use
+from manyhands.clusters.processes.start.worker_process import ProcessRank, runtime_in_use
 from manyhands.studies.bench.results import Spread
 from manyhands.studies.bench.timed_steps import RepeatedAction, TimedSteps
 from manyhands.trainer.experiment import Experiment

@@ -16,7 +16,7 @@ from manyhands.learner.loss import Contrast, Objective
 from manyhands.nodes.node import Node
 from manyhands.tasks.sampler import Batch
 from manyhands.trainer.runtime import Runtime
-from manyhands.utils.system.device import synchronize
+from manyhands.utils.pytorch.device import synchronize
 
 T = TypeVar("T")
 

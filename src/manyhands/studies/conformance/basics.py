@@ -8,9 +8,9 @@ from manyhands.report import numbers
 from manyhands.studies.conformance.results import Verdict
 from manyhands.studies.conformance.runs import difference
 from manyhands.studies.conformance.trials import VariantRuns
-from manyhands.utils.config.own_code import in_one_line
 from manyhands.utils.errors import DivergedError, RunError, UserError
-from manyhands.utils.system.time_limit import TimeLimitError, limited_to
+from manyhands.utils.processes.time_limit import TimeLimitError, limited_to
+from manyhands.utils.user_code.own_code import in_one_line
 
 Verdicts = Iterator[tuple[str, Verdict]]
 

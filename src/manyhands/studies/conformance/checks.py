@@ -33,7 +33,7 @@ from manyhands.tasks.registry import load_task
 from manyhands.tasks.task import Task
 from manyhands.updates.privacy import NoPrivacy
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 OTHER_WORKERS = 3, 8
 _SENDS_NOTHING = (

@@ -10,8 +10,8 @@ from manyhands.report import numbers
 from manyhands.strategies.base import Strategy
 from manyhands.studies.conformance.criteria import Criterion
 from manyhands.studies.conformance.watching import CALLS
-from manyhands.utils.config.own_files import run_file
 from manyhands.utils.errors import UserError
+from manyhands.utils.user_code.own_files import run_file
 
 BUILT_IN = Path(__file__).parents[2] / "exercises"
 TRAINS, OWN_CODE = "trains", "own code"

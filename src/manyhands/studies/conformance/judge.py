@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Self
 from manyhands.report import numbers
 from manyhands.strategies.all_reduce import AllReduce
 from manyhands.strategies.base import Strategy
-from manyhands.strategies.subclasses import built_in_base
+from manyhands.strategies.helpers.subclasses import built_in_base
 from manyhands.studies.conformance.attempt import Attempt
 from manyhands.studies.conformance.basics import NOT_WANTED, guarded, state_on_self, trains
 from manyhands.studies.conformance.criteria import Criterion, RealProcesses, Repetition, SameWeights, WithinBudget
@@ -20,10 +20,10 @@ from manyhands.studies.conformance.exercises import OWN_CODE, TRAINS, Exercise
 from manyhands.studies.conformance.results import Checked, Verdict
 from manyhands.studies.conformance.trials import TASK, SharedWork, VariantRuns, as_strategy, tiny_run
 from manyhands.studies.conformance.watching import COLLECTIVES, WatchingBackend
-from manyhands.utils.config.own_code import blaming
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.system.cores import processor_seconds
-from manyhands.utils.system.time_limit import TimeLimitError
+from manyhands.utils.machine.cores import processor_seconds
+from manyhands.utils.processes.time_limit import TimeLimitError
+from manyhands.utils.user_code.own_code import blaming
 
 LEAST_SECONDS, PATIENCE = 20, 25
 """a check may compute for this many seconds, or this many times as long as a run of the reference on this machine"""

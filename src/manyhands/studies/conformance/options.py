@@ -9,10 +9,10 @@ from inspect import signature
 from io import StringIO
 from typing import Any, Literal, NamedTuple, get_args, get_origin
 
-from manyhands.nodes.duties import OptionError
+from manyhands.nodes.guards.duties import OptionError
 from manyhands.strategies.base import Strategy
 from manyhands.strategies.federated import Federated
-from manyhands.strategies.subclasses import built_in_base
+from manyhands.strategies.helpers.subclasses import built_in_base
 from manyhands.studies.conformance.results import Verdict
 from manyhands.studies.conformance.runs import TrainedRun, difference
 from manyhands.studies.conformance.trials import VariantRuns

@@ -15,13 +15,13 @@ from manyhands.studies.conformance.exercises import Exercise, load_exercise
 from manyhands.studies.conformance.judge import LEAST_SECONDS, unjudged
 from manyhands.studies.conformance.results import Checked, CheckError, Verdict
 from manyhands.studies.grid import StudyPlan
-from manyhands.utils.config.loaded_source import loaded_text, own_file
-from manyhands.utils.config.own_code import file_of, in_one_line, split_name
-from manyhands.utils.config.own_files import load_class, module_of, run_file
 from manyhands.utils.config.values import accept
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
-from manyhands.utils.system.time_limit import TimeLimitError, limited_to
+from manyhands.utils.processes.time_limit import TimeLimitError, limited_to
+from manyhands.utils.terminal import terminal
+from manyhands.utils.user_code.loaded_source import loaded_text, own_file
+from manyhands.utils.user_code.own_code import file_of, in_one_line, split_name
+from manyhands.utils.user_code.own_files import load_class, module_of, run_file
 
 
 def check_named(name: str, exercise_name: str | None) -> Checked:

@@ -16,12 +16,12 @@ from manyhands.tasks.registry import load_task
 from manyhands.tasks.task import Task
 from manyhands.trainer.backend import Backend
 from manyhands.trainer.callback import Callback, Row
-from manyhands.trainer.cluster import Cluster, Processes, Simulated
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.options.cluster import Cluster, Processes, Simulated
+from manyhands.trainer.options.specification import Specification
+from manyhands.trainer.options.traits import traits_of
 from manyhands.trainer.preparation import Preparations
-from manyhands.trainer.specification import Specification
 from manyhands.trainer.trainer import Trainer
-from manyhands.trainer.traits import traits_of
 from manyhands.utils.config.values import accept
 
 WORKERS, SAMPLES_EACH, LENGTH = 4, 48, 3

@@ -19,11 +19,11 @@ from manyhands.nodes.node import Node
 from manyhands.report import numbers
 from manyhands.strategies.base import Strategy
 from manyhands.strategies.pipeline_schedules import PIPELINE_SCHEDULES, Move, PipelineSchedule
-from manyhands.trainer.checkpoint import Checkpoint
+from manyhands.trainer.results.checkpoint import Checkpoint
 from manyhands.trainer.runtime import Runtime
 from manyhands.trainer.writer import Run
-from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.errors import RunError
+from manyhands.utils.user_code.own_code import is_of_package
 
 CALLS = tuple(name for name, method in getmembers(Node, isfunction) if name[0] != "_" and method.__name__ != "<lambda>")
 """the public methods of `Node`, without the callbacks that a cluster sets"""

@@ -8,7 +8,7 @@ from manyhands.report.files import write_texts
 from manyhands.studies.conformance.exercises import Exercise
 from manyhands.studies.grading.grader import Grade
 from manyhands.studies.grading.submissions import TABLE
-from manyhands.utils.config.csv_text import csv_text
+from manyhands.utils.files.csv_text import csv_text
 
 
 def unused_folder(wanted: Path) -> Path:

@@ -21,12 +21,12 @@ from manyhands.studies.conformance.results import Checked, Verdict
 from manyhands.studies.conformance.solutions import not_loaded
 from manyhands.studies.conformance.trials import SharedWork
 from manyhands.studies.grading.submissions import Submission, main_file, strategy_in
-from manyhands.utils.config.own_files import loaded_files
-from manyhands.utils.system import terminal
-from manyhands.utils.system.confined import run_confined
-from manyhands.utils.system.forks import why_no_fork
-from manyhands.utils.system.processes import starting_copies
-from manyhands.utils.system.time_limit import TimeLimitError, limited_to
+from manyhands.utils.confined import run_confined
+from manyhands.utils.processes.processes import starting_copies
+from manyhands.utils.processes.time_limit import TimeLimitError, limited_to
+from manyhands.utils.pytorch.forks import why_no_fork
+from manyhands.utils.terminal import terminal
+from manyhands.utils.user_code.own_files import loaded_files
 
 _GRACE = 2
 """a check that ignores its own time limit is killed after so many times that limit"""

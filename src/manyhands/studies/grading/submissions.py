@@ -10,8 +10,8 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from manyhands.strategies.base import Strategy
-from manyhands.utils.config.own_files import run_file
 from manyhands.utils.errors import UserError
+from manyhands.utils.user_code.own_files import run_file
 
 TABLE = "grades.csv"
 _PLATFORMS = (

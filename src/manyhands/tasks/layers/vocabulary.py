@@ -10,9 +10,9 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from manyhands.tasks.next_token import by_token
-from manyhands.tasks.tokens import IGNORED
+from manyhands.tasks.samples.tokens import IGNORED
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.tensors import shard
+from manyhands.utils.pytorch.tensors import shard
 
 
 class TokenEmbedding(nn.Embedding):

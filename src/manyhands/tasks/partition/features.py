@@ -16,8 +16,8 @@ from manyhands.tasks.partition.base import PARTITIONS, FeatureSkew, Indices, Par
 from manyhands.tasks.plugins import tabular
 from manyhands.utils.bounds import Finite, Positive, Whole
 from manyhands.utils.config.json_files import Json, read_json, strict
-from manyhands.utils.config.text_files import check_size, read_bytes, read_text
 from manyhands.utils.errors import UserError
+from manyhands.utils.files.text_files import check_size, read_bytes, read_text
 
 if TYPE_CHECKING:
     from torch import Tensor

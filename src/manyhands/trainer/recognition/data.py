@@ -2,17 +2,17 @@
 
 import numpy as np
 
-from manyhands.strategies.cohort import Available
+from manyhands.strategies.helpers.cohort import Available
 from manyhands.tasks.own_parts import sources_of
-from manyhands.tasks.sources import Items, digest_of
+from manyhands.tasks.samples.sources import Items, digest_of
 from manyhands.tasks.task import Task
-from manyhands.trainer.cluster import Simulated
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.options.cluster import Simulated
 from manyhands.trainer.split import split_data
 from manyhands.utils import seeds
-from manyhands.utils.config.own_code import without_addresses
 from manyhands.utils.config.values import parts_of
 from manyhands.utils.observations import short_digest
+from manyhands.utils.user_code.own_code import without_addresses
 
 
 def data_digest(task: Task) -> str:

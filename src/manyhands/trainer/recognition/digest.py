@@ -29,13 +29,13 @@ from manyhands.runs.format import DigestRecord
 from manyhands.trainer.recognition.files import portable
 from manyhands.trainer.recognition.instructions import Import, NameUse, instructions_of, parameters_of
 from manyhands.trainer.recognition.stand_ins import stand_in
-from manyhands.utils.config.loaded_source import Namespace, own_file, present_text
-from manyhands.utils.config.own_code import NEVER_YOURS, is_yours, without_addresses
-from manyhands.utils.config.own_files import import_root, loaded_files
-from manyhands.utils.config.reachable import enclosed_by, is_own_function, with_inner
 from manyhands.utils.config.values import Value
 from manyhands.utils.errors import brief
 from manyhands.utils.observations import short_digest
+from manyhands.utils.user_code.loaded_source import Namespace, own_file, present_text
+from manyhands.utils.user_code.own_code import NEVER_YOURS, is_yours, without_addresses
+from manyhands.utils.user_code.own_files import import_root, loaded_files
+from manyhands.utils.user_code.reachable import enclosed_by, is_own_function, with_inner
 
 SMALL_PACKAGE = 100
 """Python files. Such a package may be your own, which you install again without a new version"""

@@ -27,9 +27,9 @@ from typing import Any, get_args
 
 from manyhands.runs.folder import INPUTS, RunFolder, disk_errors
 from manyhands.runs.format import Evidence, InputRecord
-from manyhands.utils.config.own_code import is_installed, is_yours
 from manyhands.utils.errors import RunError, UserError
-from manyhands.utils.system.files import is_of_system
+from manyhands.utils.files.files import is_of_system
+from manyhands.utils.user_code.own_code import is_installed, is_yours
 
 MOST_BYTES = 2**31
 """of a run's files that get a digest, the smallest first. For the others, a new time counts as a change"""
@@ -185,7 +185,7 @@ def _reader(*, imports: bool = False) -> FrameType | None:
         module = str(frame.f_globals.get("__name__"))
         if own and module.startswith("manyhands."):
             return own
-        if module == "manyhands.tasks.sources":
+        if module == "manyhands.tasks.samples.sources":
             return frame
         if not own and (module.startswith(_MACHINERY) or module == "manyhands.trainer.trainer"):
             return None

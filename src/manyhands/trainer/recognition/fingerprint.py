@@ -17,16 +17,16 @@ from manyhands.runs.format import CodeRecord, InputRecord
 from manyhands.tasks.keras_models import AdaptedModel
 from manyhands.tasks.own_parts import sources_of
 from manyhands.tasks.registry import hub_revision
-from manyhands.tasks.sources import digest_of, is_read_lazily
+from manyhands.tasks.samples.sources import digest_of, is_read_lazily
 from manyhands.tasks.task import Task
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.recognition import data, files, options
 from manyhands.trainer.recognition.own_parts import definitions, outdated, roots_of
 from manyhands.trainer.recognition.snapshot import CodeSnapshot
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.config.own_files import use_folders_of
 from manyhands.utils.observations import short_digest
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
+from manyhands.utils.user_code.own_files import use_folders_of
 
 T = TypeVar("T")
 

@@ -5,11 +5,11 @@ from pathlib import Path
 
 from manyhands.runs.folder import digest_of_weights
 from manyhands.tasks.task import Guess
+from manyhands.trainer.options.specification import own_code
 from manyhands.trainer.recognition.data import data_digest
 from manyhands.trainer.recognition.fingerprint import Fingerprint
 from manyhands.trainer.recognition.stored import StoredRun
 from manyhands.trainer.recognition.verdict import RunVerdict, verdict_on
-from manyhands.trainer.specification import own_code
 from manyhands.utils.errors import UserError
 
 

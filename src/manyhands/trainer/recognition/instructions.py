@@ -8,7 +8,7 @@ from inspect import CO_VARARGS, CO_VARKEYWORDS
 from types import CodeType
 from typing import Any, Literal, NamedTuple
 
-from manyhands.utils.config.reachable import with_inner
+from manyhands.utils.user_code.reachable import with_inner
 
 Step = tuple[str, Any]
 """an operation and its argument"""

@@ -8,16 +8,16 @@ from typing import Any
 
 from manyhands.runs.shorter import are_of_one_run
 from manyhands.tasks.own_parts import is_all_built_in
-from manyhands.tasks.sources import digest_of
+from manyhands.tasks.samples.sources import digest_of
 from manyhands.tasks.task import Guess, Task
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.recognition.own_parts import own_values
-from manyhands.trainer.specification import Specification
 from manyhands.utils.config.json_files import Json
-from manyhands.utils.config.own_code import is_of_package
 from manyhands.utils.config.values import Value, family_of, write
 from manyhands.utils.measures import LOSS
 from manyhands.utils.observations import Observation, Observations, short_digest
+from manyhands.utils.user_code.own_code import is_of_package
 
 TASK_SETTINGS = ("scheduler_interval", "statistics", "reduction", "scale_inputs", "test_batch_size", "the schema")
 

@@ -8,13 +8,13 @@ from typing import Any
 
 from manyhands.tasks.own_parts import parts_with_code
 from manyhands.trainer.experiment import Experiment
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.recognition.digest import digest_of_code
-from manyhands.trainer.specification import Specification
-from manyhands.utils.config.loaded_source import is_edited, own_file
-from manyhands.utils.config.own_code import is_of_package, is_yours
-from manyhands.utils.config.own_files import from_here, module_of
-from manyhands.utils.config.reachable import class_or_function_of, own_functions
 from manyhands.utils.config.values import Value, parts_of
+from manyhands.utils.user_code.loaded_source import is_edited, own_file
+from manyhands.utils.user_code.own_code import is_of_package, is_yours
+from manyhands.utils.user_code.own_files import from_here, module_of
+from manyhands.utils.user_code.reachable import class_or_function_of, own_functions
 
 
 def own_values(specification: Specification) -> list[Value]:

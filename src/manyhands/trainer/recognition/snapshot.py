@@ -18,17 +18,17 @@ from torch import Tensor, nn
 
 from manyhands.runs.format import DigestRecord
 from manyhands.tasks.own_parts import data_with_code, is_all_built_in, parts_with_code
+from manyhands.tasks.samples.sources import Columns
 from manyhands.tasks.shapes import copy_of
-from manyhands.tasks.sources import Columns
 from manyhands.tasks.task import Metric, Task
+from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.recognition import files
 from manyhands.trainer.recognition.digest import Digest, digest_of_code
 from manyhands.trainer.recognition.own_parts import own_methods
-from manyhands.trainer.specification import Specification
-from manyhands.utils.config.own_code import is_yours, without_addresses
 from manyhands.utils.config.values import Value, family_of
 from manyhands.utils.measures import Measure
-from manyhands.utils.system.tensors import training_mode
+from manyhands.utils.pytorch.tensors import training_mode
+from manyhands.utils.user_code.own_code import is_yours, without_addresses
 
 _earlier: dict[str, dict[Path | None, DigestRecord]] = {}
 """for the digest of a state that calls have left: the one from before them, by their folder, the oldest first"""

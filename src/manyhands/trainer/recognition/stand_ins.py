@@ -19,9 +19,9 @@ from torch.nn.parameter import is_lazy
 
 from manyhands.tasks.keras_models import is_of_keras
 from manyhands.tasks.shapes import hooks_on
-from manyhands.utils.config.reachable import enclosed_by
-from manyhands.utils.system.mapped_arrays import mapping_of
-from manyhands.utils.system.tensors import bytes_of
+from manyhands.utils.files.mapped_arrays import mapping_of
+from manyhands.utils.pytorch.tensors import bytes_of
+from manyhands.utils.user_code.reachable import enclosed_by
 
 _OUTLETS = (
     *("_thread", "threading", "multiprocessing.synchronize", "multiprocessing.context", "concurrent", "filelock"),

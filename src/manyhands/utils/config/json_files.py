@@ -34,9 +34,9 @@ from typing import (
 import msgspec
 
 from manyhands.utils.bounds import LARGEST, Bounds
-from manyhands.utils.config.text_files import line_at, read_bytes, read_text
 from manyhands.utils.config.values import field_types, kind_name
 from manyhands.utils.errors import UserError
+from manyhands.utils.files.text_files import line_at, read_bytes, read_text
 
 T = TypeVar("T")
 Json = dict[str, Any]

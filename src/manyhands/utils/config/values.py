@@ -29,10 +29,10 @@ from typing import (
 )
 
 from manyhands.utils.bounds import check_bounds
-from manyhands.utils.config.own_code import file_of, is_of_package, name_of_class, split_name
-from manyhands.utils.config.own_files import load_class
 from manyhands.utils.config.unstated import is_unstated
 from manyhands.utils.errors import UserError
+from manyhands.utils.user_code.own_code import file_of, is_of_package, name_of_class, split_name
+from manyhands.utils.user_code.own_files import load_class
 
 T = TypeVar("T", bound="Value")
 M = TypeVar("M", bound="type[Value]")

@@ -13,8 +13,8 @@ from manyhands.plugins.zoo.datasets.catalogue import Card, File
 from manyhands.plugins.zoo.datasets.checksums import fault
 from manyhands.plugins.zoo.datasets.fetch import fetch_files
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
-from manyhands.utils.system.terminal import Bar
+from manyhands.utils.terminal import terminal
+from manyhands.utils.terminal.terminal import Bar
 
 pytestmark = pytest.mark.filterwarnings("error")
 

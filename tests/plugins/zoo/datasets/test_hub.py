@@ -102,7 +102,7 @@ def test_unusable_samples_are_refused(label: Any, picture: Any, words: str, tmp_
 
 
 def test_images_must_fit_in_memory(images: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("manyhands.utils.system.machine_memory.memory_gib", lambda: 0.01)
+    monkeypatch.setattr("manyhands.utils.machine.machine_memory.memory_gib", lambda: 0.01)
     with pytest.raises(UserError, match="use a smaller size or part"):
         load_task(f"hf:{images}/mlp:size=500")
 

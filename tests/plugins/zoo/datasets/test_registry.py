@@ -10,7 +10,7 @@ from manyhands.plugins.zoo.datasets.catalogue import CARDS, Card
 from manyhands.plugins.zoo.datasets.formats import write_idx
 from manyhands.plugins.zoo.datasets.registry import check, data_folder, fetch, find_card, inventory, load, show, sketch
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import shell
+from manyhands.utils.processes import shell
 
 REAL = [name for name, card in CARDS.items() if not card.embedded]
 

@@ -9,8 +9,8 @@ from manyhands.plugins.zoo.models.text import continue_text
 from manyhands.tasks.layers.vocabulary import EmbeddingShare, HeadShare
 from manyhands.tasks.next_token import next_character, next_token_of_shares
 from manyhands.tasks.registry import outline_task
+from manyhands.tasks.samples.tokens import IGNORED
 from manyhands.tasks.shapes import without_weights
-from manyhands.tasks.tokens import IGNORED
 from manyhands.utils.errors import UserError
 
 

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from manyhands.clusters.processes.shared.segment import Segment, SegmentSize
 from manyhands.utils.errors import RunError
-from manyhands.utils.system.threads import in_background
+from manyhands.utils.processes.threads import in_background
 
 LARGEST_BOX, SMALLEST_BOX = 2**20, 2**14
 """bytes. Larger pieces would not stay in the cache, and with smaller ones Gloo is as good"""

@@ -16,9 +16,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from manyhands.clusters.processes.heartbeat import waiting
-from manyhands.utils.system import shared_memory as system
-from manyhands.utils.system.cores import machine_cores
-from manyhands.utils.system.shared_memory import Semaphore
+from manyhands.utils.machine import shared_memory as system
+from manyhands.utils.machine.cores import machine_cores
+from manyhands.utils.machine.shared_memory import Semaphore
 
 SPIN = 0.002
 """seconds for which a rank tries a semaphore before it sleeps. Waking up takes longer than a small exchange"""

@@ -13,7 +13,7 @@ from urllib3.exceptions import ProtocolError, ReadTimeoutError
 
 from manyhands.plugins.zoo.datasets.catalogue import RemoteFile
 from manyhands.plugins.zoo.datasets.checksums import fault
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 TIMEOUT = 20
 """seconds to wait for the next byte before trying another address"""

@@ -12,9 +12,10 @@ from manyhands.plugins.zoo.datasets.checksums import fault, fault_in
 from manyhands.plugins.zoo.datasets.copies import Copy, FoundCopies, search
 from manyhands.plugins.zoo.datasets.formats import write_idx
 from manyhands.utils.errors import BusyError, UserError
-from manyhands.utils.system import shell, terminal
-from manyhands.utils.system.files import replacing
-from manyhands.utils.system.locks import is_claim, locked
+from manyhands.utils.files.files import replacing
+from manyhands.utils.files.locks import is_claim, locked
+from manyhands.utils.processes import shell
+from manyhands.utils.terminal import terminal
 
 
 def fetch_command(name: str, data_dir: Path | None) -> str:

@@ -16,11 +16,11 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 
-from manyhands.plugins.tabular.files import files_of
 from manyhands.plugins.tabular.parts import TARGETS, check_options
-from manyhands.plugins.tabular.readers import read_rows
-from manyhands.plugins.tabular.rows import Rows, names_in
-from manyhands.plugins.tabular.words import is_number
+from manyhands.plugins.tabular.reading.files import files_of
+from manyhands.plugins.tabular.reading.readers import read_rows
+from manyhands.plugins.tabular.reading.rows import Rows, names_in
+from manyhands.plugins.tabular.reading.words import is_number
 from manyhands.plugins.zoo.datasets import hub
 from manyhands.plugins.zoo.datasets.folders import tell_classes
 from manyhands.plugins.zoo.datasets.hub_images import WHITES, decode, decoded, eight_bits, is_deep, white_of
@@ -28,7 +28,7 @@ from manyhands.plugins.zoo.models import pretrained
 from manyhands.tasks.names import HUB, parse_name, whole_option
 from manyhands.tasks.task import Task
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.terminal import bar, tell, warn
+from manyhands.utils.terminal.terminal import bar, tell, warn
 
 OPTIONS = dict.fromkeys(("inputs", "targets", "groups", "config", "train", "test", "revision"), ()) | {
     "dtype": ("float32", "bfloat16")

@@ -14,9 +14,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from manyhands.plugins.tabular.parts import PARTS
-from manyhands.utils.config.text_files import read_bytes
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.terminal import tell, warn
+from manyhands.utils.files.text_files import read_bytes
+from manyhands.utils.terminal.terminal import tell, warn
 
 Columns = dict[str, list[Any]]
 """the samples of a part: the values by the name of their column"""

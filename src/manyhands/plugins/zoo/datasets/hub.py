@@ -18,11 +18,11 @@ from manyhands.plugins.zoo.datasets.image_table import described_parts
 from manyhands.plugins.zoo.datasets.text_folder import TEXT as TEXT_FILE
 from manyhands.plugins.zoo.datasets.text_folder import text_parts
 from manyhands.tasks.names import HUB, parse_name, whole_option
-from manyhands.tasks.spelling import listed, shortened
+from manyhands.tasks.samples.spelling import listed, shortened
 from manyhands.utils.config.values import read
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.packages import optional
-from manyhands.utils.system.terminal import tell, warn
+from manyhands.utils.machine.packages import optional
+from manyhands.utils.terminal.terminal import tell, warn
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

@@ -6,10 +6,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands.tasks.spelling import shortened
+from manyhands.tasks.samples.spelling import shortened
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.machine_memory import check_memory
-from manyhands.utils.system.terminal import bar
+from manyhands.utils.machine.machine_memory import check_memory
+from manyhands.utils.terminal.terminal import bar
 
 Pixels = NDArray[np.uint8]
 AT_ONCE = 32

@@ -4,13 +4,13 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
-from manyhands.plugins.tabular.files import nearest_tables
 from manyhands.plugins.tabular.parts import part_named, without_part
-from manyhands.plugins.tabular.words import loose, respelled
+from manyhands.plugins.tabular.reading.files import nearest_tables
+from manyhands.plugins.tabular.reading.words import loose, respelled
 from manyhands.plugins.zoo.datasets.folders import Columns, files_in, in_order
-from manyhands.tasks.spelling import tidy
+from manyhands.tasks.samples.spelling import tidy
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.terminal import warn
+from manyhands.utils.terminal.terminal import warn
 
 SUFFIXES = (
     *(".jpg", ".jpeg", ".jpe", ".jfif", ".png", ".apng", ".bmp", ".dib", ".gif", ".webp", ".avif", ".tif", ".tiff"),

@@ -6,14 +6,14 @@ from pathlib import Path
 from typing import Any
 
 from manyhands.plugins.tabular.parts import TARGETS, part_named
-from manyhands.plugins.tabular.readers import read_rows
-from manyhands.plugins.tabular.rows import Rows, names_in, where
-from manyhands.plugins.tabular.words import is_number
+from manyhands.plugins.tabular.reading.readers import read_rows
+from manyhands.plugins.tabular.reading.rows import Rows, names_in, where
+from manyhands.plugins.tabular.reading.words import is_number
 from manyhands.plugins.zoo.datasets.folders import Columns, in_order
-from manyhands.tasks.spelling import tidy
-from manyhands.tasks.suffixes import PLAIN
+from manyhands.tasks.samples.spelling import tidy
+from manyhands.tasks.samples.suffixes import PLAIN
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.terminal import warn
+from manyhands.utils.terminal.terminal import warn
 
 FILES = ("file_name", "filename", "image_file_name", "img_file_name", "file", "path", "image", "image_path")
 """the usual names of the column with the paths"""

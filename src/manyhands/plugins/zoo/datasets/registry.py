@@ -18,7 +18,7 @@ from manyhands.plugins.zoo.datasets.copies import FoundCopies, search, usual_pla
 from manyhands.plugins.zoo.datasets.fetch import faulty_files, fetch_command, fetch_files
 from manyhands.plugins.zoo.datasets.formats import join_records, read_idx_pair, read_records
 from manyhands.utils.errors import UserError
-from manyhands.utils.system import terminal
+from manyhands.utils.terminal import terminal
 
 EMBEDDED = Path(__file__).parent
 """folder of the datasets that are part of the package"""

@@ -5,11 +5,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from manyhands.plugins.tabular.parts import part_named
-from manyhands.plugins.tabular.readers import read_rows
+from manyhands.plugins.tabular.reading.readers import read_rows
 from manyhands.plugins.zoo.datasets.folders import Columns, in_order
-from manyhands.tasks.suffixes import JSON_LINES, PLAIN
-from manyhands.utils.config.text_files import read_text
-from manyhands.utils.system.terminal import warn
+from manyhands.tasks.samples.suffixes import JSON_LINES, PLAIN
+from manyhands.utils.files.text_files import read_text
+from manyhands.utils.terminal.terminal import warn
 
 TEXT = ".txt"
 _OTHER_DATA = (".json", ".xml", ".gz", ".bz2", ".xz", ".zst", ".zip", ".tar")

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from manyhands.plugins.zoo.datasets.catalogue import Card
-from manyhands.tasks.tokens import IGNORED
+from manyhands.tasks.samples.tokens import IGNORED
 
 Numbers = NDArray[np.int64]
 TRAINED = 0.9

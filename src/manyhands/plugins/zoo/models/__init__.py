@@ -49,7 +49,7 @@ def build(name: str, input_shape: tuple[int, ...], classes: int, **options: str 
     for option in options:
         if option.replace("-", "_") not in takes:
             raise UserError(f"model '{name}' has no option '{option}'; it takes {', '.join(takes) or 'none'}")
-    from manyhands.utils.system.defaults import built_in_layers
+    from manyhands.utils.pytorch.defaults import built_in_layers
 
     try:
         with built_in_layers():

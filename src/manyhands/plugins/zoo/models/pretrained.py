@@ -9,12 +9,12 @@ from typing import Any
 
 from torch import nn
 
-from manyhands.tasks.spelling import shortened
+from manyhands.tasks.samples.spelling import shortened
 from manyhands.tasks.transformers_library import library, name_classes, quietly
 from manyhands.utils.errors import UserError
-from manyhands.utils.system.defaults import replacing_default_gpu
-from manyhands.utils.system.device import CPU
-from manyhands.utils.system.terminal import warn
+from manyhands.utils.pytorch.defaults import replacing_default_gpu
+from manyhands.utils.pytorch.device import CPU
+from manyhands.utils.terminal.terminal import warn
 
 
 @dataclass(frozen=True)

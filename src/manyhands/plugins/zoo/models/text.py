@@ -10,9 +10,9 @@ from torch import Tensor, nn
 from manyhands.tasks.layers.protocols import ResidualBranch
 from manyhands.tasks.layers.shares import columns, rows
 from manyhands.tasks.next_token import next_character
+from manyhands.tasks.samples.tokens import IGNORED
 from manyhands.tasks.shapes import without_weights
 from manyhands.tasks.task import Metric
-from manyhands.tasks.tokens import IGNORED
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import LOSS
 
