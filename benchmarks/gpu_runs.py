@@ -1,4 +1,4 @@
-"""Compares `manyhands plan` with published runs on GPUs, and fits the constants of `clusters/simulated/hardware/gpus.py`.
+"""Compares `manyhands plan` with published runs on GPUs, and fits the constants of the simulation's `gpus.py`.
 
 The runs are not part of this project; ``published_runs.md`` says where they are from. FOLDER has
 ``llm-foundry-a100.csv`` and ``nanotron-h100.csv``. A checksum of its model and layout puts each run into one of two

@@ -11,4 +11,6 @@
   `throughput` predicts the `settings`,
   `shortlist` chooses among them, `target` says what they must reach, `search` compares them in `trials`, and
   `finalists` times the best.
+
+It may import all but `cli`.
 """

@@ -1,4 +1,7 @@
-"""The names with which you write an exercise. Each other file in this folder is a built-in one."""
+"""The names with which you write an exercise. Each other file in this folder is a built-in one.
+
+It may import `studies` and the layers below that.
+"""
 
 from manyhands.studies.conformance.attempt import Attempt
 from manyhands.studies.conformance.criteria import (

@@ -1,1 +1,4 @@
-"""`distribute` in libraries that own the training loop. Each module imports its library; this package imports none."""
+"""`distribute` in libraries that own the training loop. Each module imports its library; this package imports none.
+
+It may import `scripts` and the layers below that.
+"""

@@ -2,4 +2,6 @@
 
 NVFlare only replaces the transport of `manyhands.plugins.sites`. `job` writes an ordinary job without any code, which
 names the two components in `server` and `site`.
+
+It may import `plugins` and the layers below that.
 """

@@ -1,1 +1,4 @@
-"""Optimizers of flat vectors, and schedules of the learning rate."""
+"""Optimizers of flat vectors, and schedules of the learning rate.
+
+It may import only `utils`.
+"""

@@ -80,7 +80,7 @@ class EvaluationsRecord(TypedDict):
 EarlierRule = Literal[
     "first samples", "class numbers", "accents", "divided bytes", "guessed bytes", "one block", "linear head"
 ]
-"""how an earlier release may have made the samples or the weights of a run; see `manyhands.trainer.stored.stored_task`"""
+"""how an earlier release may have made the samples or the weights of a run; see ``trainer/stored/stored_task.py``"""
 
 
 Evidence = Literal["written", "read", "earlier", "listed", "named"]

@@ -1,8 +1,8 @@
 """Turns what earlier versions have stored into what this version would have stored.
 
 Every reader calls `migrated`, so other code knows only today's form. That changes the content in memory, never the
-file. What only the model or the data of a run can tell is left to `manyhands.trainer.stored.stored_task`. CONTRIBUTING.md says
-how to add a step.
+file. What only the model or the data of a run can tell is left to `manyhands.trainer.stored.stored_task`.
+CONTRIBUTING.md says how to add a step.
 
 Format 1 has two forms, which only their fields tell apart. In the *first form*, a run has no ``source`` and its
 specification no ``kernels``, and a checkpoint has no checksum. The later form differs from format 2 only by lacking

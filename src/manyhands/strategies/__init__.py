@@ -1,4 +1,7 @@
-"""Training strategies: how the workers train together. One file per method; import a new one here to register it."""
+"""Training strategies: how the workers train together. One file per method; import a new one here to register it.
+
+It may import `nodes` and the layers below that, but no clock and no connection.
+"""
 
 from manyhands.strategies import auto  # noqa: F401  (they register "auto" and topologies)
 from manyhands.strategies.ad_psgd import AsynchronousGossip

@@ -1,6 +1,7 @@
 """What all strategies have in common, and the registry of their names.
 
-The questions that the trainer, the reports and the advice ask about a strategy are in `manyhands.trainer.options.traits`.
+The questions that the trainer, the reports and the advice ask about a strategy are in
+`manyhands.trainer.options.traits`.
 """
 
 from collections.abc import Callable, Mapping, Sequence

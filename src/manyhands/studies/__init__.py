@@ -1,1 +1,4 @@
-"""Studies: several runs that are planned, run, resumed and reported together."""
+"""Studies: several runs that are planned, run, resumed and reported together.
+
+It may import all but `advice` and `cli`.
+"""

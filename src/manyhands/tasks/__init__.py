@@ -1,1 +1,4 @@
-"""`Task`, and its data: sources, samplers and partitions."""
+"""`Task`, and its data: sources, samplers and partitions.
+
+It may import `updates`, `optim` and `utils`.
+"""

@@ -1,3 +1,6 @@
-"""What happens to updates on their way between workers and servers: compression, aggregation and privacy."""
+"""What happens to updates on their way between workers and servers: compression, aggregation and privacy.
+
+It may import `optim` and `utils`.
+"""
 
 from manyhands.updates import blocks, eden, powersgd, quantisation  # noqa: F401  (registers compressions)

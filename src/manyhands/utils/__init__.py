@@ -1,1 +1,4 @@
-"""Values with a text form, checked files, and all that depends on the machine or the operating system."""
+"""What knows nothing of training. Only this package asks which system it runs on, apart from the emulated hosts.
+
+It imports no other part of manyhands.
+"""

@@ -1,4 +1,7 @@
-"""Mistakes that need several ranks, and their advice: ``-m scripts.distribute.advised_ranks FOLDER CASE…`` at each of four."""
+"""Mistakes that need several ranks, and their advice.
+
+Each of four ranks runs ``-m scripts.distribute.advised_ranks FOLDER CASE…``.
+"""
 
 import os
 import sys

@@ -1,6 +1,7 @@
 """Any sequence of a script's calls gives the weights of a plain loop, or a clear error at both ranks.
 
-To search for long, and with new seeds: ``SEQUENCES=2000 pytest -m slow --timeout 0 tests/scripts/distribute/test_sequences.py``.
+To search for long, and with new seeds:
+``SEQUENCES=2000 pytest -m slow --timeout 0 tests/scripts/distribute/test_sequences.py``.
 """
 
 import json

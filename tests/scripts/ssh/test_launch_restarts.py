@@ -1,4 +1,4 @@
-"""The decisions between two attempts of ``manyhands launch --ssh``. tests/scripts/ssh/test_launch_night.py has whole jobs."""
+"""The decisions between two attempts of ``manyhands launch --ssh``. test_launch_night.py has whole jobs."""
 
 import os
 import time

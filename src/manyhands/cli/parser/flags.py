@@ -66,8 +66,8 @@ def parse(
 
     A `Component`, such as a strategy, has an option for its name, and a group for its own options. ``usual`` can say,
     by option, whose options these are if no name is given. Options of the cluster need no prefix if no other option has
-    the same name: ``--hosts`` means ``--cluster.hosts``. `manyhands.cli.parser.help` explains the attributes ``first`` and
-    ``examples`` of the dataclass. If it has a field whose metadata has ``lists``, see `ListReader`.
+    the same name: ``--hosts`` means ``--cluster.hosts``. `manyhands.cli.parser.help` explains the attributes ``first``
+    and ``examples`` of the dataclass. If it has a field whose metadata has ``lists``, see `ListReader`.
     """
     parser = ArgumentParser(prog=prog, description=description, allow_abbrev=False, exit_on_error=False, add_help=False)
     parser._negative_number_matcher = re.compile(r"-[\d.]")  # by default, -1e3 is an option

@@ -1,0 +1,4 @@
+"""Computes several simulated workers or clients in one call.
+
+It may import what `kernels` may.
+"""

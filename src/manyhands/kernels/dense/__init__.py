@@ -1,1 +1,4 @@
-"""Kernels for the layers of transformers of any size, and PyTorch's own on all cores."""
+"""Kernels for the layers of transformers of any size, and PyTorch's own on all cores.
+
+It may import what `kernels` may.
+"""

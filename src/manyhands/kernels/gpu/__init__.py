@@ -1,1 +1,4 @@
-"""The codes of exchanges on GPUs, as Triton kernels. Only `exchange` can be imported without Triton."""
+"""The codes of exchanges on GPUs, as Triton kernels. Only `exchange` can be imported without Triton.
+
+It may import what `kernels` may.
+"""

@@ -1,1 +1,4 @@
-"""Kernels for single layers of convolutional networks. `mode` lets any model use them."""
+"""Kernels for single layers of convolutional networks. `mode` lets any model use them.
+
+It may import what `kernels` may.
+"""

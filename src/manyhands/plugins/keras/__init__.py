@@ -1,4 +1,7 @@
-"""Trains the models of Keras 3, with its torch backend. Keras itself computes the layers, losses and steps."""
+"""Trains the models of Keras 3, with its torch backend. Keras itself computes the layers, losses and steps.
+
+Of the plug-ins, it may import `zoo` and `tabular`.
+"""
 
 import os
 

@@ -1,4 +1,7 @@
-"""Reinforcement learning: tasks whose workers make their own data, by acting in an environment."""
+"""Reinforcement learning: tasks whose workers make their own data, by acting in an environment.
+
+Of the plug-ins, it may import `zoo` and `tabular`.
+"""
 
 from manyhands.plugins.rl.algorithms import A2C, DQN, PPO, VTrace
 from manyhands.plugins.rl.environments import Acrobot, CartPole, Environment, GridWorld

@@ -8,4 +8,6 @@ either side can be restarted at any time.
 - a site: `joining`, `site` (the connection and the job), `site_worker` (the orders), `site_node`, `site_folder`,
   `options`
 - what carries the messages: `transport`; the built-in one is `websocket`, with `invitations`
+
+It may import all plug-ins but `inference`, and no other cluster.
 """

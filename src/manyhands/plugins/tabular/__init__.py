@@ -6,4 +6,6 @@
 The core enters through `plugin`, and through `task` for a task with a name.
 
 Only `files`, `frames`, `layout`, `lists`, `parts`, `plugin`, `summary` and `words` can be imported without pyarrow.
+
+It imports no other plug-in.
 """

@@ -1,1 +1,4 @@
-"""The built-in models and datasets, and those of the Hugging Face hub."""
+"""The built-in models and datasets, and those of the Hugging Face hub.
+
+Of the plug-ins, it may import only `tabular`.
+"""

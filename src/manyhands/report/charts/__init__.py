@@ -15,6 +15,8 @@ To add a chart:
 
 The page, the files (``report --figures`` and ``--tables``) and the live page then have the figure too. A run folder is
 read by `manyhands.runs.reading.RunView`.
+
+Of the folders in `report`, it may import only `results`.
 """
 
 from collections.abc import Callable, Iterator, Sequence

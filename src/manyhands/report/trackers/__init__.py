@@ -1,4 +1,7 @@
-"""Writes run folders for the viewers of other tools, with one file for each tool. Nothing is measured again."""
+"""Writes run folders for the viewers of other tools, with one file for each tool. Nothing is measured again.
+
+It may import what `report` may.
+"""
 
 import importlib
 from collections.abc import Iterator, Sequence

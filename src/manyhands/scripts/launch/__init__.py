@@ -1,1 +1,4 @@
-"""What ``manyhands launch`` adds to torchrun: a store, checks before the start, and messages of one line."""
+"""What ``manyhands launch`` adds to torchrun: a store, checks before the start, and messages of one line.
+
+Of `scripts`, it may import `distribute`, `stalls` and `job`.
+"""

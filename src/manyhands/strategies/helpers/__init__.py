@@ -1,0 +1,4 @@
+"""What several strategies share, and what checks a strategy of your own. Nothing here is a method itself.
+
+It may import what `strategies` may.
+"""

@@ -1,0 +1,4 @@
+"""Measures communication, batch sizes and scaling, for ``manyhands bench``.
+
+It may import what `studies` may.
+"""

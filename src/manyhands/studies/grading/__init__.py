@@ -1,1 +1,4 @@
-"""Grades a folder of solutions of an exercise."""
+"""Grades a folder of solutions of an exercise.
+
+It may import what `studies` may.
+"""

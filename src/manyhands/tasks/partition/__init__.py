@@ -1,6 +1,8 @@
 """Partitions: which samples each worker holds, and how the workers' samples differ.
 
 Every sample belongs to exactly one worker, and every worker has at least one sample.
+
+It may import what `tasks` may.
 """
 
 # These imports register the partitions, in the order in which users see them listed.

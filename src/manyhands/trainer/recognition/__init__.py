@@ -9,4 +9,6 @@ Four things identify a run:
 4. The `files` that your code and your Datasets read.
 
 `fingerprint` collects the first three for a run of today, and `verdict` compares all four with what a stored run has.
+
+It may import what `trainer` may.
 """

@@ -1,1 +1,4 @@
-"""Values with a text form, options, units, checked JSON, and users' own files."""
+"""Values with a text form, options, units and checked JSON.
+
+It may import all folders of `utils` but `pytorch`.
+"""

@@ -9,4 +9,6 @@
 A process reads what another has written only after it has acquired a semaphore that the writer has released since. So
 the order of memory operations is the system's concern, also on ARM.
 `wire.py` and `exchanges.py` choose between these paths and Gloo.
+
+It may import what `processes` may.
 """

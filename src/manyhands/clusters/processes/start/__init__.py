@@ -1,0 +1,4 @@
+"""Starts worker processes, and lets them find each other.
+
+It may import what `processes` may.
+"""

@@ -1,4 +1,7 @@
-"""Models by name. Listing them does not import torch."""
+"""Models by name. Listing them does not import torch.
+
+It may import what `zoo` may.
+"""
 
 from __future__ import annotations
 

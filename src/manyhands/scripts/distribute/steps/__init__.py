@@ -1,1 +1,4 @@
-"""A script's step: its events and states, the strategy's node, and the model as a vector."""
+"""A script's step: its events and states, the strategy's node, and the model as a vector.
+
+It may import what `distribute` may.
+"""
