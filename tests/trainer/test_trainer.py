@@ -104,4 +104,4 @@ def test_a_small_run_loads_no_plugin_but_its_kernels(tmp_path):
     done = subprocess.run([sys.executable, "-c", SMALL_RUN], cwd=tmp_path, capture_output=True, text=True, check=True)
     with_torch, with_kernels, parts = (line.split() for line in done.stdout.split("\n")[:3])
     assert (with_torch, with_kernels) == ([], ["kernels"])
-    assert {*parts}.isdisjoint({"advice", "cli", "own_loop", "report", "studies"})
+    assert {*parts}.isdisjoint({"advice", "cli", "scripts", "report", "studies"})

@@ -16,7 +16,7 @@ _BELOW = str(_PACKAGE), str(Path(torch.__file__).parent), contextlib.__file__
 """code that a strategy calls when it waits"""
 _BOOKING = str(_PACKAGE / "nodes"), str(_PACKAGE / "updates")
 """code that a strategy calls without waiting, and that books its own time"""
-_GUARD = str(_PACKAGE / "nodes" / "guard.py")
+_GUARD = str(Path(__file__).with_name("guard.py"))
 _RESUMABLE = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR | inspect.CO_GENERATOR
 
 
