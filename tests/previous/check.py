@@ -28,8 +28,7 @@ CORRECTED = {
     "reference/strategies/model-parallel #1: runs/compare/all-reduce-x4-seed0: seconds": (
         "simulated workers hide communication only if real workers can"
     ),
-    "how-to/privacy #1: *warnings": "ε does not cover a schema that is inferred from the data",
-    "how-to/privacy #1: runs/private: weights, *": "the noise is secret, unless the data are built in",
+    "how-to/privacy #1: fails with today's package": "a private run on a table needs a public schema",
     "how-to/privacy #3: fails with today's package": "with DP-SGD, a site's table needs a public schema",
 }
 """by the name of a difference, in which * stands for anything: why today's result is the right one"""

@@ -58,6 +58,12 @@ class Experiment:
         """Whether differential privacy draws from the system's generator. With the seed, anybody could undo it."""
         return isinstance(self.specification.cluster, Sites) or not self.task.has_public_data
 
+    @property
+    def learns_its_schema(self) -> bool:
+        """Whether the schema of its table has statistics of the records."""
+        encoding = self.task.encoding
+        return bool(encoding and (encoding.inferred or encoding.is_summed_up))
+
     def stated_size(self, rank: int) -> StatedSize:
         """The number of training samples from which the steps of a worker with DP-SGD follow."""
         return StatedSize(len(self.split.train[rank]), noise=0.0)

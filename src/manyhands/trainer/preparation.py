@@ -311,9 +311,6 @@ def _notes(specification: Specification, task: Task) -> Iterator[str]:
     if task.encoding and (privacy := record_privacy(specification)) and (rows := task.encoding.rows_of_a_person) > 1:
         weaker = f"a person with {rows:,} rows has only ε = {rows * privacy.epsilon:g}, and a larger δ"
         yield f"ε = {privacy.epsilon:g} protects each row, not each person: {weaker}"
-    is_inferred = task.encoding and (task.encoding.inferred or task.encoding.is_summed_up)
-    if is_inferred and record_privacy(specification) and not task.has_public_data:
-        yield "ε does not cover the schema, whose exact means are saved with the model: give the task a public schema="
     if callable(task.optimizer) and not isinstance(specification.optimizer, FromTask):
         unused = "optimizer and scheduler" if task.scheduler else "optimizer"
         yield f"the run uses --optimizer {specification.optimizer} instead of the task's {unused} (--optimizer torch)"

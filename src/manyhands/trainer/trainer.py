@@ -144,6 +144,8 @@ class Trainer:
                     return self.prepare(as_begun, task, data_dir, shared=shared)
                 _check_options(folder, options, experiment)
             self._verdict = today, check_same_run(stored, today, unchanged=self._unchanged)
+        else:
+            checks.check_schema_is_public(experiment)
         return experiment
 
     def _fingerprint_of(self, experiment: Experiment) -> Fingerprint:

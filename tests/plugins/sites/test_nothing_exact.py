@@ -178,6 +178,35 @@ def test_a_simulation_repeats_its_noise_only_for_public_data(privacy, tmp_path):
     assert is_repeated("built in", load_task("mnist-mini/logistic"))
 
 
+@pytest.mark.parametrize("privacy", ["dp-sgd:3", "dp:1,1"])
+@pytest.mark.parametrize("kind", ["file", "DataFrame"])
+def test_a_private_simulation_saves_no_statistics_of_a_table(kind, privacy, trial):
+    def train(schema=None):
+        if kind == "file":
+            task = load_task(f"north.csv/logistic:{f'schema={schema}' if schema else 'targets=fell'}")
+        else:
+            pair = frame[["income"]], (frame["fell"] == frame["fell"][0]).astype(int)
+            task = Task(model=nn.Linear(1, 2), train=pair, test=pair, schema=schema)
+        return lab.train(specified(f"fedavg:privacy={privacy}", 1), task=task, out="run")
+
+    write(ROWS)
+    frame = pd.read_csv("north.csv")
+    with pytest.raises(UserError, match="write a schema from public knowledge"):
+        train()
+    assert not Path("run").exists()
+    classes = sorted(set(frame["fell"])) if kind == "file" else ["0", "1"]
+    income = {"name": "income", "type": "number", "mean": 1234, "std": 1000}
+    target = {"name": "fell", "type": "category", "classes": classes}
+    Path("public.json").write_text(json.dumps({"target": target, "inputs": [income]}))
+    assert json.loads((train("public.json") / "schema.json").read_text())["inputs"][0]["mean"] == 1234
+
+
+def test_a_server_with_private_clients_needs_a_public_schema(trial):
+    private = specified("fedavg:privacy=dp:1,1", 1, task="table/logistic", cluster="sites")
+    with pytest.raises(UserError, match="write a schema from public knowledge"):
+        lab.train(private, out="run")
+
+
 def test_a_name_in_one_cell_stays_out_of_a_run(trial):
     write(["P-0,5,Anna Weber,ill", "P-0,5,east,Ben Okafor", *ROWS])
     run = lab.train(specified("single", 1, workers=1, task="north.csv/logistic:targets=fell"), out="alone")

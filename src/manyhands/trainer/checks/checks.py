@@ -17,6 +17,7 @@ from manyhands.nodes.faults import LabelFlip
 from manyhands.nodes.layout import NORMS
 from manyhands.optim.optimizers import FromTask
 from manyhands.strategies.base import DividedModel
+from manyhands.strategies.federated import Federated
 from manyhands.strategies.helpers.pipeline_timeline import check_schedule
 from manyhands.strategies.helpers.subclasses import algorithm_of
 from manyhands.tasks.keras_models import AdaptedModel
@@ -31,6 +32,7 @@ from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.options.traits import traits_of
 from manyhands.trainer.record_privacy import check_record_privacy
+from manyhands.updates.privacy import NoPrivacy
 from manyhands.utils.errors import UserError
 from manyhands.utils.pytorch.tensors import statistics_of
 from manyhands.utils.user_code.own_code import blaming
@@ -163,6 +165,17 @@ def check_strategy(experiment: Experiment) -> None:
     check_loss_scaling(experiment)
     if spec.kernels in ("native", "winograd", "dense", "channels-last"):
         kernels_for(experiment)
+
+
+def check_schema_is_public(experiment: Experiment) -> None:
+    """Raise UserError if a private run would save exact statistics with its model. A run that has begun may go on."""
+    strategy = experiment.specification.strategy
+    is_private = isinstance(strategy, Federated) and strategy.privacy != NoPrivacy()
+    if is_private and experiment.has_secret_noise and experiment.learns_its_schema:
+        raise UserError(
+            "with --strategy.privacy, the model would still reveal the exact means and categories of your table: write "
+            "a schema from public knowledge, like examples/patients-schema.json, and give it to the task as schema="
+        )
 
 
 def check_server(experiment: Experiment) -> None:

@@ -20,6 +20,7 @@ from manyhands.trainer.checks import checks, equivalence_checks
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.preparation import model_factory_for, with_task_defaults, with_trained_model
+from manyhands.trainer.record_privacy import record_privacy
 from manyhands.trainer.stored.earlier_runs import generation_of, run_of
 from manyhands.utils.errors import UserError
 
@@ -30,6 +31,11 @@ class TableExperiment(SitesExperiment):
 
     given: Schema | None
     prepare: Callable[[Task], Experiment]
+
+    @property
+    def learns_its_schema(self) -> bool:
+        """With DP-SGD, the sites refuse to send statistics."""
+        return not (self.given or record_privacy(self.specification))
 
     def with_schema(self, schema: Schema) -> Experiment:
         from manyhands.plugins.tabular.task import task_without_data
