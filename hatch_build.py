@@ -132,7 +132,7 @@ def _works(compiler: list[str]) -> bool:
     *_, newest = INSTRUCTIONS[_processor()].values()
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         library = str(Path(folder, "trial.so"))
-        build = [*compiler, *FLAGS, *newest, str(FOLDER / "nesterov.cpp"), "-o", library]
+        build = [*compiler, *FLAGS, *newest, str(FOLDER / "cpp" / "nesterov.cpp"), "-o", library]
         load = [sys.executable, "-c", "import ctypes, sys; ctypes.CDLL(sys.argv[1]).manyhands_nesterov", library]
         return _succeeds(build) and _succeeds(load)
 

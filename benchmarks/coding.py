@@ -24,10 +24,10 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 
-from manyhands.updates import eden_codes
+from manyhands.updates.codes import eden_codes
+from manyhands.updates.codes.eden import Eden
 from manyhands.updates.compiled import compiled
 from manyhands.updates.compression import Coder
-from manyhands.updates.eden import Eden
 from manyhands.updates.quantisation import E3M0
 
 SHAPES = 4 * ((2304, 768), (2304,), (768, 768), (768,), (3072, 768), (3072,), (768, 3072), (768,))

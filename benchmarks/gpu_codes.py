@@ -11,8 +11,8 @@ from torch import Tensor
 
 from coding import SHAPES
 from gpu_checks import Check, Failed, Found
-from manyhands.updates import eden_codes, signs
-from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
+from manyhands.updates.codes import eden_codes, signs
+from manyhands.updates.codes.sign_codes import ArrivedCodes, LeavingCode
 from manyhands.utils.pytorch.device import synchronize
 
 REPEATS = 7

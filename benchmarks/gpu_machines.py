@@ -23,7 +23,7 @@ from gpu_checks import WEIGHTS, Check, Failed, Found, Skipped, own_gpus, pool, p
 from manyhands import Processes, distribute
 from manyhands.clusters.processes.start.pool import ProcessPool
 from manyhands.clusters.processes.start.worker_process import ProcessRank
-from manyhands.scripts.distribute.choosing import ROOM_FOR_CHUNKS
+from manyhands.scripts.distribute.auto.choosing import ROOM_FOR_CHUNKS
 from manyhands.utils.pytorch.device import gpu_count
 
 PERIOD, STEPS, LAYERS = 2, 4, 32

@@ -34,7 +34,7 @@ from manyhands.clusters.emulated_hosts.hosts import here
 from manyhands.clusters.processes.means import mean_check
 from manyhands.clusters.processes.start.pool import ProcessPool
 from manyhands.clusters.processes.start.worker_process import ProcessRank
-from manyhands.scripts.distribute.choosing import TRIAL_STEPS
+from manyhands.scripts.distribute.auto.choosing import TRIAL_STEPS
 from manyhands.scripts.distribute.watchers import slowed_passes
 from manyhands.scripts.drop_in.training import DropInTraining
 from real_size_device import ModelOutline, SleepingModel, SleepingOptimizer, outline_of

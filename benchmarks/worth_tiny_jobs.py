@@ -12,9 +12,9 @@ import torch.nn.functional as F
 from torch import Tensor
 
 import manyhands
+from manyhands.updates.codes.signs import BLOCK, ArrivedCodes, LeavingCode, code_bytes, exchange_progress
 from manyhands.updates.compression import Coder
 from manyhands.updates.quantisation import E3M0
-from manyhands.updates.signs import BLOCK, ArrivedCodes, LeavingCode, code_bytes, exchange_progress
 
 BATCH = 64
 """of all workers together"""

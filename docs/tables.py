@@ -27,7 +27,7 @@ from manyhands.nodes.accounts.ledger import Ledger
 from manyhands.optim.optimizers import OPTIMIZERS
 from manyhands.report.charts.memory import USUAL
 from manyhands.report.numbers import listed, size
-from manyhands.scripts.distribute.suitability import Usage, check_usage, obstacle
+from manyhands.scripts.distribute.start.suitability import Usage, check_usage, obstacle
 from manyhands.strategies import STRATEGIES, Single, Strategy, formula, parse_strategy
 from manyhands.studies import reproduction
 from manyhands.studies.reproduction_tables import misses, summary, verdict_counts

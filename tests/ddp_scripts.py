@@ -15,7 +15,7 @@ from torch.testing import assert_close
 
 import manyhands
 from hosts import own_rank
-from manyhands.scripts.distribute.link_follower import LinkFollower
+from manyhands.scripts.distribute.auto.link_follower import LinkFollower
 
 STREAMING = "streaming-sgd"
 

@@ -40,7 +40,7 @@ import manyhands
 from manyhands.clusters.processes import wire
 from manyhands.clusters.simulated.executors.executor import Executor
 from manyhands.kernels.gpu.exchange import forget_trials
-from manyhands.scripts.distribute import checks
+from manyhands.scripts.distribute.start import checks
 from manyhands.scripts.distribute.steps.node import ScriptNode
 
 Kind = Literal["cuda", "mps"]

@@ -6,7 +6,7 @@ Options are found in the commands themselves, so new ones are covered too. To tr
 
     python tests/wrong_input.py --cases 2000
 
-``tests/test_wrong_input.py`` tries a few. ``--accepted`` also prints what was accepted: read it, and see that it is
+``tests/cli/test_wrong_input.py`` tries a few. ``--accepted`` also prints what was accepted: read it, and see that it is
 valid.
 """
 

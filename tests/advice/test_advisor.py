@@ -16,14 +16,14 @@ import forked
 from documents import lines_to_copy
 from emulated_gpu import emulated_gpu
 from manyhands import Advice, RunView, Specification, Task, advise, lab, load_task, write_report
-from manyhands.advice.budget import Budget, OutOfTime
-from manyhands.advice.finalists import Finalists
 from manyhands.advice.folder import AdviceFolder
-from manyhands.advice.question import Device, Question
-from manyhands.advice.search import Candidate
+from manyhands.advice.searching.budget import Budget, OutOfTime
+from manyhands.advice.searching.finalists import Finalists
+from manyhands.advice.searching.question import Device, Question
+from manyhands.advice.searching.search import Candidate
+from manyhands.advice.searching.throughput import ThroughputModel
+from manyhands.advice.searching.trials import Trial, TrialOutcome, Trials
 from manyhands.advice.step import MeasuredStep
-from manyhands.advice.throughput import ThroughputModel
-from manyhands.advice.trials import Trial, TrialOutcome, Trials
 from manyhands.cli.main import main
 from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.report.builders.advice import advice_sheet

@@ -23,8 +23,8 @@ from manyhands.advice.plan.methods import among_machines
 from manyhands.advice.plan.search import PredictedPlan
 from manyhands.advice.plan.tracing import model_of_task
 from manyhands.clusters.simulated.hardware.profile import DeviceProfile
-from manyhands.scripts.distribute import choosing
-from manyhands.scripts.distribute.link import WorkersLink
+from manyhands.scripts.distribute.auto import choosing
+from manyhands.scripts.distribute.auto.link import WorkersLink
 from manyhands.strategies import parse_strategy
 from manyhands.strategies.auto import StrategyChoice
 from manyhands.trainer.options.networks import parse_network

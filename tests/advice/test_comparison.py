@@ -8,7 +8,7 @@ from documents import texts
 from manyhands.advice.comparison import Alternative, Comparison
 from manyhands.advice.evidence import ExtraSteps
 from manyhands.advice.resources import blank_content
-from manyhands.advice.settings import Setting
+from manyhands.advice.searching.settings import Setting
 from manyhands.advice.timing import Range
 from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.report.builders.advice import advice_sheet

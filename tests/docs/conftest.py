@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from manyhands.advice.budget import Budget
 from manyhands.advice.predict import calibrate
+from manyhands.advice.searching.budget import Budget
 from manyhands.kernels import choice
 from manyhands.strategies import STRATEGIES
 from manyhands.strategies.pipeline_schedules import PIPELINE_SCHEDULES

@@ -17,8 +17,8 @@ from integrations import entrances
 from manyhands import RunView, UserError
 from manyhands.integrations.lightning import Strategy
 from manyhands.integrations.transformers import Trainer
-from manyhands.scripts.distribute import choosing
-from manyhands.scripts.distribute.link import WorkersLink
+from manyhands.scripts.distribute.auto import choosing
+from manyhands.scripts.distribute.auto.link import WorkersLink
 from manyhands.scripts.distribute.torch_private import count_collectives
 from manyhands.strategies.auto import choose
 

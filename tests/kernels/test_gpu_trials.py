@@ -13,7 +13,7 @@ import manyhands as mh
 from manyhands.cli import doctor
 from manyhands.kernels import exchange as cpu_kernels
 from manyhands.kernels.gpu import child, exchange, on_cpu, trials
-from manyhands.updates import eden_codes
+from manyhands.updates.codes import eden_codes
 from manyhands.utils.machine.plain import PLAIN
 
 pytestmark = pytest.mark.fails_a_trial

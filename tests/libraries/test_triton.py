@@ -9,9 +9,9 @@ import torch
 from emulated_triton import emulated_triton
 from manyhands.kernels.gpu import child, exchange, trials
 from manyhands.kernels.gpu.trials import CODES, CPU, IN_PYTORCH, SIGNS, import_kernels
-from manyhands.updates.eden import Eden
-from manyhands.updates.eden_codes import layout_at, layout_of
-from manyhands.updates.eden_layout import CodedTensor
+from manyhands.updates.codes.eden import Eden
+from manyhands.updates.codes.eden_codes import layout_at, layout_of
+from manyhands.updates.codes.eden_layout import CodedTensor
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("triton")]
 T4, RTX_50 = 75, 120
@@ -63,7 +63,7 @@ def test_slices_of_three_workers_have_the_bits_of_pytorch(monkeypatch):
         return coder.mean_of(messages)
 
     expected, kernels = mean(), import_kernels(EDEN)
-    monkeypatch.setattr("manyhands.updates.eden_codes.code_kernels", lambda like: exchange)
+    monkeypatch.setattr("manyhands.updates.codes.eden_codes.code_kernels", lambda like: exchange)
     monkeypatch.setattr(exchange, "_coder_for", lambda *_: nullcontext(kernels))
     with emulated_triton("cuda", T4, runs=True) as binaries:
         assert mean().equal(expected)

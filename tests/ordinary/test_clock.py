@@ -10,7 +10,7 @@ from torch import nn
 from torch.optim import lr_scheduler
 
 from manyhands import Simulated, Task, lab, train
-from manyhands.learner.scheduler import SchedulerValues
+from manyhands.learner.optimizers.scheduler import SchedulerValues
 from manyhands.optim.schedule import Step
 from manyhands.tasks.sampler import Batch
 from manyhands.trainer.checks import equivalence_checks

@@ -15,8 +15,8 @@ from torch.testing import assert_close
 import manyhands
 from ddp_scripts import listening
 from hosts import LivingHosts, own_rank
-from manyhands.scripts.distribute import choosing
-from manyhands.scripts.distribute.link import WorkersLink
+from manyhands.scripts.distribute.auto import choosing
+from manyhands.scripts.distribute.auto.link import WorkersLink
 from manyhands.scripts.drop_in import choosing as drop_in_choosing
 from manyhands.scripts.drop_in import snapshots
 from manyhands.scripts.drop_in.training import DropInTraining

@@ -14,8 +14,8 @@ from torch.testing import assert_close
 import manyhands
 from ddp_scripts import listening
 from hosts import LivingHosts, on_hosts, own_rank
-from manyhands.scripts.distribute import choosing
-from manyhands.scripts.distribute.link import WorkersLink
+from manyhands.scripts.distribute.auto import choosing
+from manyhands.scripts.distribute.auto.link import WorkersLink
 from manyhands.scripts.drop_in.training import DropInTraining
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]

@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import Any
 
 from manyhands.advice.between_hosts import without_auto
-from manyhands.advice.budget import Budget
 from manyhands.advice.folder import Advice, default_folder, publish
 from manyhands.advice.of_model import advise_model
 from manyhands.advice.of_script import advise_script
@@ -14,6 +13,7 @@ from manyhands.advice.options import AdviceOptions
 from manyhands.advice.plan.catalogue import find_model
 from manyhands.advice.resources import Resources
 from manyhands.advice.script import Script
+from manyhands.advice.searching.budget import Budget
 from manyhands.learner.lora import Lora
 from manyhands.optim.optimizers import Optimizer
 from manyhands.strategies import Strategy

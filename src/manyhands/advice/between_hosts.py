@@ -9,7 +9,7 @@ from manyhands.advice.evidence import MOST_WORKERS, ExtraSteps, expected_by_auto
 from manyhands.advice.stand_in import StandInModel, StrategyCost
 from manyhands.advice.step import exchange_seconds, steps_between_exchanges
 from manyhands.clusters.simulated.hardware.gpus import PAYLOAD
-from manyhands.scripts.distribute.suitability import Usage, check_usage
+from manyhands.scripts.distribute.start.suitability import Usage, check_usage
 from manyhands.strategies import AllReduce, DiLoCo, LocalSGD, Strategy, StreamingDiLoCo, StreamingSGD, parse_strategy
 from manyhands.strategies.auto import (
     CHOICES,
@@ -25,8 +25,8 @@ from manyhands.trainer.options.cluster import Simulated
 from manyhands.trainer.options.networks import NetworkKind, rate_of_each
 from manyhands.trainer.options.traits import traits_of
 from manyhands.updates.chunks import GPU_CHUNK
-from manyhands.updates.eden import bits_in_buckets
-from manyhands.updates.eden_coder import bytes_by_bits
+from manyhands.updates.codes.eden import bits_in_buckets
+from manyhands.updates.codes.eden_coder import bytes_by_bits
 from manyhands.utils.config.units import format_size, nanoseconds
 from manyhands.utils.errors import UserError
 

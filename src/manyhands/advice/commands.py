@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from math import ceil, gcd
 
 from manyhands.advice.options import USUAL_INTERVALS
-from manyhands.advice.question import Question
+from manyhands.advice.searching.question import Question
 from manyhands.optim.optimizers import FromTask
-from manyhands.scripts.distribute.suitability import obstacle
+from manyhands.scripts.distribute.start.suitability import obstacle
 from manyhands.strategies.auto import AUTO
 from manyhands.tasks.partition import Iid
 from manyhands.trainer.options.cluster import Simulated

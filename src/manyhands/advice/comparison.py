@@ -8,7 +8,7 @@ from typing import Literal
 
 from manyhands.advice.commands import launch_command
 from manyhands.advice.evidence import break_even_words, verdict
-from manyhands.advice.settings import Setting
+from manyhands.advice.searching.settings import Setting
 from manyhands.advice.timing import TIE, Range, Timing, recommended
 from manyhands.report import numbers
 from manyhands.strategies.diloco import OuterNesterov

@@ -6,10 +6,10 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from manyhands.advice.budget import Budget
-from manyhands.advice.question import Device, Question
-from manyhands.advice.search import Search
-from manyhands.advice.trials import FEW_TESTS, signed
+from manyhands.advice.searching.budget import Budget
+from manyhands.advice.searching.question import Device, Question
+from manyhands.advice.searching.search import Search
+from manyhands.advice.searching.trials import FEW_TESTS, signed
 from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.report.builders.advice import ADVICE, advice_sheet, read_advice
 from manyhands.report.views import advice_text, write_sheet

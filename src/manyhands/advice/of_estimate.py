@@ -9,16 +9,16 @@ import numpy as np
 from manyhands.advice.commands import script_lines
 from manyhands.advice.comparison import BANDWIDTHS, WHOLE_TRAINING, Alternative, Comparison
 from manyhands.advice.evidence import extra_steps
-from manyhands.advice.finalists import kind_of
 from manyhands.advice.predict.advise import RankedCandidate, RankedOptions
 from manyhands.advice.predict.configurations import Configuration
 from manyhands.advice.predict.predictor import Predictor
 from manyhands.advice.resources import blank_content
-from manyhands.advice.settings import Setting
+from manyhands.advice.searching.finalists import kind_of
+from manyhands.advice.searching.settings import Setting
 from manyhands.advice.timing import Range
 from manyhands.report import numbers
 from manyhands.report.results.target import aim, goal
-from manyhands.scripts.distribute.suitability import obstacle
+from manyhands.scripts.distribute.start.suitability import obstacle
 from manyhands.utils.config.json_files import Json
 
 WITH_BUDGET = "This is a quick estimate. For an answer that is tuned and trained, add --budget 10min."

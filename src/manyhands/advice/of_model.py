@@ -20,11 +20,11 @@ from manyhands.advice.plan.search import TIGHT, PredictedPlan, SearchResult, adv
 from manyhands.advice.plan.unlike import balanced, on_gpus
 from manyhands.advice.plan.ways import Way, Ways, is_long, ways_of
 from manyhands.advice.resources import Resources, blank_content
-from manyhands.advice.settings import Setting
+from manyhands.advice.searching.settings import Setting
 from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.optim.optimizers import AdamW, Optimizer
 from manyhands.report import numbers
-from manyhands.scripts.distribute.checks import read_strategy
+from manyhands.scripts.distribute.start.checks import read_strategy
 from manyhands.strategies import AllReduce, Single, Strategy
 from manyhands.studies.networks import link_inside
 from manyhands.trainer.options.networks import NetworkKind

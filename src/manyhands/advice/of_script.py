@@ -24,16 +24,16 @@ from manyhands.advice.plan.search import divisors
 from manyhands.advice.resources import Resources, blank_content
 from manyhands.advice.script import FEW_STEPS, Script
 from manyhands.advice.script_devices import ScriptDevices
-from manyhands.advice.settings import Setting
+from manyhands.advice.searching.settings import Setting
 from manyhands.advice.stand_in import StandInModel
 from manyhands.advice.timing import Range, most_promising
 from manyhands.clusters.simulated.hardware.gpus import UNCHECKED
 from manyhands.nodes.layout import Layout
 from manyhands.report import numbers
 from manyhands.runs.pace import SLOW
-from manyhands.scripts.distribute.checks import read_strategy
+from manyhands.scripts.distribute.start.checks import read_strategy
+from manyhands.scripts.distribute.start.suitability import Usage, check_usage
 from manyhands.scripts.distribute.steps.parts import cut_vector, layout_of_part
-from manyhands.scripts.distribute.suitability import Usage, check_usage
 from manyhands.strategies import AllReduce, Single, Strategy
 from manyhands.strategies.auto import AUTO
 from manyhands.strategies.helpers.capabilities import capabilities_of

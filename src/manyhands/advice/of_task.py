@@ -10,25 +10,25 @@ from pathlib import Path
 from typing import Any
 
 from manyhands import lab
-from manyhands.advice.answer import FEW_STEPS, Answer
-from manyhands.advice.budget import Budget, OutOfTime
 from manyhands.advice.folder import Advice, AdviceFolder, default_folder, publish
 from manyhands.advice.of_script import advise_script
 from manyhands.advice.options import AdviceOptions
 from manyhands.advice.plan.tracing import model_of_task
 from manyhands.advice.predict.predictor import check_profile
-from manyhands.advice.question import Question
 from manyhands.advice.resources import Resources
 from manyhands.advice.script import Script
-from manyhands.advice.search import Search
+from manyhands.advice.searching.answer import FEW_STEPS, Answer
+from manyhands.advice.searching.budget import Budget, OutOfTime
+from manyhands.advice.searching.question import Question
+from manyhands.advice.searching.search import Search
+from manyhands.advice.searching.target import Curve
+from manyhands.advice.searching.throughput import ThroughputModel
+from manyhands.advice.searching.trials import Trial, TrialOutcome, Trials, signed
 from manyhands.advice.size import advise_if_too_large, as_model
 from manyhands.advice.step import MeasuredStep
-from manyhands.advice.target import Curve
-from manyhands.advice.throughput import ThroughputModel
-from manyhands.advice.trials import Trial, TrialOutcome, Trials, signed
 from manyhands.report import numbers
 from manyhands.report.results.target import aim
-from manyhands.scripts.distribute.suitability import obstacle
+from manyhands.scripts.distribute.start.suitability import obstacle
 from manyhands.strategies import Strategy
 from manyhands.studies.tuning import SEED
 from manyhands.tasks.registry import load_task

@@ -5,7 +5,7 @@ from math import ceil
 
 from manyhands.advice.devices import count_hosts, read_devices
 from manyhands.advice.options import AdviceOptions
-from manyhands.advice.question import Device
+from manyhands.advice.searching.question import Device
 from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.trainer.options.cluster import Simulated
 from manyhands.trainer.options.networks import NetworkKind, parse_network

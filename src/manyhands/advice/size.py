@@ -10,8 +10,8 @@ from manyhands.advice.of_model import advise_model
 from manyhands.advice.options import AdviceOptions
 from manyhands.advice.plan.model import PlannedModel
 from manyhands.advice.plan.tracing import model_of_task
-from manyhands.advice.question import usual_batch_size
 from manyhands.advice.resources import Resources
+from manyhands.advice.searching.question import usual_batch_size
 from manyhands.report import numbers
 from manyhands.strategies import Strategy
 from manyhands.tasks.shapes import on_meta

@@ -27,7 +27,7 @@ from manyhands.tasks.task import Task
 from manyhands.trainer.options.cluster import Simulated
 from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.options.traits import traits_of
-from manyhands.updates.eden import USUAL_BUCKET, bits_in_buckets, coded_bucket_bytes
+from manyhands.updates.codes.eden import USUAL_BUCKET, bits_in_buckets, coded_bucket_bytes
 from manyhands.utils.errors import RunError, UserError
 
 LEAST_STEPS = 4

@@ -11,13 +11,13 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands.advice.budget import Budget
-from manyhands.advice.settings import Setting
+from manyhands.advice.searching.budget import Budget
+from manyhands.advice.searching.settings import Setting
 from manyhands.advice.timing import Range
 from manyhands.clusters.simulated.hardware.gpus import PAYLOAD
 from manyhands.clusters.simulated.hardware.profile import BackendCosts, DeviceProfile, TransferCosts
 from manyhands.learner.inspection.profiling import profile_of
-from manyhands.learner.torch_optimizer import TorchOptimizer, optimizers_for
+from manyhands.learner.optimizers.torch_optimizer import TorchOptimizer, optimizers_for
 from manyhands.nodes.accounts.ledger import HEADERS, SEGMENT
 from manyhands.optim.optimizers import SGD, AdamW
 from manyhands.runs.environment import hardware

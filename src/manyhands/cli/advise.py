@@ -6,8 +6,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands.advice.budget import Budget
 from manyhands.advice.options import AdviceOptions
+from manyhands.advice.searching.budget import Budget
 from manyhands.cli.parser.flags import (
     FLAT,
     Output,

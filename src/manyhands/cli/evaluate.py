@@ -15,7 +15,7 @@ from manyhands.utils.terminal import terminal
 if TYPE_CHECKING:
     from rich.table import Table
 
-    from manyhands.learner.evaluation import Evaluation
+    from manyhands.learner.scores.evaluation import Evaluation
 
 DESCRIPTION = """Evaluate the final model of a run on the test set again, or on new --data.
 

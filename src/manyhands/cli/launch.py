@@ -9,10 +9,10 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands.cli.launch_flags import flags_of_variables, take_flags
-from manyhands.cli.launch_options import Launch, check_options, check_script, read_counts, shared_options
-from manyhands.cli.launch_torchrun import count_processes, in_users_words, translate
 from manyhands.cli.parser.flags import parse
+from manyhands.cli.parser.launch_flags import flags_of_variables, take_flags
+from manyhands.cli.parser.launch_options import Launch, check_options, check_script, read_counts, shared_options
+from manyhands.cli.parser.launch_torchrun import count_processes, in_users_words, translate
 from manyhands.cli.parser.reader import HELP_FLAGS, with_hyphens
 from manyhands.scripts.job import addresses, gate
 from manyhands.scripts.job.place import SKIPS_CHECKS, StartsOwnProcesses

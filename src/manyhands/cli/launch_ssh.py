@@ -6,7 +6,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from manyhands.cli.launch_options import Launch, check_shares, read_counts, shared_options
+from manyhands.cli.parser.launch_options import Launch, check_shares, read_counts, shared_options
 from manyhands.scripts.job.gate import new_key
 from manyhands.scripts.job.project import Project
 from manyhands.scripts.launch.script_command import ScriptCommand

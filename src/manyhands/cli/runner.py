@@ -15,7 +15,6 @@ from argparse import ArgumentParser
 from collections.abc import Sequence
 from tempfile import mkdtemp
 
-from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.scripts.job.place import HOST_SIZES, Place
 from manyhands.scripts.launch.script_command import (
     RUNNER,
@@ -28,6 +27,7 @@ from manyhands.scripts.launch.script_command import (
 from manyhands.scripts.ranks.script_process import Patches
 from manyhands.utils.errors import UserError
 from manyhands.utils.processes import main_module
+from manyhands.utils.terminal.notices import inform_on_host
 
 
 def main(argv: Sequence[str]) -> None:

@@ -8,7 +8,6 @@ from typing import Any, Literal
 import accelerate
 from torch import Tensor, nn
 
-from manyhands.clusters.processes.notices import notify
 from manyhands.integrations.checkpoints import introduce, numbered, open_store
 from manyhands.integrations.library_run import (
     GIVE_LOADERS,
@@ -20,14 +19,15 @@ from manyhands.integrations.library_run import (
 from manyhands.integrations.versions import check_versions
 from manyhands.scripts.distribute.checkpoints.origins import describe_optimizer
 from manyhands.scripts.distribute.checkpoints.store import LOAD
-from manyhands.scripts.distribute.checks import parameters_of, read_intervals
 from manyhands.scripts.distribute.hints import Hints
 from manyhands.scripts.distribute.job import MismatchedCalls
 from manyhands.scripts.distribute.run import DistributedRun
-from manyhands.scripts.distribute.startup import RunOptions
+from manyhands.scripts.distribute.start.checks import parameters_of, read_intervals
+from manyhands.scripts.distribute.start.startup import RunOptions
 from manyhands.strategies import Strategy
 from manyhands.utils.attributes import overriding
 from manyhands.utils.errors import UserError
+from manyhands.utils.terminal.notices import notify
 
 __all__ = ["Accelerator"]
 

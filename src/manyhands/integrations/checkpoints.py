@@ -9,11 +9,11 @@ from typing import Any
 
 from torch import nn
 
-from manyhands.scripts.distribute.admission import require_alike
 from manyhands.scripts.distribute.checkpoints.store import LOAD, CheckpointStore
-from manyhands.scripts.distribute.checks import check_options
 from manyhands.scripts.distribute.job import ScriptJob
-from manyhands.scripts.distribute.startup import RunOptions
+from manyhands.scripts.distribute.start.admission import require_alike
+from manyhands.scripts.distribute.start.checks import check_options
+from manyhands.scripts.distribute.start.startup import RunOptions
 
 
 def open_store(options: RunOptions, last_file: str | None) -> CheckpointStore:

@@ -14,8 +14,6 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from manyhands.scripts.distribute import checks, grid_checks
-from manyhands.scripts.distribute.admission import require_alike
 from manyhands.scripts.distribute.checkpoints.checkpointer import Checkpointer
 from manyhands.scripts.distribute.checkpoints.library_files import RUN_FOLDER
 from manyhands.scripts.distribute.checkpoints.store import CheckpointStore, RankSnapshot
@@ -23,9 +21,11 @@ from manyhands.scripts.distribute.grid import RankGrid
 from manyhands.scripts.distribute.hints import in_script
 from manyhands.scripts.distribute.job import ScriptJob, watch_exit
 from manyhands.scripts.distribute.run import DistributedRun, hooks_of
-from manyhands.scripts.distribute.startup import RunOptions, start_run
+from manyhands.scripts.distribute.start import checks, grid_checks
+from manyhands.scripts.distribute.start.admission import require_alike
+from manyhands.scripts.distribute.start.startup import RunOptions, start_run
+from manyhands.scripts.distribute.start.suitability import Usage, check_usage
 from manyhands.scripts.distribute.steps.weights import crc_of
-from manyhands.scripts.distribute.suitability import Usage, check_usage
 from manyhands.strategies import Strategy
 from manyhands.utils.errors import UserError
 from manyhands.utils.processes import launcher

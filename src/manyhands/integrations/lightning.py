@@ -30,7 +30,7 @@ from manyhands.integrations.versions import check_versions
 from manyhands.scripts.distribute.checkpoints.origins import describe_optimizer
 from manyhands.scripts.distribute.grace import EXIT_STATUS
 from manyhands.scripts.distribute.hints import Hints
-from manyhands.scripts.distribute.startup import RunOptions
+from manyhands.scripts.distribute.start.startup import RunOptions
 from manyhands.utils.attributes import overriding
 from manyhands.utils.errors import UserError
 from manyhands.utils.processes import signals

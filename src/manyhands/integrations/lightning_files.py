@@ -10,15 +10,15 @@ from lightning.pytorch.plugins import TorchCheckpointIO
 from torch import Tensor
 from torch.optim import Optimizer
 
-from manyhands.clusters.processes.notices import inform
 from manyhands.integrations.checkpoints import introduce, open_store
 from manyhands.integrations.library_run import LibraryRun
 from manyhands.scripts.distribute.checkpoints.disks import Disks, portable
 from manyhands.scripts.distribute.checkpoints.origins import describe_optimizer
 from manyhands.scripts.distribute.checkpoints.store import LOAD, SAVE
-from manyhands.scripts.distribute.startup import RunOptions
+from manyhands.scripts.distribute.start.startup import RunOptions
 from manyhands.scripts.distribute.torch_private import tree_leaves, tree_map_only
 from manyhands.utils.files.files import link_if_possible
+from manyhands.utils.terminal.notices import inform
 
 STATES = "manyhands_states"
 """in a checkpoint: the number of the workers' states. A job that is killed as it replaces the file leaves later ones"""

@@ -10,15 +10,15 @@ import transformers
 from accelerate.data_loader import BatchSamplerShard
 from torch.utils.data import BatchSampler
 
-from manyhands.clusters.processes.notices import notify
 from manyhands.integrations.batch_shares import BatchShares, ShareSampler
 from manyhands.integrations.trl_metrics import is_of_trl
 from manyhands.scripts.distribute.checkpoints.disks import Disks
 from manyhands.scripts.distribute.grid import RankGrid
-from manyhands.scripts.distribute.grid_checks import read_mean_factor
-from manyhands.scripts.distribute.startup import RunOptions
+from manyhands.scripts.distribute.start.grid_checks import read_mean_factor
+from manyhands.scripts.distribute.start.startup import RunOptions
 from manyhands.utils.attributes import overriding
 from manyhands.utils.errors import UserError
+from manyhands.utils.terminal.notices import notify
 
 GATHERS = ("gather", "reduce", "pad_across_processes")
 """the methods of an Accelerator that wait for all ranks"""

@@ -8,7 +8,6 @@ from typing import Any
 
 import transformers
 
-from manyhands.clusters.processes.notices import notify
 from manyhands.integrations.checkpoints import numbered, open_store
 from manyhands.integrations.library_run import LibraryRun
 from manyhands.integrations.trainer_batches import TrainerBatches
@@ -16,8 +15,9 @@ from manyhands.integrations.trl_metrics import TrlMetrics
 from manyhands.scripts.distribute.checkpoints.disks import Disks
 from manyhands.scripts.distribute.checkpoints.store import SAVE
 from manyhands.scripts.distribute.grid import RankGrid
-from manyhands.scripts.distribute.startup import RunOptions
+from manyhands.scripts.distribute.start.startup import RunOptions
 from manyhands.utils.errors import UserError
+from manyhands.utils.terminal.notices import notify
 
 PREFIX = "checkpoint-"
 STATE = "trainer_state.json"

@@ -10,7 +10,6 @@ import torch
 import transformers
 from torch import Tensor, nn
 
-from manyhands.clusters.processes.notices import notify
 from manyhands.integrations.checkpoints import introduce, open_store
 from manyhands.integrations.library_run import agree_on_grid, check_processes, read_strategy, refuse
 from manyhands.integrations.private_names import (
@@ -25,12 +24,13 @@ from manyhands.integrations.trainer_callbacks import PREFIX, STATE, FinishCallba
 from manyhands.integrations.trl_metrics import TrlMetrics, gathers_only_metrics
 from manyhands.integrations.versions import check_versions
 from manyhands.scripts.distribute.checkpoints.store import LOAD, SAVE
-from manyhands.scripts.distribute.checks import flag, initial_rate_of
 from manyhands.scripts.distribute.hints import Hints
-from manyhands.scripts.distribute.startup import RunOptions
+from manyhands.scripts.distribute.start.checks import flag, initial_rate_of
+from manyhands.scripts.distribute.start.startup import RunOptions
 from manyhands.scripts.distribute.steps.shards import fsdp_layers
 from manyhands.strategies import Strategy
 from manyhands.utils.attributes import overriding
+from manyhands.utils.terminal.notices import notify
 
 __all__ = ["Trainer", "TrainerMixin"]
 

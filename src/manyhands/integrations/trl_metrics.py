@@ -10,10 +10,10 @@ import torch
 from accelerate.utils import gather, pad_across_processes
 from torch import Tensor
 
-from manyhands.clusters.processes.notices import notify
 from manyhands.integrations.deferred import DeferredGathers, known
 from manyhands.integrations.private_names import INNER_LOSS, METRICS, TOKEN_COUNT
 from manyhands.utils.attributes import overriding
+from manyhands.utils.terminal.notices import notify
 
 KNOWN_LOSSES = {
     "SFTTrainer.compute_loss": (METRICS, TOKEN_COUNT),

@@ -13,13 +13,13 @@ from manyhands.kernels.addresses import TensorForm, address, fields, vector_addr
 from manyhands.kernels.native import library
 from manyhands.learner.fallback import Unsupported
 from manyhands.updates.chunks import Piece, chunks, scratch
+from manyhands.updates.codes.eden_codes import LEVELS
+from manyhands.updates.codes.eden_layout import CodeLayout
+from manyhands.updates.codes.sign_codes import ArrivedCodes, LeavingCode
+from manyhands.updates.codes.signs import code_bytes
 from manyhands.updates.compiled import is_plain
 from manyhands.updates.compression import Compression, CompressionKernels, Feedback, Stream
-from manyhands.updates.eden_codes import LEVELS
-from manyhands.updates.eden_layout import CodeLayout
 from manyhands.updates.quantisation import E3M0, Bucketed, Int8
-from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
-from manyhands.updates.signs import code_bytes
 from manyhands.utils.machine.plain import wants_plain
 
 FORMATS: dict[type[Bucketed], int] = {Int8: 0, E3M0: 1}

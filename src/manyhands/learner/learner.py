@@ -16,15 +16,15 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from manyhands.learner.evaluation import Evaluation, evaluate
-from manyhands.learner.evaluation_step import EvaluationStep
 from manyhands.learner.fallback import Fallbacks
 from manyhands.learner.known_layers import codes_of, is_of_library
 from manyhands.learner.lightning import trainer_of
 from manyhands.learner.loader import BatchLoader
 from manyhands.learner.loss import PLAIN, Contrast, Objective, head_of, inputs_of
-from manyhands.learner.metric_state import MetricStates
 from manyhands.learner.precision import Precision
+from manyhands.learner.scores.evaluation import Evaluation, evaluate
+from manyhands.learner.scores.evaluation_step import EvaluationStep
+from manyhands.learner.scores.metric_state import MetricStates
 from manyhands.learner.state import Constants, ModelState, counts_batches
 from manyhands.learner.step import Stepping, TaskStep, inference_context, naming_faults
 from manyhands.optim.optimizers import Optimizer, shapes_of

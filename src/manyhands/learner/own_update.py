@@ -15,11 +15,11 @@ from manyhands.learner.counting import counting_step, not_counting
 from manyhands.learner.learner import Learner, read_losses
 from manyhands.learner.loss import PLAIN, Contrast, Objective, head_of
 from manyhands.learner.model_copies import model_with
-from manyhands.learner.optimizer_state import OptimizerState, innermost, parameters_in
-from manyhands.learner.scheduler import as_list
+from manyhands.learner.optimizers.optimizer_state import OptimizerState, innermost, parameters_in
+from manyhands.learner.optimizers.scheduler import as_list
+from manyhands.learner.optimizers.torch_optimizer import TorchOptimizer, optimizer_for, replace_state
 from manyhands.learner.state import as_vector
 from manyhands.learner.step import naming_faults
-from manyhands.learner.torch_optimizer import TorchOptimizer, optimizer_for, replace_state
 from manyhands.optim.optimizers import Optimizer, State
 from manyhands.tasks.sampler import Batch
 from manyhands.utils import seeds

@@ -23,8 +23,8 @@ from torch import Tensor, nn
 from manyhands.learner import lightning
 from manyhands.learner.loss import OwnLoss
 from manyhands.learner.loss_calls import LossCalls, LossPair
+from manyhands.learner.optimizers.torch_optimizer import optimizer_for
 from manyhands.learner.precision import Precision
-from manyhands.learner.torch_optimizer import optimizer_for
 from manyhands.tasks.profile import Traits
 from manyhands.tasks.sampler import Batch
 from manyhands.tasks.samples.batches import TARGETS, map_tensors, target_key, targets_of, tensors_in

@@ -14,9 +14,9 @@ from manyhands.nodes.accounts.meter import WorkMeter
 from manyhands.nodes.storage import Storage
 from manyhands.tasks.shapes import hooks_on
 from manyhands.updates.chunks import Piece
+from manyhands.updates.codes.eden import Eden
+from manyhands.updates.codes.eden_coder import EdenCoder
 from manyhands.updates.compression import Coder, Compression, CompressionUse, MeanOver, Uncompressed
-from manyhands.updates.eden import Eden
-from manyhands.updates.eden_coder import EdenCoder
 from manyhands.updates.effects import note_effect
 from manyhands.updates.exchange import Carrier, ChunkedMean, Update, WholeCarrier
 from manyhands.updates.statistics import attach, detach, join, split

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from manyhands.learner.optimizer_state import OptimizerState, groups_of, settings_of
+from manyhands.learner.optimizers.optimizer_state import OptimizerState, groups_of, settings_of
 from manyhands.utils import seeds
 from manyhands.utils.errors import RunError
 

@@ -16,8 +16,8 @@ from manyhands.strategies.base import STRATEGIES, Strategy
 from manyhands.strategies.diloco import DiLoCo
 from manyhands.strategies.local_sgd import LocalSGD
 from manyhands.strategies.streaming_sgd import StreamingSGD
-from manyhands.updates.eden import BUCKETS, SLICES_CODE_LIKE, USUAL_BUCKET, VARIANCES, Eden
-from manyhands.updates.eden_layout import tile_size
+from manyhands.updates.codes.eden import BUCKETS, SLICES_CODE_LIKE, USUAL_BUCKET, VARIANCES, Eden
+from manyhands.updates.codes.eden_layout import tile_size
 from manyhands.utils.config.refusals import Refusal
 from manyhands.utils.config.units import format_seconds, format_size
 

@@ -13,9 +13,9 @@ from manyhands.learner.inspection.models import taken
 from manyhands.learner.lightning import planned
 from manyhands.learner.loss import CrossEntropy, OwnLoss, loss_of
 from manyhands.learner.mesh import Mesh, Ranks
+from manyhands.learner.optimizers.torch_optimizer import FlatOptimizer, TorchOptimizer
 from manyhands.learner.precision import Precision
 from manyhands.learner.synced_norm import SyncBatchNorm
-from manyhands.learner.torch_optimizer import FlatOptimizer, TorchOptimizer
 from manyhands.nodes.calls import Call
 from manyhands.nodes.faults import Fault, by_rank
 from manyhands.nodes.layout import Layout

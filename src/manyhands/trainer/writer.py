@@ -8,9 +8,9 @@ from typing import Any, Self
 
 from torch import Tensor
 
-from manyhands.learner.evaluation import Evaluation
 from manyhands.learner.fallback import Fallbacks
 from manyhands.learner.learner import Learner
+from manyhands.learner.scores.evaluation import Evaluation
 from manyhands.nodes.accounts.ledger import Ledger, NodeAccount
 from manyhands.nodes.accounts.trace import NodeTrace
 from manyhands.nodes.node import Node

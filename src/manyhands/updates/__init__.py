@@ -3,4 +3,5 @@
 It may import `optim` and `utils`.
 """
 
-from manyhands.updates import blocks, eden, powersgd, quantisation  # noqa: F401  (registers compressions)
+from manyhands.updates import blocks, powersgd, quantisation  # noqa: F401  (registers compressions)
+from manyhands.updates.codes import eden  # noqa: F401  (registers compressions)

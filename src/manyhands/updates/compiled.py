@@ -10,8 +10,8 @@ from manyhands.updates.compression import Compression, CompressionKernels
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from manyhands.updates.eden_layout import CodeLayout
-    from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
+    from manyhands.updates.codes.eden_layout import CodeLayout
+    from manyhands.updates.codes.sign_codes import ArrivedCodes, LeavingCode
 
 PROVIDER = "manyhands.kernels.exchange"
 """the module that has the functions of `ExchangeKernels`"""
@@ -25,13 +25,13 @@ class CodeKernels(Protocol):
     def exchange_progress(
         self, own: Sequence["Tensor"], shared: "Tensor", arrived: "ArrivedCodes | None", leaving: "LeavingCode | None"
     ) -> bool:
-        """See `manyhands.updates.signs`."""
+        """See `manyhands.updates.codes.signs`."""
 
     def encode_eden(self, numbers: "Tensor", layout: "CodeLayout", seed: int, message: "Tensor") -> bool:
-        """See `manyhands.updates.eden_codes`."""
+        """See `manyhands.updates.codes.eden_codes`."""
 
     def decode_eden(self, messages: "Tensor", layout: "CodeLayout", mean: "Tensor") -> bool:
-        """See `manyhands.updates.eden_codes`."""
+        """See `manyhands.updates.codes.eden_codes`."""
 
 
 class ExchangeKernels(CodeKernels, Protocol):

@@ -14,7 +14,7 @@ from briefed import summary
 from manyhands import Metric, Node, RunView, Task, lab
 from manyhands.learner.state import mark
 from manyhands.optim.optimizers import FromTask
-from manyhands.plugins.sites.at_server import comparison
+from manyhands.plugins.sites import comparison
 from manyhands.plugins.sites.experiments import with_names
 from manyhands.report.findings.sites import site_tables
 from manyhands.runs.folder import RunFolder

@@ -21,7 +21,7 @@ from manyhands.report.live.index import Index
 from manyhands.report.live.views import Views
 from manyhands.scripts.distribute import job as job_module
 from manyhands.scripts.distribute.job import ScriptJob
-from manyhands.scripts.distribute.suitability import obstacle
+from manyhands.scripts.distribute.start.suitability import obstacle
 from manyhands.strategies import STRATEGIES
 from manyhands.utils.errors import OptionName, RunError, UserError
 

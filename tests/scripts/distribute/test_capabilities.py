@@ -15,7 +15,7 @@ from hosts import on_hosts, own_rank
 from manyhands import Capabilities, RunError, Strategy, UserError, advise, distribute
 from manyhands.nodes.storage import without_residuals
 from manyhands.scripts import distribute as own_loop
-from manyhands.scripts.distribute.suitability import Usage, check_usage, obstacle
+from manyhands.scripts.distribute.start.suitability import Usage, check_usage, obstacle
 from manyhands.strategies import STRATEGIES, AllReduce, DiLoCo, Gossip, elementwise, parse_strategy
 from manyhands.strategies.helpers.capabilities import capabilities_of
 

@@ -11,7 +11,7 @@ from torch.testing import assert_close
 import forked
 from hosts import emulated_hosts
 from manyhands import RunView
-from manyhands.scripts.distribute.grid_checks import _ranks_per_host
+from manyhands.scripts.distribute.start.grid_checks import _ranks_per_host
 from manyhands.utils.errors import UserError
 from ports import free_port
 from shared_folders import once, shared_folder

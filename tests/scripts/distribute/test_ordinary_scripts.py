@@ -14,8 +14,8 @@ from torch.testing import assert_close
 
 from hosts import LivingHosts, on_hosts, own_rank
 from manyhands import Strategy, distribute
-from manyhands.scripts.distribute import choosing
-from manyhands.scripts.distribute.link import WorkersLink
+from manyhands.scripts.distribute.auto import choosing
+from manyhands.scripts.distribute.auto.link import WorkersLink
 from manyhands.scripts.distribute.watchers import watcher
 from manyhands.strategies.auto import StrategyChoice
 from manyhands.utils.errors import RunError, UserError

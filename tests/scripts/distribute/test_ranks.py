@@ -12,7 +12,7 @@ from torch.testing import assert_close
 import forked
 from manyhands import RunView, Specification, Task, lab, load_task
 from manyhands.runs.folder import RunFolder
-from manyhands.scripts.distribute.suitability import obstacle
+from manyhands.scripts.distribute.start.suitability import obstacle
 from manyhands.strategies import STRATEGIES
 from manyhands.tasks.sampler import Sampler
 from manyhands.utils.machine.network import loopback_interface

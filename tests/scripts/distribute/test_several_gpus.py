@@ -20,9 +20,9 @@ from emulated_nccl import own_gpus
 from hosts import on_hosts, own_rank
 from manyhands import DistributedDataParallel, distribute
 from manyhands.clusters.processes.start.worker_process import ProcessRank
-from manyhands.scripts.distribute import choosing
+from manyhands.scripts.distribute.auto import choosing
+from manyhands.scripts.distribute.auto.link import WorkersLink, measure_link
 from manyhands.scripts.distribute.job import ScriptJob
-from manyhands.scripts.distribute.link import WorkersLink, measure_link
 from manyhands.strategies.auto import choose
 from waiting import until
 

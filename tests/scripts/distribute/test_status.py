@@ -18,9 +18,9 @@ from hosts import on_hosts, own_rank
 from manyhands import DistributedDataParallel, UserError, distribute
 from manyhands.clusters.processes.means.coded_mean import CodedMean
 from manyhands.runs.pace import read_pace
-from manyhands.scripts.distribute import choosing
+from manyhands.scripts.distribute.auto import choosing
+from manyhands.scripts.distribute.auto.link import WorkersLink
 from manyhands.scripts.distribute.job import ScriptJob
-from manyhands.scripts.distribute.link import WorkersLink
 from manyhands.scripts.distribute.watchers.slowed_passes import (
     PLAIN_INTERVAL,
     PassSlowdown,
@@ -29,7 +29,7 @@ from manyhands.scripts.distribute.watchers.slowed_passes import (
 )
 from manyhands.scripts.distribute.watchers.status import StatusLine
 from manyhands.scripts.distribute.watchers.step_times import StepTimer
-from manyhands.updates.eden import Eden
+from manyhands.updates.codes.eden import Eden
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("nothing_stays")]
 

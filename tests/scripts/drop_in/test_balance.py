@@ -13,8 +13,8 @@ from torch.testing import assert_close
 from torch.utils.data import DataLoader, DistributedSampler
 
 from hosts import on_hosts, own_rank
-from manyhands.scripts.distribute import choosing
-from manyhands.scripts.distribute.link import WorkersLink
+from manyhands.scripts.distribute.auto import choosing
+from manyhands.scripts.distribute.auto.link import WorkersLink
 from manyhands.scripts.drop_in.balance.epoch import divide
 from manyhands.scripts.drop_in.balance.speeds import Measurement, ShareSearch
 from manyhands.scripts.drop_in.replacement import balance_batches, replace_ddp

@@ -36,8 +36,8 @@ from ddp_scripts import (
 from hosts import on_hosts, own_rank
 from manyhands import RunView, UserError
 from manyhands.report.contents import Contents
-from manyhands.scripts.distribute import choosing
-from manyhands.scripts.distribute.link import WorkersLink
+from manyhands.scripts.distribute.auto import choosing
+from manyhands.scripts.distribute.auto.link import WorkersLink
 from manyhands.scripts.drop_in.replacement import replace_ddp
 from manyhands.scripts.drop_in.supported import read_ddp_strategy
 

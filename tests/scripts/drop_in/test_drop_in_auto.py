@@ -23,8 +23,8 @@ from ddp_scripts import (
     wrap,
 )
 from hosts import on_hosts
-from manyhands.scripts.distribute import choosing
-from manyhands.scripts.distribute.link import WorkersLink
+from manyhands.scripts.distribute.auto import choosing
+from manyhands.scripts.distribute.auto.link import WorkersLink
 from manyhands.scripts.drop_in.choosing import DropInChooser
 from manyhands.scripts.drop_in.training import DropInTraining
 from manyhands.strategies.auto import DdpConditions

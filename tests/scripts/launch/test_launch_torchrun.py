@@ -10,9 +10,10 @@ import pytest
 
 import ports
 from launches import terminals_in
-from manyhands.cli import launch, launch_flags
-from manyhands.cli.launch_options import Launch
+from manyhands.cli import launch
 from manyhands.cli.main import main
+from manyhands.cli.parser import launch_flags
+from manyhands.cli.parser.launch_options import Launch
 from manyhands.scripts.job import addresses
 from manyhands.utils.machine import network
 

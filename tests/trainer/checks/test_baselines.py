@@ -11,7 +11,7 @@ from torch import nn
 
 from manyhands import Processes, RunView, Specification, Task, lab
 from manyhands.cli.main import main
-from manyhands.learner.evaluation import Evaluation
+from manyhands.learner.scores.evaluation import Evaluation
 from manyhands.plugins.tabular.model import TableModel
 from manyhands.runs.guessing import POOR_RESULT
 from manyhands.tasks.samples.schema import Column, Schema

@@ -26,9 +26,9 @@ from manyhands.tasks.partition import PARTITIONS, Groups, Portions
 from manyhands.trainer.options.cluster import CLUSTERS, Processes, Simulated
 from manyhands.trainer.options.specification import Specification
 from manyhands.updates.aggregation import AGGREGATIONS, TrimmedMean
+from manyhands.updates.codes.eden import Eden
 from manyhands.updates.compression import COMPRESSIONS
 from manyhands.updates.dp_sgd import RecordPrivacy
-from manyhands.updates.eden import Eden
 from manyhands.updates.privacy import PRIVACIES
 from manyhands.updates.quantisation import QSGD
 from manyhands.utils.bounds import bounds_of

@@ -3,8 +3,8 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-from manyhands.clusters.processes.notices import notify
 from manyhands.utils.processes.output import quietly
+from manyhands.utils.terminal.notices import notify
 
 
 def test_warnings_return_after_two_threads_have_hidden_them_in_turn(capsys):

@@ -18,7 +18,7 @@ from manyhands.advice.plan.search import TIGHT, PredictedPlan, best_with
 from manyhands.advice.plan.stages import stages_of
 from manyhands.advice.stand_in import StandInModel
 from manyhands.optim.optimizers import SGD, AdamW, FromTask
-from manyhands.scripts.distribute.suitability import Usage, check_usage
+from manyhands.scripts.distribute.start.suitability import Usage, check_usage
 from manyhands.strategies import AllReduce, Strategy
 from manyhands.strategies.base import DividedModel
 from manyhands.strategies.helpers.subclasses import algorithm_of

@@ -19,8 +19,8 @@ from manyhands.learner.inspection.blocks import lists_of
 from manyhands.learner.inspection.models import SMALL
 from manyhands.learner.inspection.profiling import passes_of
 from manyhands.learner.lora import Lora
-from manyhands.learner.scheduler import as_list
-from manyhands.learner.torch_optimizer import optimizer_for
+from manyhands.learner.optimizers.scheduler import as_list
+from manyhands.learner.optimizers.torch_optimizer import optimizer_for
 from manyhands.optim.optimizers import AdamW, FromTask
 from manyhands.strategies.zero import Zero
 from manyhands.tasks.cost import ForwardWork

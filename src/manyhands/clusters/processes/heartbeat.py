@@ -27,10 +27,10 @@ from weakref import WeakKeyDictionary
 import torch
 import torch.distributed as dist
 
-from manyhands.clusters.processes.notices import notify
 from manyhands.nodes.guards.where import runs_at
 from manyhands.utils.processes.threads import alongside
 from manyhands.utils.pytorch.device import beside_recordings, is_recording, recordings_seen, synchronize
+from manyhands.utils.terminal.notices import notify
 
 FOREVER = timedelta(days=21)
 """about the most that torch takes: it counts milliseconds in 32 bits"""

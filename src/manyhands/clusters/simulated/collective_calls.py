@@ -22,7 +22,7 @@ from manyhands.nodes.collectives import ALL_GATHER, REDUCE_SCATTER, Collective, 
 from manyhands.nodes.node import Node
 from manyhands.tasks.sampler import Batch
 from manyhands.updates.chunks import chunks, equal_parts
-from manyhands.updates.eden_coder import EdenCoder
+from manyhands.updates.codes.eden_coder import EdenCoder
 from manyhands.updates.exchange import Update
 from manyhands.utils.errors import RunError
 from manyhands.utils.pytorch.spill import release_pages

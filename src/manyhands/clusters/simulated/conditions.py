@@ -9,17 +9,17 @@ from manyhands.clusters.simulated.hardware.gpus import USABLE
 from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.clusters.simulated.loop import clock_profile
 from manyhands.clusters.simulated.overlap import overlaps
+from manyhands.learner.optimizers.torch_optimizer import TorchOptimizer
 from manyhands.learner.precision import FP32
-from manyhands.learner.torch_optimizer import TorchOptimizer
 from manyhands.nodes.streams.progress_stream import ENCODING_BYTES, MERGING_BYTES
 from manyhands.optim.optimizers import SGD, Optimizer
 from manyhands.strategies.auto import DdpConditions, TrainingConditions, pack_buckets
 from manyhands.tasks.cost import Cost, buckets
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.options.cluster import Simulated
+from manyhands.updates.codes.eden import coded_bucket_bytes
+from manyhands.updates.codes.eden_coder import bytes_by_bits
 from manyhands.updates.compression import CompressionUse
-from manyhands.updates.eden import coded_bucket_bytes
-from manyhands.updates.eden_coder import bytes_by_bits
 
 
 def conditions_of(experiment: Experiment) -> TrainingConditions:

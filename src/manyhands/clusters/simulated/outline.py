@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from manyhands.clusters.simulated.meta_tensors import as_meta
 from manyhands.learner.inspection.models import skeleton
 from manyhands.learner.learner import Learner
+from manyhands.learner.optimizers.torch_optimizer import FlatOptimizer
 from manyhands.learner.parallel.passes import try_pass
 from manyhands.learner.parallel.plan import ParallelPlan
 from manyhands.learner.parallel.recomputation import BlockCost, Recomputation
@@ -23,7 +24,6 @@ from manyhands.learner.parallel.traced_stage import cut_of
 from manyhands.learner.precision import Precision
 from manyhands.learner.state import device_of
 from manyhands.learner.step import StepOutput
-from manyhands.learner.torch_optimizer import FlatOptimizer
 from manyhands.nodes.layout import Layout
 from manyhands.nodes.node import Node
 from manyhands.optim.schedule import TrainingPlan

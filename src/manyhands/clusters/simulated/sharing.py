@@ -7,7 +7,7 @@ from weakref import ref
 from torch import Tensor
 
 from manyhands.learner.learner import Learner
-from manyhands.learner.torch_optimizer import TorchOptimizer
+from manyhands.learner.optimizers.torch_optimizer import TorchOptimizer
 from manyhands.nodes.collectives import Native
 from manyhands.nodes.node import Node
 from manyhands.optim.optimizers import Optimizer

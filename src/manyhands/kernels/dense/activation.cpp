@@ -1,6 +1,6 @@
 // Activation functions and their gradients.
-#include "../team.h"
-#include "../tokens.h"
+#include "../cpp/team.h"
+#include "../cpp/tokens.h"
 
 namespace {
 

@@ -1,7 +1,7 @@
 // Tensors of PyTorch with any sizes and strides, and their copies in the form that products take.
 #pragma once
-#include "../products.h"
-#include "../tokens.h"
+#include "../cpp/products.h"
+#include "../cpp/tokens.h"
 
 struct Strided {  // as in layers.py: [samples, heads, rows, columns]
   float *at;

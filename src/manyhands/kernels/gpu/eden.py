@@ -1,4 +1,4 @@
-"""The messages of `manyhands.updates.eden_codes`, with one launch of each kernel for all tensors of a vector."""
+"""The messages of `manyhands.updates.codes.eden_codes`, with one launch of each kernel for all tensors of a vector."""
 
 from functools import lru_cache
 from math import ceil
@@ -17,9 +17,9 @@ from manyhands.kernels.gpu.common import (
     store_scale,
     sum_by_halves,
 )
-from manyhands.updates import eden_codes, eden_layout, eden_scales
-from manyhands.updates.eden_codes import LEVELS
-from manyhands.updates.eden_layout import CodeLayout, TensorPlace
+from manyhands.updates.codes import eden_codes, eden_layout, eden_scales
+from manyhands.updates.codes.eden_codes import LEVELS
+from manyhands.updates.codes.eden_layout import CodeLayout, TensorPlace
 from manyhands.utils.pytorch.tensors import to_device
 
 BLOCK, WORDS, SEED_BYTES = map(tl.constexpr, (eden_codes.BLOCK, eden_layout.WORDS, eden_codes.SEED_BYTES))

@@ -16,8 +16,8 @@ from torch.autograd.graph import increment_version
 from manyhands.kernels.gpu import child, on_cpu
 from manyhands.kernels.gpu.trials import CPU, IN_PYTORCH, SIGNS, Code, compare_with_cpu, import_kernels
 from manyhands.learner.safety_net import DEVICE_CODING, TRITON
-from manyhands.updates.eden_layout import CodeLayout
-from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
+from manyhands.updates.codes.eden_layout import CodeLayout
+from manyhands.updates.codes.sign_codes import ArrivedCodes, LeavingCode
 from manyhands.utils.machine.plain import wants_plain
 from manyhands.utils.terminal import terminal
 

@@ -4,10 +4,10 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from manyhands.updates import eden_codes, signs
+from manyhands.updates.codes import eden_codes, signs
+from manyhands.updates.codes.eden_layout import CodeLayout
+from manyhands.updates.codes.sign_codes import ArrivedCodes, LeavingCode
 from manyhands.updates.compiled import compiled
-from manyhands.updates.eden_layout import CodeLayout
-from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
 
 
 def encode(numbers: Tensor, layout: CodeLayout, seed: int, message: Tensor) -> None:

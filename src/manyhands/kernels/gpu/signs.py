@@ -1,4 +1,4 @@
-"""The codes of `manyhands.updates.signs`, with one kernel that merges and one that encodes."""
+"""The codes of `manyhands.updates.codes.signs`, with one kernel that merges and one that encodes."""
 
 import torch
 import triton
@@ -14,8 +14,8 @@ from manyhands.kernels.gpu.common import (
     store_scale,
     sum_by_halves,
 )
-from manyhands.updates import signs
-from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
+from manyhands.updates.codes import signs
+from manyhands.updates.codes.sign_codes import ArrivedCodes, LeavingCode
 from manyhands.utils.pytorch.tensors import to_device
 
 BLOCK, HALF, BLOCK_BYTES = map(tl.constexpr, (signs.BLOCK, signs.HALF, signs.BLOCK_BYTES))

@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 
 from manyhands.learner.fallback import failure
-from manyhands.updates import eden_codes, signs
-from manyhands.updates.eden_layout import CodeLayout
-from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
+from manyhands.updates.codes import eden_codes, signs
+from manyhands.updates.codes.eden_layout import CodeLayout
+from manyhands.updates.codes.sign_codes import ArrivedCodes, LeavingCode
 
 CPU = torch.device("cpu")
 TRIAL_SHAPES = ((1000,), (30, 50), (2, 600), (3,), (140, 3))

@@ -1,6 +1,6 @@
 // What the two kernels for convolutions, winograd.cpp and direct.cpp, have in common.
 #pragma once
-#include "../products.h"
+#include "../cpp/products.h"
 
 struct Convolution {                       // as in convolution.py
   i64 samples, height, width, inputs;      // of x

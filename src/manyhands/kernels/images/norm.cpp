@@ -1,5 +1,5 @@
 // Batch norm and group norm, with the sum and the ReLU that often follow: y = relu(norm(x) + other).
-#include "../team.h"
+#include "../cpp/team.h"
 
 struct Norm {                   // as in norm.py
   i64 samples, pixels, channels;

@@ -1,5 +1,5 @@
 // Max pooling. As in PyTorch, the first of equal maxima gets the gradient, and NaN is larger than any number.
-#include "../team.h"
+#include "../cpp/team.h"
 
 struct Pooling {                          // as in pooling.py
   i64 samples, height, width, channels;   // of x

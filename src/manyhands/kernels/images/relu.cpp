@@ -1,5 +1,5 @@
 // A ReLU that follows no norm, and its gradient.
-#include "../team.h"
+#include "../cpp/team.h"
 
 struct Gate {  // as in relu.py
   i64 size;

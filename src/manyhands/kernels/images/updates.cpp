@@ -1,6 +1,6 @@
 // Passes over all weights, on several threads.
-#include "../descent.h"
-#include "../team.h"
+#include "../cpp/descent.h"
+#include "../cpp/team.h"
 
 struct Update {  // as in updates.py
   i64 size;

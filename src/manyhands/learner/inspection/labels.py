@@ -14,10 +14,10 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.learner.counting import uncompiled
-from manyhands.learner.evaluation_step import EvaluationStep
 from manyhands.learner.inspection.loss_fit import is_from_sigmoid
 from manyhands.learner.inspection.testing import StepFindings, loss_with_outputs, repeated
 from manyhands.learner.loss_calls import LossCalls, LossPair
+from manyhands.learner.scores.evaluation_step import EvaluationStep
 from manyhands.learner.state import device_of
 from manyhands.learner.step import StepOutput, logits_of, outputs_of
 from manyhands.learner.torch_losses import CLASS, Values

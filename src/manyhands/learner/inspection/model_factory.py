@@ -11,10 +11,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from manyhands.learner.evaluation_step import EvaluationStep
 from manyhands.learner.known_layers import hooks_of
 from manyhands.learner.lightning import as_lightning, is_lightning
 from manyhands.learner.loss import loss_of
+from manyhands.learner.scores.evaluation_step import EvaluationStep
 from manyhands.learner.state import device_of
 from manyhands.learner.synced_norm import with_own_norms
 from manyhands.tasks.keras_models import adapt, check_backend, is_keras_model, keras_on_cpu

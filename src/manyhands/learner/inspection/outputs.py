@@ -12,14 +12,14 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from manyhands.learner.evaluation_step import EvaluationStep, has_loss
 from manyhands.learner.inspection.labels import Scoring, find_scoring, known_targets, with_pair_of_loss
 from manyhands.learner.inspection.loss_fit import NO_SECOND_SOFTMAX, gives_probabilities, loss_fit, watching_losses
 from manyhands.learner.inspection.model_factory import taking
 from manyhands.learner.inspection.testing import StepFindings, rewards_classes, try_evaluation
 from manyhands.learner.known_layers import is_ordinary
 from manyhands.learner.loss import CrossEntropy, OwnLoss, by_class, loss_of, per_sample
-from manyhands.learner.metric_state import MetricState, is_listed
+from manyhands.learner.scores.evaluation_step import EvaluationStep, has_loss
+from manyhands.learner.scores.metric_state import MetricState, is_listed
 from manyhands.learner.state import device_of
 from manyhands.learner.step import TaskStep, is_of_torch, logits_of
 from manyhands.tasks.metrics import Metric

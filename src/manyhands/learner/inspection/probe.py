@@ -12,7 +12,6 @@ from torch.autograd.function import BackwardCFunction
 
 from manyhands.learner.adapters import Adapter, Factor
 from manyhands.learner.counting import uncompiled
-from manyhands.learner.evaluation_step import EvaluationStep
 from manyhands.learner.inspection.activations import storage_of
 from manyhands.learner.inspection.divisibility import is_noisy_sum, why_indivisible
 from manyhands.learner.inspection.testing import is_sum
@@ -20,6 +19,7 @@ from manyhands.learner.inspection.watch import StepWatch, global_generators, var
 from manyhands.learner.known_layers import hooks_of, is_known, is_ordinary
 from manyhands.learner.loss import loss_of
 from manyhands.learner.loss_calls import LossCalls
+from manyhands.learner.scores.evaluation_step import EvaluationStep
 from manyhands.learner.state import checksum, device_of, is_unfrozen, unfrozen, untrained
 from manyhands.learner.step import TaskStep
 from manyhands.tasks.keras_models import AdaptedModel

@@ -26,11 +26,11 @@ from manyhands.learner.inspection.saving import SavingCheck
 from manyhands.learner.inspection.scaling import with_scaling
 from manyhands.learner.inspection.sketches import ROUNDING, Sketch
 from manyhands.learner.loss import loss_of
-from manyhands.learner.optimizer_state import parameters_in
+from manyhands.learner.optimizers.optimizer_state import parameters_in
+from manyhands.learner.optimizers.torch_optimizer import FlatOptimizer, base_lr, optimizer_for, optimizers_for
 from manyhands.learner.precision import FP32, Precision
 from manyhands.learner.state import device_of, mark
 from manyhands.learner.step import TaskStep
-from manyhands.learner.torch_optimizer import FlatOptimizer, base_lr, optimizer_for, optimizers_for
 from manyhands.tasks.profile import FEW, Feature, ForwardPasses, Profile
 from manyhands.tasks.samples.sources import Items
 from manyhands.tasks.shapes import without_weights

@@ -10,8 +10,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from manyhands.learner.evaluation_step import EvaluationStep
 from manyhands.learner.inspection.watch import GENERATORS
+from manyhands.learner.scores.evaluation_step import EvaluationStep
 from manyhands.learner.state import ModelState, checksum, mark, marks_of, untrained
 from manyhands.learner.step import TaskStep, logits_of
 from manyhands.tasks.profile import FEW

@@ -9,8 +9,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from manyhands.learner.evaluation_step import EvaluationStep, has_loss
 from manyhands.learner.inspection.watch import global_generators
+from manyhands.learner.scores.evaluation_step import EvaluationStep, has_loss
 from manyhands.learner.state import device_of
 from manyhands.learner.step import StepOutput, is_of_torch, logits_of, outputs_of
 from manyhands.tasks.keras_models import AdaptedModel

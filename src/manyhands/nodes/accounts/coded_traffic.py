@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 
 from manyhands.nodes.collectives import ALL_GATHER, HalfRing, Slices
-from manyhands.updates.eden_coder import Part
-from manyhands.updates.eden_slices import SlicedPart
+from manyhands.updates.codes.eden_coder import Part
+from manyhands.updates.codes.eden_slices import SlicedPart
 
 
 def as_collective(parts: Sequence[Part], workers: int) -> tuple[HalfRing | Slices, int]:

@@ -11,9 +11,9 @@ from manyhands.nodes.storage import SHARED_WEIGHTS
 from manyhands.nodes.streams.pending_swap import PendingSwap
 from manyhands.nodes.streams.shared_statistics import SharedStatistics
 from manyhands.updates.chunks import chunks, views_of, within
+from manyhands.updates.codes.sign_codes import ArrivedCodes, LeavingCode
+from manyhands.updates.codes.signs import BLOCK, code_bytes, exchange_progress
 from manyhands.updates.compiled import compiled
-from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
-from manyhands.updates.signs import BLOCK, code_bytes, exchange_progress
 from manyhands.utils.pytorch.tensors import to_device
 
 ENCODING_BYTES, MERGING_BYTES = 8, 16
@@ -28,7 +28,7 @@ class _Message(NamedTuple):
     changes: Tensor
     """see `SharedStatistics.changes`"""
     code: Tensor
-    """of the sender's progress, see `manyhands.updates.signs`"""
+    """of the sender's progress, see `manyhands.updates.codes.signs`"""
 
 
 class ProgressStream:

@@ -14,8 +14,8 @@ from torch import Tensor
 from manyhands.nodes.node import Node
 from manyhands.nodes.streams.pending_swap import PendingSwap, SentCode
 from manyhands.nodes.streams.progress_stream import MERGING_BYTES, ProgressStream
-from manyhands.updates.sign_codes import ArrivedCodes, LeavingCode
-from manyhands.updates.signs import BLOCK, BLOCK_BYTES, code_bytes, exchange_progress
+from manyhands.updates.codes.sign_codes import ArrivedCodes, LeavingCode
+from manyhands.updates.codes.signs import BLOCK, BLOCK_BYTES, code_bytes, exchange_progress
 
 UNSENT = "unsent mean"
 """begins the names of the kept tensors that have what the answers have missed"""

@@ -12,10 +12,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from manyhands.learner.evaluation import Evaluation, evaluate
 from manyhands.learner.inspection.model_factory import build, build_unshared
 from manyhands.learner.loss import are_probabilities
 from manyhands.learner.precision import FP32
+from manyhands.learner.scores.evaluation import Evaluation, evaluate
 from manyhands.learner.state import device_of
 from manyhands.learner.step import logits_of
 from manyhands.plugins.inference.predictions import Predictions

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands.learner.evaluation import Evaluation
+from manyhands.learner.scores.evaluation import Evaluation
 from manyhands.utils.errors import UserError
 from manyhands.utils.files.csv_text import csv_text, write_csv
 from manyhands.utils.files.files import replacing

@@ -28,7 +28,7 @@ import torch
 from torch import Tensor
 
 from manyhands.nodes.message import Tensors
-from manyhands.plugins.sites.at_server.comparison import TaskDescription
+from manyhands.plugins.sites.comparison import TaskDescription
 from manyhands.plugins.sites.transport import PART, Connection
 from manyhands.runs.format import SitesModelRecord, TaskPart
 from manyhands.runs.tensor_file import TYPES, content_of

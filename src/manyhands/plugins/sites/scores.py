@@ -7,7 +7,7 @@ from math import isfinite, nan
 
 import numpy as np
 
-from manyhands.learner.evaluation import Evaluation, pooled
+from manyhands.learner.scores.evaluation import Evaluation, pooled
 from manyhands.plugins.sites.messages import BadMessageError, Packet, Scores
 from manyhands.runs.format import SiteTestRecord
 from manyhands.tasks.task import Metric

@@ -7,7 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands.learner.evaluation import Evaluation, pooled
+from manyhands.learner.scores.evaluation import Evaluation, pooled
 from manyhands.scripts.distribute.job import ScriptJob
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import MOST_CLASSES

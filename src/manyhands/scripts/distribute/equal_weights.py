@@ -18,15 +18,15 @@ from torch.optim import Optimizer
 
 from manyhands.clusters.processes.means import replicas
 from manyhands.clusters.processes.means.digests import sketch
-from manyhands.clusters.processes.notices import notify
 from manyhands.learner.safety_net import is_look, next_look
-from manyhands.scripts.distribute.checks import parameters_of
 from manyhands.scripts.distribute.job import ScriptJob
+from manyhands.scripts.distribute.start.checks import parameters_of
 from manyhands.scripts.distribute.steps.node import ScriptNode
 from manyhands.scripts.distribute.steps.weights import checksum_of_all
 from manyhands.scripts.distribute.torch_private import local, tree_leaves
 from manyhands.scripts.distribute.watchers.watcher import RunWarnings
 from manyhands.utils.pytorch.device import is_recording
+from manyhands.utils.terminal.notices import notify
 
 CALL = "the comparison of its weights"
 SMALLEST_NORM = 0.01

@@ -14,10 +14,10 @@ from contextlib import ExitStack, suppress
 from types import FrameType
 from typing import NoReturn
 
-from manyhands.clusters.processes.notices import inform, notify
 from manyhands.clusters.processes.peers import LAST_CALL, NAP, Peers
 from manyhands.utils.processes import launcher, output, signals
 from manyhands.utils.pytorch import loaders
+from manyhands.utils.terminal.notices import inform, notify
 
 EXIT_STATUS = 128 + signals.TERMINATION
 """the usual exit status after the signal"""

@@ -23,7 +23,6 @@ from manyhands.clusters.processes.connected_node import ConnectedNode
 from manyhands.clusters.processes.connections import Connections
 from manyhands.clusters.processes.exchanges import PeerLost, expecting
 from manyhands.clusters.processes.heartbeat import FOREVER, NOTICE, beat_of, waiting
-from manyhands.clusters.processes.notices import notify
 from manyhands.clusters.processes.peers import NAP, Ending, Peers
 from manyhands.clusters.processes.start import interfaces
 from manyhands.clusters.processes.start.rendezvous import meet
@@ -39,6 +38,7 @@ from manyhands.utils.errors import OptionName, RunError, UserError, brief
 from manyhands.utils.processes import launcher
 from manyhands.utils.processes.threads import wait_for_gloo_at_exit
 from manyhands.utils.pytorch.device import synchronize
+from manyhands.utils.terminal.notices import notify
 
 TERMINATED = Ending("stopped by SIGTERM", interrupted=True)
 

@@ -10,13 +10,13 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from manyhands.scripts.distribute import checks
 from manyhands.scripts.distribute.checkpoints import checkpoint
 from manyhands.scripts.distribute.checkpoints.checkpointer import Checkpointer
 from manyhands.scripts.distribute.classes import Batches, evaluate_classes
 from manyhands.scripts.distribute.job import watch_exit
 from manyhands.scripts.distribute.run_logger import RunLogger
-from manyhands.scripts.distribute.startup import RunOptions, start_run
+from manyhands.scripts.distribute.start import checks
+from manyhands.scripts.distribute.start.startup import RunOptions, start_run
 from manyhands.scripts.distribute.steps.hooks import DistributedModel, LoopHooks
 from manyhands.scripts.distribute.worker import Worker, finite_only
 from manyhands.strategies import Strategy

@@ -10,13 +10,12 @@ from pathlib import Path
 
 from torch.optim import SGD, Optimizer
 
-from manyhands.clusters.processes.notices import notify
 from manyhands.nodes.accounts.ledger import NodeAccount
 from manyhands.nodes.layout import Layout
 from manyhands.runs.environment import accelerators, hardware, revision, versions
 from manyhands.runs.folder import HISTORY, RunFolder, disk_errors, free_path
 from manyhands.runs.format import StepRecord, timestamp
-from manyhands.scripts.distribute.checks import ENDLESS, initial_rate_of
+from manyhands.scripts.distribute.start.checks import ENDLESS, initial_rate_of
 from manyhands.scripts.distribute.steps.node import ScriptNode
 from manyhands.scripts.distribute.torch_private import original_module
 from manyhands.strategies.auto import StrategyChoice
@@ -29,6 +28,7 @@ from manyhands.trainer.results.recorder import counted_by, logged_by, write_ledg
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.measures import ACCURACY, LOSS
+from manyhands.utils.terminal.notices import notify
 
 FILES = (HISTORY, "ledger.json", "trace.json", "step.json", "evaluation.json", "run.json")
 

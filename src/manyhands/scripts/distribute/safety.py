@@ -2,11 +2,11 @@
 
 from torch.optim import LBFGS, Optimizer
 
-from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.scripts.distribute.job import ScriptJob
 from manyhands.scripts.distribute.steps.node import ScriptNode
-from manyhands.updates.eden import bits_in_buckets
+from manyhands.updates.codes.eden import bits_in_buckets
 from manyhands.utils.machine.plain import IS_PLAIN, wants_plain
+from manyhands.utils.terminal.notices import inform_on_host
 
 COMPARES_GRADIENTS = "LBFGS, which compares the gradients of several passes"
 

@@ -13,19 +13,18 @@ from torch.optim import Optimizer
 
 from manyhands.clusters.processes.connections import Connections
 from manyhands.clusters.processes.exchanges import expecting
-from manyhands.clusters.processes.notices import inform
 from manyhands.clusters.processes.peers import Ending
 from manyhands.nodes.accounts.ledger import NodeAccount
 from manyhands.nodes.accounts.trace import NodeTrace
 from manyhands.scripts.distribute.accounts import Overheads, Purpose, by_worker
-from manyhands.scripts.distribute.checks import ENDLESS, not_optimized
-from manyhands.scripts.distribute.choosing import StrategyChooser
+from manyhands.scripts.distribute.auto.choosing import StrategyChooser
 from manyhands.scripts.distribute.clock import RunClock
 from manyhands.scripts.distribute.equal_weights import ReplicaGuard
 from manyhands.scripts.distribute.job import ScriptJob
 from manyhands.scripts.distribute.mean import WorkersMean
 from manyhands.scripts.distribute.run_logger import RunLogger
 from manyhands.scripts.distribute.safety import is_coded
+from manyhands.scripts.distribute.start.checks import ENDLESS, not_optimized
 from manyhands.scripts.distribute.steps import rewind
 from manyhands.scripts.distribute.steps.ddp import GradientMean
 from manyhands.scripts.distribute.steps.node import ScriptNode
@@ -50,6 +49,7 @@ from manyhands.trainer.callback import Row
 from manyhands.updates.compression import Uncompressed
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.terminal.notices import inform
 
 
 class Worker:

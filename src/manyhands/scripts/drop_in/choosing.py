@@ -9,8 +9,8 @@ from typing import Any
 
 from torch import Tensor
 
-from manyhands.scripts.distribute.choosing import ALL_REDUCE, STREAMING_SGD, StrategyChooser
-from manyhands.scripts.distribute.link import WorkersLink
+from manyhands.scripts.distribute.auto.choosing import ALL_REDUCE, STREAMING_SGD, StrategyChooser
+from manyhands.scripts.distribute.auto.link import WorkersLink
 from manyhands.strategies.auto import SYNCHRONOUS, StrategyChoice, TrainingConditions, choose
 
 TWO_BITS = f"{ALL_REDUCE}:compression=eden:2"

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 import torch.nn.parallel.distributed
 
-from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.scripts.drop_in.balance.loaders import LoaderPatch
 from manyhands.scripts.drop_in.wrapper import DistributedDataParallel
+from manyhands.utils.terminal.notices import inform_on_host
 
 if TYPE_CHECKING:
     from manyhands.scripts.drop_in.balance.balancer import Balancer

@@ -7,7 +7,7 @@ from itertools import chain
 
 from torch import Tensor, nn
 
-from manyhands.scripts.distribute.first_weights import take_first_weights
+from manyhands.scripts.distribute.start.first_weights import take_first_weights
 from manyhands.scripts.distribute.steps.weights import crc_of
 from manyhands.scripts.distribute.watchers.probes import watch_loading
 from manyhands.scripts.distribute.worker import Worker

@@ -16,15 +16,14 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from manyhands.clusters.processes.heartbeat import FOREVER
 from manyhands.clusters.processes.means.code_exchange import HostGroups, sends_directly
 from manyhands.clusters.processes.means.ddp import GradientHook
-from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.learner.state import mark
 from manyhands.runs.folder import free_path
-from manyhands.scripts.distribute import checks
-from manyhands.scripts.distribute.choosing import ALL_REDUCE
+from manyhands.scripts.distribute.auto.choosing import ALL_REDUCE
 from manyhands.scripts.distribute.hints import OWN_LOOP
 from manyhands.scripts.distribute.job import ScriptJob, watch_exit
 from manyhands.scripts.distribute.safety import all_stay_plain
-from manyhands.scripts.distribute.startup import RunOptions, start_run
+from manyhands.scripts.distribute.start import checks
+from manyhands.scripts.distribute.start.startup import RunOptions, start_run
 from manyhands.scripts.distribute.steps.hooks import Arguments, uncompiled
 from manyhands.scripts.distribute.torch_private import compiles_ddp_itself, is_ignored_by_ddp
 from manyhands.scripts.drop_in.auto import AutoTraining
@@ -35,9 +34,10 @@ from manyhands.scripts.drop_in.worker import DropInWorker
 from manyhands.strategies import Strategy
 from manyhands.strategies.auto import AUTO, AutoStrategy, bucket_bytes
 from manyhands.strategies.helpers.capabilities import capabilities_of
-from manyhands.updates.eden import USUAL_BUCKET, Eden, coded_bucket_bytes
+from manyhands.updates.codes.eden import USUAL_BUCKET, Eden, coded_bucket_bytes
 from manyhands.utils.errors import UserError
 from manyhands.utils.pytorch.tensors import trainable
+from manyhands.utils.terminal.notices import inform_on_host
 
 TIMEOUT = 120.0
 HINTS = replace(

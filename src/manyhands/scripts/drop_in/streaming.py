@@ -13,10 +13,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
 
-from manyhands.clusters.processes.notices import inform_on_host
-from manyhands.scripts.distribute.first_weights import take_first_weights
 from manyhands.scripts.distribute.run_logger import RunLogger
 from manyhands.scripts.distribute.safety import COMPARES_GRADIENTS
+from manyhands.scripts.distribute.start.first_weights import take_first_weights
 from manyhands.scripts.distribute.steps.hooks import Arguments, Closure, uncompiled, with_closure, with_gradients
 from manyhands.scripts.distribute.torch_private import at_end_of_pass, base_of, count_collectives
 from manyhands.scripts.distribute.watchers.mistakes import WATCHED
@@ -33,6 +32,7 @@ from manyhands.scripts.drop_in.states import Gradient, Phase
 from manyhands.scripts.drop_in.training import DropInTraining
 from manyhands.scripts.drop_in.weight_pair import WeightPair
 from manyhands.utils.errors import RunError, UserError
+from manyhands.utils.terminal.notices import inform_on_host
 
 
 class StreamingTraining(DropInTraining):

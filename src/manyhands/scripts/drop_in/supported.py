@@ -2,12 +2,12 @@
 
 from dataclasses import replace
 
-from manyhands.scripts.distribute import checks
+from manyhands.scripts.distribute.start import checks
 from manyhands.strategies import Strategy
 from manyhands.strategies.auto import AUTO, AutoStrategy
 from manyhands.strategies.helpers.capabilities import capabilities_of
+from manyhands.updates.codes.eden import Eden
 from manyhands.updates.compression import Uncompressed
-from manyhands.updates.eden import Eden
 from manyhands.utils.errors import UserError
 
 

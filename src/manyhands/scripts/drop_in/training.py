@@ -18,12 +18,11 @@ from torch.optim import LBFGS, Optimizer
 
 from manyhands.clusters.processes.exchanges import must_take_turns
 from manyhands.clusters.processes.means.ddp import GradientHook, count_gathered, count_numbers, sparse_bytes
-from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.nodes.collectives import NATIVE
 from manyhands.nodes.layout import NORMS
-from manyhands.scripts.distribute.checks import parameters_of
 from manyhands.scripts.distribute.run_logger import RunLogger
 from manyhands.scripts.distribute.safety import COMPARES_GRADIENTS
+from manyhands.scripts.distribute.start.checks import parameters_of
 from manyhands.scripts.distribute.steps.hooks import Arguments, LoopHooks, uncompiled
 from manyhands.scripts.distribute.steps.shared_reducer import SharedProcessGroup
 from manyhands.scripts.distribute.steps.states import StepEvent
@@ -39,6 +38,7 @@ from manyhands.updates.compression import Uncompressed
 from manyhands.utils.config.units import format_seconds, format_size
 from manyhands.utils.pytorch.device import is_recording
 from manyhands.utils.pytorch.tensors import acts_as
+from manyhands.utils.terminal.notices import inform_on_host
 
 LARGE_BUFFERS = (
     "the model's buffers differ between the ranks, so DDP sends them in each step. They are larger than the compressed "

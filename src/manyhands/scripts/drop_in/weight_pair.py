@@ -10,7 +10,7 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
-from manyhands.scripts.distribute.first_weights import take_first_weights
+from manyhands.scripts.distribute.start.first_weights import take_first_weights
 from manyhands.scripts.distribute.steps.flat import FlatVector, VectorWindow
 from manyhands.scripts.distribute.steps.parts import places_in
 from manyhands.scripts.distribute.steps.weights import crc_of

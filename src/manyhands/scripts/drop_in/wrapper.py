@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.algorithms.join import JoinHook
 
-from manyhands.clusters.processes.notices import inform_on_host
 from manyhands.utils.errors import UserError
+from manyhands.utils.terminal.notices import inform_on_host
 
 if TYPE_CHECKING:  # see `replacement`, for why the class imports what it needs so late
     from manyhands.clusters.processes.means.ddp import GradientHook

@@ -29,6 +29,7 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import (
     _BackendRendezvousStateHolder,
 )
 
+from manyhands.scripts.job import last_words
 from manyhands.scripts.job.descriptions import describe_hosts
 from manyhands.scripts.job.gate import Entrance
 from manyhands.scripts.job.place import HOST_SIZES, check_for_stop
@@ -44,7 +45,6 @@ from manyhands.scripts.job.store import (
     serve,
 )
 from manyhands.scripts.job.supervision import STABLE, Cause, Caution, TimedFailure
-from manyhands.scripts.launch import last_words
 from manyhands.scripts.launch.checkpoint_watch import CheckpointWatch
 from manyhands.scripts.launch.running_saves import wait_for_saves
 from manyhands.scripts.stalls.state import forget_states

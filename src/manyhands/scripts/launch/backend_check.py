@@ -12,7 +12,6 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Store
 
-from manyhands.clusters.processes.notices import notify
 from manyhands.learner.fallback import Unsupported
 from manyhands.learner.safety_net import BACKEND, KnownFault
 from manyhands.scripts.job.place import Place
@@ -20,6 +19,7 @@ from manyhands.utils.machine.plain import PLAIN, wants_plain
 from manyhands.utils.processes import launcher
 from manyhands.utils.processes.threads import alongside
 from manyhands.utils.pytorch.device import CPU, gpu_count
+from manyhands.utils.terminal.notices import notify
 
 TIME_LIMIT, TIME_PER_RANK = 20, 4
 """seconds. The second counts if it gives more, because NCCL needs long to connect many GPUs"""

@@ -11,12 +11,12 @@ import torch
 from torch._C._distributed_c10d import PrefixStore, Store
 from torch.distributed import distributed_c10d
 
-from manyhands.clusters.processes.notices import notify
 from manyhands.scripts.job.addresses import endpoint
 from manyhands.scripts.job.place import OWN_PROCESSES, PLACE, Place, StartsOwnProcesses
 from manyhands.scripts.stalls.reporter import RankReporter
 from manyhands.utils.processes import output
 from manyhands.utils.processes.call_stack import FRAMEWORKS, calls_of
+from manyhands.utils.terminal.notices import notify
 
 if TYPE_CHECKING:  # torch may be only half imported
     from manyhands.scripts.launch.backend_check import BackendCheck

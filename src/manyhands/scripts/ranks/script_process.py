@@ -8,9 +8,9 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from manyhands.scripts.job import last_words
 from manyhands.scripts.job.checkpoint_log import CheckpointLog
 from manyhands.scripts.job.place import SKIPS_CHECKS, Place
-from manyhands.scripts.launch import last_words
 from manyhands.scripts.ranks.script_opens import OpenRecorder
 from manyhands.scripts.stalls.reporter import RankReporter
 from manyhands.utils.processes.import_hooks import after_import

@@ -10,9 +10,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from manyhands.learner.evaluation import Evaluation, evaluate
 from manyhands.learner.learner import Learner
 from manyhands.learner.precision import FP32
+from manyhands.learner.scores.evaluation import Evaluation, evaluate
 from manyhands.runs.guessing import POOR_RESULT, beats_frequencies, entropy, tells_classes_apart
 from manyhands.tasks.metrics import Metric
 from manyhands.tasks.samples.batches import is_flat

@@ -9,10 +9,10 @@ from manyhands.learner.inspection.profiling import try_model
 from manyhands.learner.known_layers import is_known, is_ordinary
 from manyhands.learner.lightning import trainer_of
 from manyhands.learner.loss import CrossEntropy
+from manyhands.learner.optimizers.torch_optimizer import TorchOptimizer
 from manyhands.learner.parallel.share_trial import try_own_shares
 from manyhands.learner.parallel.traced_plan import TracedParallelPlan
 from manyhands.learner.parallel.traced_stage import try_pipeline
-from manyhands.learner.torch_optimizer import TorchOptimizer
 from manyhands.nodes.faults import LabelFlip
 from manyhands.nodes.layout import NORMS
 from manyhands.optim.optimizers import FromTask

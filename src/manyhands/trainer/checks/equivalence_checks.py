@@ -8,8 +8,8 @@ import numpy as np
 import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from manyhands.learner.scheduler import rate_of
-from manyhands.learner.torch_optimizer import TorchOptimizer
+from manyhands.learner.optimizers.scheduler import rate_of
+from manyhands.learner.optimizers.torch_optimizer import TorchOptimizer
 from manyhands.optim.optimizers import FromTask
 from manyhands.strategies import AllReduce
 from manyhands.strategies.base import DividedModel

@@ -5,9 +5,9 @@ That is open for a yes-or-no model, and for labels that are no plain class numbe
 
 from dataclasses import replace
 
-from manyhands.learner.evaluation import evaluate
 from manyhands.learner.inspection.models import borrowed
 from manyhands.learner.precision import FP32
+from manyhands.learner.scores.evaluation import evaluate
 from manyhands.tasks.task import Guess, Task
 from manyhands.trainer.checks.baselines import evenly_spaced
 from manyhands.utils import seeds

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from torch import Tensor
 
-from manyhands.learner.evaluation import Evaluation
+from manyhands.learner.scores.evaluation import Evaluation
 from manyhands.runs.client_models import INDEX, ClientModels, has_own_models, only_shared, rank_of
 from manyhands.runs.corrections import corrections_in_words
 from manyhands.runs.folder import RunFolder

@@ -15,9 +15,9 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 from torch import Tensor
 
-from manyhands.learner.evaluation import ByClient, Evaluation
 from manyhands.learner.learner import Learner
-from manyhands.learner.metric_state import MetricStates, whole_metrics
+from manyhands.learner.scores.evaluation import ByClient, Evaluation
+from manyhands.learner.scores.metric_state import MetricStates, whole_metrics
 from manyhands.nodes.node import Node
 from manyhands.strategies import Strategy
 from manyhands.tasks.metrics import Metric

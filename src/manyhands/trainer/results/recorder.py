@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch import Tensor
 
-from manyhands.learner.evaluation import Evaluation
+from manyhands.learner.scores.evaluation import Evaluation
 from manyhands.nodes.accounts.ledger import Ledger, NodeAccount
 from manyhands.nodes.accounts.trace import NodeTrace, encode
 from manyhands.runs.folder import CLIENTS, EARLY, EPISODE, HISTORY, ORDER, WORKERS, RunFolder

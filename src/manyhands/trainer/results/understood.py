@@ -4,7 +4,7 @@ from typing import Any
 
 import torch
 
-from manyhands.learner.torch_optimizer import TorchOptimizer
+from manyhands.learner.optimizers.torch_optimizer import TorchOptimizer
 from manyhands.runs.format import (
     DivisionRecord,
     EnvironmentRecord,

@@ -11,7 +11,7 @@ from typing import Self
 import numpy as np
 
 from manyhands.learner.lightning import trainer_of
-from manyhands.learner.torch_optimizer import TorchOptimizer
+from manyhands.learner.optimizers.torch_optimizer import TorchOptimizer
 from manyhands.nodes.guards.watched_plan import MET_END, READ_LENGTH
 from manyhands.optim.schedule import TrainingPlan
 from manyhands.runs.folder import HISTORY, RunFolder

@@ -22,7 +22,7 @@ from manyhands.trainer.options.overrides import ResumeOverrides
 from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.options.traits import traits_of
 from manyhands.trainer.stored.earlier_guesses import assigned_buffers, left_bytes_alone
-from manyhands.updates.eden import Eden
+from manyhands.updates.codes.eden import Eden
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.measures import LOSS, primary_metric_of
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from manyhands.clusters.processes.means import mean_check
-from manyhands.updates.eden import Eden
+from manyhands.updates.codes.eden import Eden
 
 pytestmark = pytest.mark.fails_a_trial
 SHAPES = ((64, 96), (64,), (200, 32), (3, 5), (16, 8, 3, 3))

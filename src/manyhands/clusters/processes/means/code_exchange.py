@@ -15,8 +15,8 @@ from manyhands.clusters.processes.heartbeat import show_progress
 from manyhands.clusters.processes.means.background_swap import copy_to_host
 from manyhands.clusters.processes.means.spare_threads import SpareThreads
 from manyhands.clusters.processes.shared.group import SharedGroup, shared_group
-from manyhands.updates.eden_coder import Part
-from manyhands.updates.eden_slices import SlicedPart
+from manyhands.updates.codes.eden_coder import Part
+from manyhands.updates.codes.eden_slices import SlicedPart
 from manyhands.utils.pytorch.tensors import to_device
 
 Arrival = Callable[[], Tensor]

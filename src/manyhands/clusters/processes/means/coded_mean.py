@@ -15,9 +15,9 @@ from manyhands.clusters.processes.means.code_exchange import CodeExchange, CodeP
 from manyhands.clusters.processes.means.mean_check import MeanCheck
 from manyhands.nodes.node import Node
 from manyhands.tasks.shapes import hooks_on
+from manyhands.updates.codes.eden_coder import Part
 from manyhands.updates.compiled import code_kernels
 from manyhands.updates.compression import Uncompressed
-from manyhands.updates.eden_coder import Part
 
 LEAST_ROOM = 2**22
 

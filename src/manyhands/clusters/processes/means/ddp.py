@@ -29,9 +29,9 @@ from manyhands.nodes.compressor import CODED_STEPS
 from manyhands.nodes.node import Node
 from manyhands.tasks.profile import Feature
 from manyhands.tasks.sampler import Batch
+from manyhands.updates.codes.eden import bits_in_buckets, coded_bucket_bytes
+from manyhands.updates.codes.eden_coder import Part
 from manyhands.updates.compression import next_count
-from manyhands.updates.eden import bits_in_buckets, coded_bucket_bytes
-from manyhands.updates.eden_coder import Part
 from manyhands.utils.machine.machine_memory import freeing_at_once
 from manyhands.utils.pytorch.tensors import trainable
 

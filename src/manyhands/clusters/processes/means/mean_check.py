@@ -16,12 +16,12 @@ import torch.distributed as dist
 from torch import Tensor
 
 from manyhands.clusters.processes.means.digests import digest
-from manyhands.clusters.processes.notices import notify_on_host
 from manyhands.learner.fallback import failure
 from manyhands.learner.safety_net import CODED_MEAN, is_look
-from manyhands.updates.eden import VARIANCES
-from manyhands.updates.eden_coder import EdenCoder
+from manyhands.updates.codes.eden import VARIANCES
+from manyhands.updates.codes.eden_coder import EdenCoder
 from manyhands.utils.pytorch.tensors import to_device
+from manyhands.utils.terminal.notices import notify_on_host
 
 EARLY_PASSES = (1, 2, 24)
 """DDP has its final buckets only from the second pass on"""

@@ -20,13 +20,13 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
 
 from manyhands.clusters.processes.heartbeat import FOREVER, NOTICE
-from manyhands.clusters.processes.notices import notify
 from manyhands.clusters.processes.start import interfaces
 from manyhands.clusters.processes.start.worker_process import ProcessRank
 from manyhands.nodes.message import VERSION
 from manyhands.utils.errors import OptionName, RunError, UserError
 from manyhands.utils.machine import network
 from manyhands.utils.processes import launcher, output
+from manyhands.utils.terminal.notices import notify
 
 LATE = 15
 """a process may arrive this many times the timeout after the others: it may still be downloading the data"""

@@ -7,8 +7,8 @@ from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 
-from manyhands.plugins.sites import checks
-from manyhands.plugins.sites.at_server import agreement, comparison, delivery
+from manyhands.plugins.sites import checks, comparison
+from manyhands.plugins.sites.at_server import agreement, delivery
 from manyhands.plugins.sites.at_server.hub import Hub, Member, new_record
 from manyhands.plugins.sites.at_server.server import Server
 from manyhands.plugins.sites.at_server.server_task import TableExperiment, server_experiment

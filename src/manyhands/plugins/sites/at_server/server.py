@@ -10,8 +10,8 @@ from typing import Any, NoReturn
 
 from torch import Tensor
 
-from manyhands.learner.evaluation import ByClient, Evaluation
 from manyhands.learner.learner import Learner
+from manyhands.learner.scores.evaluation import ByClient, Evaluation
 from manyhands.nodes.accounts.ledger import NodeAccount
 from manyhands.nodes.accounts.trace import Kind, NodeTrace, limit_for
 from manyhands.nodes.message import ABSENT, PRESENT, Message, Tensors

@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from manyhands.learner.inspection.model_factory import build
-from manyhands.learner.torch_optimizer import base_lr, optimizer_for
+from manyhands.learner.optimizers.torch_optimizer import base_lr, optimizer_for
 from manyhands.plugins.sites.checks import check_specification
 from manyhands.plugins.sites.experiments import SitesExperiment, without_data
 from manyhands.runs.folder import RunFolder

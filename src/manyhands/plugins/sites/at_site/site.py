@@ -5,11 +5,10 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from manyhands.learner.evaluation import Evaluation
 from manyhands.learner.learner import Learner
+from manyhands.learner.scores.evaluation import Evaluation
 from manyhands.nodes.message import VERSION
-from manyhands.plugins.sites import checks, messages
-from manyhands.plugins.sites.at_server import comparison
+from manyhands.plugins.sites import checks, comparison, messages
 from manyhands.plugins.sites.at_server.replies import check_finite, check_vector
 from manyhands.plugins.sites.at_site import disclosure
 from manyhands.plugins.sites.at_site.account import Account

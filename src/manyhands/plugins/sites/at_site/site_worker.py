@@ -10,9 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands.learner.evaluation import Evaluation
 from manyhands.learner.learner import Learner
 from manyhands.learner.private_learner import PrivateLearner
+from manyhands.learner.scores.evaluation import Evaluation
 from manyhands.nodes.accounts.ledger import NodeAccount
 from manyhands.nodes.message import Message, Tensors
 from manyhands.plugins.sites.at_server.replies import are_finite, check_vector

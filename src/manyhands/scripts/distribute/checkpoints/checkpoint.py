@@ -13,7 +13,7 @@ from manyhands.nodes.accounts.trace import NodeTrace
 from manyhands.nodes.storage import without_residuals
 from manyhands.scripts.distribute.checkpoints.generators import as_generator, global_generators
 from manyhands.scripts.distribute.checkpoints.replicas import State
-from manyhands.scripts.distribute.checks import is_zero_redundancy
+from manyhands.scripts.distribute.start.checks import is_zero_redundancy
 from manyhands.scripts.distribute.steps.shards import is_sharded, with_dtensors, without_dtensors
 from manyhands.scripts.distribute.steps.weights import SharedWeights, crc_of
 from manyhands.scripts.distribute.torch_private import local, tree_leaves, tree_map_only

@@ -6,7 +6,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from manyhands.clusters.processes.notices import inform
 from manyhands.runs.migrations import migrated, stamped
 from manyhands.scripts.distribute.checkpoints import checkpoint
 from manyhands.scripts.distribute.checkpoints.generators import generators_in, global_generators
@@ -14,13 +13,14 @@ from manyhands.scripts.distribute.checkpoints.history import SharedHistory, shar
 from manyhands.scripts.distribute.checkpoints.origins import describe_optimizer, describe_out
 from manyhands.scripts.distribute.checkpoints.replicas import State, summarize_replicas, without_replicas
 from manyhands.scripts.distribute.checkpoints.store import LOAD, SAVE, CheckpointStore, LoadedState, RankSnapshot
-from manyhands.scripts.distribute.checks import ENDLESS, check_alike, extra_entries, read_strategy
 from manyhands.scripts.distribute.run_logger import RunLogger
+from manyhands.scripts.distribute.start.checks import ENDLESS, check_alike, extra_entries, read_strategy
 from manyhands.scripts.distribute.steps.shards import with_dtensors
 from manyhands.scripts.distribute.watchers.second_copies import swaps_weights
 from manyhands.scripts.distribute.worker import Worker, workers_of
 from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
+from manyhands.utils.terminal.notices import inform
 
 ENDED = "; that training had already ended"
 WHOLE_MODEL = {"ranks_per_worker": 1, "sharded": False}

@@ -4,13 +4,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from manyhands.clusters.processes.notices import inform
 from manyhands.scripts.distribute.checkpoints.disks import Disks
 from manyhands.scripts.distribute.checkpoints.library_files import LibraryCheckpoint
 from manyhands.scripts.distribute.checkpoints.membership import Assignment, RankFile, assign
 from manyhands.scripts.distribute.checkpoints.origins import SavedRun
 from manyhands.scripts.distribute.checkpoints.rank_files import files_in, find_damage
 from manyhands.utils.errors import UserError
+from manyhands.utils.terminal.notices import inform
 
 
 class RankFileFetcher:

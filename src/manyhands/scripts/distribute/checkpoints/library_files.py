@@ -16,11 +16,11 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Self
 
-from manyhands.clusters.processes.notices import notify
 from manyhands.scripts.distribute.checkpoints.origins import Origin, SavedRun
 from manyhands.scripts.distribute.checkpoints.rank_files import read_labels
 from manyhands.utils.errors import UserError
 from manyhands.utils.files.files import flush, when_closed
+from manyhands.utils.terminal.notices import notify
 
 RANKS = "ranks"
 """the folder of the rank files"""

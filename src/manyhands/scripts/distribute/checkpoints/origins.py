@@ -17,7 +17,7 @@ from typing import Any, Self
 
 from torch.optim import Optimizer
 
-from manyhands.scripts.distribute.checks import initial_rate_of
+from manyhands.scripts.distribute.start.checks import initial_rate_of
 from manyhands.scripts.distribute.watchers.watcher import OVERRULE
 from manyhands.utils.errors import UserError
 

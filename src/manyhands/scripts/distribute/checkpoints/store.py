@@ -24,8 +24,6 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from manyhands.clusters.processes.notices import notify
-from manyhands.scripts.distribute.admission import keep_out_unlike_folders
 from manyhands.scripts.distribute.checkpoints.disks import Disks
 from manyhands.scripts.distribute.checkpoints.fetching import RankFileFetcher, fetch_library_files
 from manyhands.scripts.distribute.checkpoints.library_files import UNKNOWN_RUN, LibraryCheckpoint
@@ -40,8 +38,10 @@ from manyhands.scripts.distribute.checkpoints.rank_files import (
 )
 from manyhands.scripts.distribute.checkpoints.replicas import State
 from manyhands.scripts.distribute.job import ScriptJob
+from manyhands.scripts.distribute.start.admission import keep_out_unlike_folders
 from manyhands.utils.errors import UserError
 from manyhands.utils.processes import launcher
+from manyhands.utils.terminal.notices import notify
 
 SAVE, LOAD = "run.save()", "run.load()"
 Held = list[list[SavedRun]]

@@ -14,11 +14,11 @@ from manyhands.clusters.processes.means.code_exchange import HostGroups
 from manyhands.clusters.processes.means.coded_mean import CodedMean
 from manyhands.clusters.processes.means.ddp import GradientHook, count_coded, data_parallel
 from manyhands.nodes.compressor import CODED_STEPS
+from manyhands.scripts.distribute.start.suitability import LOCAL_SGD
 from manyhands.scripts.distribute.steps.flat import VectorWindow
 from manyhands.scripts.distribute.steps.node import ScriptNode
 from manyhands.scripts.distribute.steps.shared_reducer import SharedProcessGroup
 from manyhands.scripts.distribute.steps.weights import SharedWeights
-from manyhands.scripts.distribute.suitability import LOCAL_SGD
 from manyhands.scripts.distribute.torch_private import at_end_of_pass, current_pass, local, pass_reaches
 from manyhands.updates.compression import next_count
 from manyhands.utils.errors import UserError

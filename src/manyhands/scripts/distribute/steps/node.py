@@ -21,16 +21,16 @@ from manyhands.nodes.compressor import CODED_STEPS
 from manyhands.nodes.message import Tensors
 from manyhands.nodes.shortcut import Shortcut
 from manyhands.nodes.storage import StateRole
-from manyhands.scripts.distribute.checks import ENDLESS
 from manyhands.scripts.distribute.grid import RankGrid
 from manyhands.scripts.distribute.hints import Hints
+from manyhands.scripts.distribute.start.checks import ENDLESS
+from manyhands.scripts.distribute.start.suitability import LOCAL_SGD
 from manyhands.scripts.distribute.steps.flat import PIECE
 from manyhands.scripts.distribute.steps.step_start import StepStart
 from manyhands.scripts.distribute.steps.storage import ROUNDING_ERRORS, ScriptStorage
 from manyhands.scripts.distribute.steps.turns import UNREAD, InlineTurns, ScriptRequest, ThreadTurns, Turns, Watch
 from manyhands.scripts.distribute.steps.update_timer import UpdateTimer
 from manyhands.scripts.distribute.steps.weights import SharedWeights
-from manyhands.scripts.distribute.suitability import LOCAL_SGD
 from manyhands.strategies import Strategy
 from manyhands.strategies.helpers.capabilities import Capabilities
 from manyhands.tasks.sampler import Batch

@@ -7,7 +7,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from manyhands.clusters.processes.exchanges import add_up
-from manyhands.scripts.distribute.checks import parameters_of
+from manyhands.scripts.distribute.start.checks import parameters_of
 from manyhands.scripts.distribute.steps.node import ScriptNode
 from manyhands.scripts.distribute.steps.weights import values_of
 from manyhands.scripts.distribute.torch_private import has_scaled, norms

@@ -10,11 +10,11 @@ from torch import Tensor, nn
 
 from manyhands.learner.state import check_statistic, checksum, mark, untrained
 from manyhands.nodes.layout import NORMS, Layout
+from manyhands.scripts.distribute.start.suitability import LOCAL_SGD
 from manyhands.scripts.distribute.steps.flat import GPU_PIECE, FlatVector, memory_order
 from manyhands.scripts.distribute.steps.parts import cut_vector, layout_of_part, places_in, with_shapes
 from manyhands.scripts.distribute.steps.shards import fsdp_layers, is_sharded, reshard
 from manyhands.scripts.distribute.steps.weights_part import WeightsPart
-from manyhands.scripts.distribute.suitability import LOCAL_SGD
 from manyhands.scripts.distribute.torch_private import is_persistent, local, sparse_values
 from manyhands.scripts.distribute.worker_ranks import WorkerRanks
 from manyhands.tasks.keras_models import mark_keras_statistics

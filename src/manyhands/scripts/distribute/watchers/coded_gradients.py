@@ -7,7 +7,7 @@ from manyhands.scripts.distribute.job import ScriptJob
 from manyhands.scripts.distribute.steps.node import ScriptNode
 from manyhands.scripts.distribute.torch_private import count_gradient_hooks
 from manyhands.scripts.distribute.watchers.watcher import RunWarnings, StepView, StepWatcher
-from manyhands.updates.eden import bits_in_buckets
+from manyhands.updates.codes.eden import bits_in_buckets
 
 ACCUMULATES = "the script accumulates gradients, and each backward pass sends them: to save that traffic, {}"
 HAS_NO_MASKS = (

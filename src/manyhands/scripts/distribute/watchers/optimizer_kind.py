@@ -6,7 +6,7 @@ from math import hypot, isclose
 import torch
 from torch.optim import SGD, Optimizer
 
-from manyhands.scripts.distribute.checks import parameters_of
+from manyhands.scripts.distribute.start.checks import parameters_of
 from manyhands.scripts.distribute.steps.weights import values_of
 from manyhands.scripts.distribute.torch_private import norms
 

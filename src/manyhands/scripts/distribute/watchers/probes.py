@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from manyhands.scripts.distribute.checks import parameters_of
+from manyhands.scripts.distribute.start.checks import parameters_of
 from manyhands.scripts.distribute.steps.flat import FlatVector
 from manyhands.scripts.distribute.steps.node import ScriptNode
 from manyhands.scripts.distribute.steps.weights import SharedWeights, crc_of

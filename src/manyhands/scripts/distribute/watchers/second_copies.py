@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from manyhands.learner.state import checksum
-from manyhands.scripts.distribute.checks import is_zero_redundancy, parameters_of
 from manyhands.scripts.distribute.grid import RankGrid
 from manyhands.scripts.distribute.job import ScriptJob
+from manyhands.scripts.distribute.start.checks import is_zero_redundancy, parameters_of
 from manyhands.scripts.distribute.steps.node import ScriptNode
 from manyhands.scripts.distribute.torch_private import is_constructed, local, original_module, tree_leaves
 from manyhands.scripts.distribute.watchers.watcher import RunWarnings, StepView, StepWatcher, instances

@@ -10,13 +10,13 @@ from math import inf, isclose
 from statistics import fmean, median_low
 from typing import NamedTuple
 
-from manyhands.clusters.processes.notices import inform
 from manyhands.runs.format import HostPaceRecord, PaceRecord
 from manyhands.runs.pace import RunPace
 from manyhands.scripts.distribute.job import ScriptJob
 from manyhands.scripts.distribute.steps.node import ScriptNode
 from manyhands.strategies.auto import expected_efficiency
 from manyhands.utils.errors import UserError
+from manyhands.utils.terminal.notices import inform
 
 VARIABLE = "MANYHANDS_STATUS"
 FIRST_LINE, USUAL_INTERVAL = 10.0, 60.0

@@ -21,7 +21,7 @@ from manyhands.scripts.distribute.torch_private import count_collectives, count_
 from manyhands.scripts.distribute.watchers.slowed_passes import PassSlowdown, is_plain, pace_after_checks
 from manyhands.scripts.distribute.watchers.status import StatusLine
 from manyhands.scripts.distribute.watchers.watcher import StepView, StepWatcher
-from manyhands.updates.eden import bits_in_buckets
+from manyhands.updates.codes.eden import bits_in_buckets
 
 WARM_UP = 3
 """steps that never count: they allocate memory and choose kernels"""

@@ -3,9 +3,9 @@
 import gc
 from typing import NamedTuple, TypeVar
 
-from manyhands.clusters.processes.notices import notify
 from manyhands.scripts.job.place import SKIPS_CHECKS
 from manyhands.utils.errors import UserError
+from manyhands.utils.terminal.notices import notify
 
 T = TypeVar("T")
 OVERRULE = f"If that is intended, give launch --skip-checks, or set {SKIPS_CHECKS}=1"

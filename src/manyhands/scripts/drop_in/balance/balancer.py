@@ -14,8 +14,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 from torch.optim import Optimizer
 
-from manyhands.clusters.processes.notices import inform_on_host, notify_on_host
-from manyhands.scripts.distribute.checks import parameters_of
+from manyhands.scripts.distribute.start.checks import parameters_of
 from manyhands.scripts.distribute.steps.hooks import uncompiled
 from manyhands.scripts.distribute.torch_private import BatchNorm
 from manyhands.scripts.distribute.watchers.watcher import OVERRULE
@@ -33,6 +32,7 @@ from manyhands.scripts.drop_in.balance.timing import StepClock
 from manyhands.scripts.drop_in.balance.votes import Votes
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.pytorch.tensors import trainable
+from manyhands.utils.terminal.notices import inform_on_host, notify_on_host
 
 BY_HAND = "divide the batches yourself, and give the shares as weight= to manyhands.distribute or an integration"
 WARM_UP, FIRST_MEETING = 2, 6

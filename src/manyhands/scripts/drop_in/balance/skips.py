@@ -3,10 +3,10 @@
 from collections.abc import Callable
 from contextlib import suppress
 
-from manyhands.clusters.processes.notices import notify
 from manyhands.scripts.drop_in.balance.epoch import CutBatch, Epoch, Sizes
 from manyhands.scripts.drop_in.balance.votes import Votes
 from manyhands.utils.errors import UserError
+from manyhands.utils.terminal.notices import notify
 
 ADVICE = "If it skips batches by their size, give its DataLoader drop_last=True instead"
 PATIENCE = 10.0

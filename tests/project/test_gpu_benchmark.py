@@ -1,0 +1,73 @@
+"""The command that proves the package on a machine with GPUs still works, and its notebook; here, on the processor."""
+
+import importlib
+import json
+import shutil
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+BENCHMARKS = ROOT / "benchmarks"
+
+
+def run_notebook(source: str, *options: str) -> None:
+    """Run its cells with these settings, except the one that installs the package."""
+    names: dict[str, Any] = {}
+    for cell in json.loads((BENCHMARKS / "gpu.ipynb").read_text(encoding="utf-8"))["cells"]:
+        if cell["cell_type"] == "code" and cell["id"] != "install":
+            exec("".join(cell["source"]), names)
+            names |= {"SOURCE": source, "OPTIONS": options}
+
+
+@pytest.fixture(autouse=True)
+def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+
+
+@pytest.mark.slow
+def test_checks_pass_on_the_processor(capsys: pytest.CaptureFixture[str]) -> None:
+    """In simulation, on processes, and resumed."""
+    for folder in ("benchmarks", "tests/conformance"):
+        shutil.copytree(ROOT / folder, Path("upload", "manyhands-main", folder))
+    run_notebook(shutil.make_archive("manyhands", "zip", "upload"), "--device", "cpu", "--only", "gossip")
+    printed = capsys.readouterr().out
+    results = json.loads(Path("gpu.json").read_text())["results"]
+    passing = ("machine", "simulation: gossip", "processes: gossip", "resume: gossip in simulation")
+    expected = dict.fromkeys(passing, "passes") | {"own loop: waits with gossip": "skipped"}
+    assert {result["name"]: result["word"] for result in results} == expected, printed
+    table = Path("gpu.md").read_text()
+    assert "| simulation | 1 |" in table
+    assert printed.endswith(table + "\n")
+
+
+@pytest.mark.slow
+def test_the_checks_of_codes_pass_on_the_processor(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(BENCHMARKS)
+    codes = importlib.import_module("gpu_codes")
+    monkeypatch.setattr(codes, "SHAPES", ((30, 40), (7,)))
+    assert ["the CPU's bits" in check.act("cpu").text for check in codes.checks().values()] == [True] * 4
+
+
+def test_the_notebook_says_if_the_project_was_not_uploaded() -> None:
+    with pytest.raises(SystemExit, match=r"^The project is not in manyhands\.zip\. Upload it"):
+        run_notebook("manyhands.zip")
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="the script ends groups of processes")
+def test_the_table_shows_that_a_run_fell_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its results are right, so its check passes."""
+    monkeypatch.syspath_prepend(BENCHMARKS)
+    gpu = importlib.import_module("gpu")
+    line = "clients are computed one after another, which is slower: they differ"
+    (worker := tmp_path / "worker.py").write_text(
+        f"print('manyhands: warning: {line}', flush=True)\n"
+        """open('answers', 'a').write('{"word": "passes", "text": ""}\\n')"""
+    )
+    monkeypatch.setattr(gpu, "__file__", str(worker))
+    results = list(gpu.run(["simulation: fedavg"], "cpu", time.monotonic() + 500))
+    assert f"- simulation: fedavg warns: {line}\n" in gpu.markdown(results, "cpu")
