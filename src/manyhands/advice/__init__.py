@@ -7,10 +7,9 @@
   Both ask `between_hosts` what ``auto`` chooses, and what a strategy costs in a script.
 - `of_estimate` reads the quick estimate.
 - `size` sees that a task is too large, and asks the planner instead.
-- `of_task` searches, and `answer` describes the result. `step` measures the model,
-  `throughput` predicts the `settings`,
-  `shortlist` chooses among them, `target` says what they must reach, `search` compares them in `trials`, and
-  `finalists` times the best.
+- `of_task` searches, after `step` has measured the model. In `searching/`, `throughput` predicts the `settings`,
+  `shortlist` chooses among them, and `target` says what they must reach. Then `search` compares them in `trials`,
+  `finalists` times the best, and `answer` describes the result.
 
-It may import all but `cli`.
+It may import all but `exercises` and `cli`.
 """

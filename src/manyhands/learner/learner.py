@@ -64,7 +64,7 @@ class Learner:
     """One instance of a task's model, which computes with any node's weights.
 
     Weights are float32 [P], as `manyhands.learner.state` defines them. Gradients are float32 [T]. PyTorch
-    computes them, unless a subclass has a faster way (see the plug-in of the kernels).
+    computes them, unless a subclass has a faster way (see `manyhands.kernels`).
 
     Strategies reach it through their node, mostly for `gradient`, `train` and `evaluate`.
     """

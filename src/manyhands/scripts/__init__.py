@@ -10,5 +10,5 @@
 | `stalls/` | the notice about a rank that hangs |
 | `job/` | what all of these share: a process's place in the job, the store and the project's files |
 
-It may import `clusters` and the layers below that. Each folder imports only those after it in this table.
+It may import `clusters` and the layers below that. Each folder says which of the others it may import.
 """

@@ -1,4 +1,4 @@
-"""The plug-in with compiled code for exchanges. It gives the same bits as PyTorch, so no run has to choose."""
+"""The compiled code for exchanges. It gives the same bits as PyTorch, so no run has to choose."""
 
 from collections.abc import Sequence
 from functools import cache
@@ -49,7 +49,7 @@ class ExchangeKernels(CodeKernels, Protocol):
 
 @cache
 def compiled() -> ExchangeKernels:
-    """Load the plug-in."""
+    """Load the kernels."""
     kernels: ExchangeKernels = resolve_name(PROVIDER)
     return kernels
 

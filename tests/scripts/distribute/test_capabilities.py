@@ -12,9 +12,8 @@ from torch.nn.utils import parameters_to_vector
 from torch.testing import assert_close
 
 from hosts import on_hosts, own_rank
-from manyhands import Capabilities, RunError, Strategy, UserError, advise, distribute
+from manyhands import Capabilities, RunError, Strategy, UserError, advise, distribute, scripts
 from manyhands.nodes.storage import without_residuals
-from manyhands.scripts import distribute as own_loop
 from manyhands.scripts.distribute.start.suitability import Usage, check_usage, obstacle
 from manyhands.strategies import STRATEGIES, AllReduce, DiLoCo, Gossip, elementwise, parse_strategy
 from manyhands.strategies.helpers.capabilities import capabilities_of
@@ -63,7 +62,8 @@ def trained(strategy, *, dtype=torch.float32, rank=0, **options):
 
 def test_the_loop_names_no_concrete_strategy():
     concrete = {kind.__name__ for kind in STRATEGIES.values()} | {"is_of_package"}
-    for file in Path(own_loop.__file__).parent.rglob("*.py"):
+    folder = Path(scripts.__file__).parent
+    for file in (*folder.glob("distribute/**/*.py"), *folder.glob("drop_in/**/*.py")):
         imported = {node.name for node in ast.walk(ast.parse(file.read_text())) if isinstance(node, ast.alias)}
         assert not imported & concrete, file
 

@@ -1,6 +1,6 @@
 """The kernels of a run: eager PyTorch, or a faster way to compute gradients.
 
-All faster ways belong to a plug-in, which implements `KernelProvider`. A run that asks for PyTorch does not load it.
+All faster ways are in `manyhands.kernels`, behind a `KernelProvider`. A run that asks for PyTorch does not load them.
 """
 
 from abc import ABC, abstractmethod
@@ -21,7 +21,7 @@ from manyhands.utils.pytorch.device import CPU
 from manyhands.utils.terminal import terminal
 
 PROVIDER = "manyhands.kernels.choice:FastKernels"
-"""the `KernelProvider` of the plug-in"""
+"""the `KernelProvider` of the kernels"""
 ON_PROCESSOR = ("native", "winograd", "dense", "channels-last", "compiled")
 """the kernels that cannot use a GPU"""
 
@@ -73,7 +73,7 @@ class KernelProvider(ABC):
 
 
 def kernel_provider() -> KernelProvider:
-    """Load the plug-in."""
+    """Load the kernels."""
     provider: KernelProvider = resolve_name(PROVIDER)()
     return provider
 

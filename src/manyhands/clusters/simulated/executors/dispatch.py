@@ -1,7 +1,7 @@
 """How an executor hands its work to learners.
 
 With eager PyTorch, each computation is for one worker and takes one core: that is `Dispatcher`. Faster kernels compute
-several workers in one call, or one worker on several cores. Their plug-in has subclasses for that.
+several workers in one call, or one worker on several cores. The kernels have subclasses for that.
 """
 
 from collections.abc import Callable, Sequence
@@ -26,7 +26,7 @@ Submit = Callable[[Callable[[Learner], Any]], Future[Any]]
 """starts a computation in a thread, which calls it with its own learner"""
 
 FAST_DISPATCHER = "manyhands.kernels.batched.dispatchers:fast_dispatcher"
-"""the function of the kernels' plug-in that `dispatcher_for` calls"""
+"""the function of the kernels that `dispatcher_for` calls"""
 GROUPS_PER_THREAD = 4
 """a thread gets several groups of clients, so that all threads finish at about the same time"""
 
@@ -89,7 +89,7 @@ class Dispatcher:
 
 
 def dispatcher_for(runtime: Runtime, kind: str, cores: int) -> Dispatcher:
-    """A new dispatcher for an executor of this kind. It comes from the plug-in only if the run needs that."""
+    """A new dispatcher for an executor of this kind. It comes from the kernels only if the run needs that."""
     if runtime.hardware.kernels.name == "torch" and kind != "cohorts":
         return Dispatcher()
     dispatcher: Dispatcher = resolve_name(FAST_DISPATCHER)(runtime, kind, cores)

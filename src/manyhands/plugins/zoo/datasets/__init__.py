@@ -1,4 +1,4 @@
-"""Image datasets in their official file formats: catalogue, download, readers. Nothing here imports torch.
+"""Images and texts in their official file formats. The catalogue, the download and the readers import no torch.
 
 It may import what `zoo` may.
 """
