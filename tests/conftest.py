@@ -82,8 +82,10 @@ def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, object, object
 
 
 @pytest.fixture(scope="session", autouse=True)
-def empty_cache_of_keras(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Tests of missing datasets must not find the developer's own."""
+def empty_caches(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Tests must neither find the developer's datasets nor leave notes beside them. Downloaded models may stay."""
+    os.environ.setdefault("HF_HOME", os.path.expanduser("~/.cache/huggingface"))
+    os.environ["XDG_CACHE_HOME"] = str(tmp_path_factory.mktemp("cache"))
     os.environ["KERAS_HOME"] = str(tmp_path_factory.mktemp("keras"))
 
 

@@ -15,11 +15,12 @@ from pathlib import Path
 from time import monotonic, sleep
 
 import torch
+from platformdirs import user_cache_path
 
 from manyhands.kernels.gpu.trials import Code, compare_with_cpu, import_kernels
 from manyhands.learner.fallback import Unsupported, failure
 from manyhands.learner.safety_net import KnownFault
-from manyhands.utils.files.files import replacing, user_cache
+from manyhands.utils.files.files import replacing
 from manyhands.utils.processes.processes import Background, cause_of_end
 
 TIME_LIMIT = 60.0
@@ -57,7 +58,7 @@ def _file_of_outcome(device: torch.device, code: Code, triton_file: str | None) 
         [(str(source), source.stat().st_mtime_ns) for source in sources],
         sorted((name, value) for name, value in os.environ.items() if name.startswith("TRITON_") or name == "CC"),
     ]
-    folder = Path(os.environ.get("TRITON_CACHE_DIR") or user_cache())
+    folder = Path(os.environ.get("TRITON_CACHE_DIR") or user_cache_path("manyhands"))
     return folder / f"triton-trial-{hashlib.sha256(repr(facts).encode()).hexdigest()[:16]}.txt"
 
 

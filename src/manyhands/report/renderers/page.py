@@ -9,6 +9,8 @@ from importlib.metadata import version
 from itertools import chain
 from typing import TYPE_CHECKING
 
+from platformdirs import user_cache_path
+
 from manyhands.report import numbers
 from manyhands.report.cells import Label
 from manyhands.report.charts.figure import THEME
@@ -17,7 +19,6 @@ from manyhands.report.files import write_file
 from manyhands.report.renderers.own_text import AuthorText
 from manyhands.report.renderers.spreadsheet import csv_address
 from manyhands.utils.errors import UserError
-from manyhands.utils.files.files import user_cache
 
 if TYPE_CHECKING:
     from jinja2 import Environment
@@ -75,7 +76,7 @@ def renderer() -> str:
     """
     from vl_convert import javascript_bundle
 
-    kept = user_cache() / f"vega-embed-{version('vl-convert-python')}.js"
+    kept = user_cache_path("manyhands") / f"vega-embed-{version('vl-convert-python')}.js"
     try:
         return kept.read_text(encoding="utf-8")
     except (OSError, ValueError):

@@ -43,11 +43,6 @@ def when_closed(change: Callable[..., T], *paths: Path | str) -> T:
     return change(*paths)
 
 
-def user_cache() -> Path:
-    """Return the folder for files that only save time. It may not exist."""
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "manyhands"
-
-
 def link_if_possible(path: Path, target: str) -> None:
     """Make a symbolic link. Some file systems have none, and Windows allows them only to some users."""
     with suppress(OSError):
