@@ -250,3 +250,27 @@ def test_a_model_of_any_size_is_trained_recorded_and_predicted(width, kind, tmp_
     assert run.status == "finished"
     assert "workers" in run.operations
     assert lab.dry_run(specification, task=task).seconds == pytest.approx(run.history[-1]["seconds"])
+
+
+class CountingScheduler:
+    """Has the interface of timm: the loop tells it how many updates and epochs are done, and it follows one count."""
+
+    def __init__(self, optimizer, *, t_in_epochs):
+        self.optimizer, self.t_in_epochs = optimizer, t_in_epochs
+
+    def step(self, epoch):
+        if self.t_in_epochs:
+            self.optimizer.param_groups[0]["lr"] = 0.05 / (1 + epoch)
+
+    def step_update(self, num_updates):
+        if not self.t_in_epochs:
+            self.optimizer.param_groups[0]["lr"] = 0.05 / (1 + num_updates)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("by_epoch", [False, True])
+def test_a_scheduler_like_those_of_timm_gets_the_counts_of_a_plain_loop(by_epoch, tmp_path):
+    task = Task(model=mlp, optimizer=sgd, scheduler=partial(CountingScheduler, t_in_epochs=by_epoch), **DATA)
+    scheduler = partial(lr_scheduler.LambdaLR, lr_lambda=lambda done: 1 / (1 + done))
+    wanted = own_loop(specify(), task, mlp, scheduler=scheduler, by_epoch=by_epoch)
+    assert_same(trained(specify(), task, tmp_path), wanted)

@@ -165,3 +165,17 @@ def test_a_wide_grid_keeps_its_numbers_in_a_terminal(capsys):
     table = grid(cells, ["Effective bandwidth"], corner="Batch", key="", title="", words="", priority=Priority.SCREEN)
     Console(width=80).print(whole_table(table))
     assert re.findall(r"\S+/s", capsys.readouterr().out) == [text for (text,) in cells.values()]
+
+
+def test_the_means_of_a_shortened_table_are_those_of_all_classes(fake, tmp_path):
+    """Class c has c + 1 samples. The first 30 classes are all taken for class 0, and the last 10 are all found."""
+    matrix = np.zeros((40, 40), int)
+    matrix[range(40), [0] * 30 + [*range(30, 40)]] = range(1, 41)
+    file = fake.write_run(tmp_path / "run", epochs=2, classes=tuple(map(str, range(40)))) / "evaluation.json"
+    fake.write_json(file, fake.read_json(file) | {"confusion": matrix.tolist()})
+    *shown, macro, weighted = placeable(Contents.read([tmp_path]))["table:class_scores"].rows
+    assert [row[0] for row in shown] == [*map(str, range(30))]
+    scores = [[float(cell.split()[0]) / 100 for cell in row[1:4]] for row in (macro, weighted)]
+    first_class = np.array([1 / 465, 1, 2 / 466])
+    assert scores == pytest.approx(np.array([(first_class + 10) / 40, (first_class + 355) / 820]), abs=6e-4)
+    assert macro[4] == weighted[4] == "820"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from manyhands.runs.migrations import migrated
+from manyhands.runs.migrations import migrated, migrated_specification
 
 
 def today(kind, content):
@@ -68,3 +68,20 @@ def test_only_streaming_diloco_keeps_its_fragments(name, kept):
     [series] = today("study", {"series": [stored]})["series"]
     for record in (today("run", stored), series):
         assert record["specification"]["strategy"] == {"name": name, **kept}
+
+
+@pytest.mark.parametrize(
+    ("strategy", "rule", "meant"),
+    [
+        ({"name": "local-sgd"}, "linear", (3.6, "none")),
+        ({"name": "fedavg"}, "sqrt", (0.6, "none")),
+        ({"name": "parameter-server", "consistency": "async"}, "linear", (3.6, "none")),
+        ({"name": "all-reduce"}, "linear", (0.1, "linear")),
+        ({"name": "local-sgd"}, "none", (0.1, "none")),
+    ],
+)
+def test_a_run_of_the_first_form_keeps_its_scaled_rate(strategy, rule, meant):
+    """It was scaled by the 4 · 9 batches of all workers, whatever the strategy."""
+    stored = {"strategy": strategy, "workers": 4, "accumulate": 9, "lr": 0.1, "lr_scaling": rule, "optimizer": None}
+    specification = migrated_specification(stored | {"precision": "fp32", "device": "cpu", "evaluate_every": 1})
+    assert (specification["lr"], specification["lr_scaling"]) == pytest.approx(meant)

@@ -52,3 +52,38 @@ def test_two_reports_of_a_worker_count_as_one(tmp_path: Path) -> None:
         run = Specification(task="mnist-mini/logistic", strategy=strategy, cluster=cluster, workers=2, epochs=1)
         found.append(load_file(train(run, out=tmp_path / str(period)) / "model.safetensors"))
     torch.testing.assert_close(*found)
+
+
+class Marking(nn.Linear):
+    """Its statistic is 0 at first, and 1 after any training pass."""
+
+    def __init__(self) -> None:
+        super().__init__(4, 2)
+        self.register_buffer("mark", torch.zeros(1))
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        if self.training:
+            self.mark.fill_(1)
+        return super().forward(inputs)
+
+
+def test_missing_workers_count_with_the_statistics_of_the_server(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    broadcast, answers = Node.broadcast, []
+
+    async def note_and_broadcast(node: Node, workers: Any, *tensors: torch.Tensor, **options: Any) -> None:
+        if tensors:
+            answers.append((len(workers), float(node.buffers)))
+        await broadcast(node, workers, *tensors, **options)
+
+    monkeypatch.setattr(Node, "broadcast", note_and_broadcast)
+    samples = torch.eye(4).repeat(32, 1), torch.arange(128) % 2
+    strategy = parse_strategy("decoupled-diloco:period=2,grace=0")
+    run = replace(RUN, strategy=strategy, epochs=1, cluster=Simulated(slow=("0:4",)))
+    train(run, task=Task(model=Marking, train=samples, test=samples), out=tmp_path)
+    assert answers[0][0] < 4
+    expected = 0.0
+    for reporting, mark in answers:
+        expected = (reporting + (4 - reporting) * expected) / 4
+        assert mark == pytest.approx(expected)

@@ -259,3 +259,15 @@ def test_a_private_variate_does_not_show_how_many_clients_have_replied(tmp_path:
 
     trained(specify(Noting(fraction=0.5, privacy="dp:1,1"), rounds=12), tmp_path / "run")
     assert set(shares) == {0.5}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("method", "name"), [("feddyn", "memory"), ("scaffold", "variate")])
+def test_the_server_remembers_the_weighted_mean_of_unequal_clients(method: str, name: str, tmp_path: Path) -> None:
+    """h = Σ pᵢ gᵢ and c = Σ pᵢ cᵢ, also if only some clients take part in a round."""
+    specification = specify(parse_strategy(f"{method}:fraction=0.5,aggregation=mean"), optimizer=SGD())
+    world = World(specification)
+    trained(specification, tmp_path)
+    clients = {client for number in range(3) for client in world.cohort(HALF, number)}
+    total = sum(world.samples[client] * state(tmp_path, client, name) for client in clients)
+    close(total / world.samples.sum(), state(tmp_path, 4, name))

@@ -34,6 +34,7 @@ def singles_of(words):
         ("--strategy tensor-parallel", [(64, "auto")]),
         ("--strategy single pipeline", [(16, "auto"), (64, "auto")]),
         ("--strategy pipeline --micro-batch 4", [(64, "auto")]),
+        ("--strategy pipeline --accumulate 3", [(192, "auto")]),
         ("--strategy all-reduce pipeline --workers 2 4", [(16, "auto"), (32, "auto"), (64, "auto")]),
         ("--strategy all-reduce --mesh data=2,tensor=2", [(64, "auto")]),
         ("--strategy all-reduce zero pipeline --total-batch 30 50", [(30, "auto"), (50, "auto")]),

@@ -247,16 +247,18 @@ def test_auto_keeps_one_set_of_weights_for_a_script_that_disturbs_them(name, hos
 
 
 class Shifted(nn.Module):
-    """Has frozen batch norm, and a table that the script may change."""
+    """Has a frozen batch norm beside one that trains, and a table that the script may change."""
 
     def __init__(self, has_table):
         super().__init__()
         self.norm, self.layers = nn.BatchNorm1d(64).eval(), new_model()
+        self.training_norm = nn.BatchNorm1d(64)
         self.register_buffer("shift", torch.zeros(64) if has_table else None)
         self.seen = []
 
     def forward(self, inputs):
         self.seen.append(deepcopy(list(self.buffers())))
+        inputs = self.training_norm(inputs)
         return self.layers(self.norm(inputs if self.shift is None else inputs + self.shift))
 
 

@@ -168,3 +168,23 @@ def test_a_run_with_dropout_resumes_bit_for_bit(tmp_path):
         lab.train(private("scaffold"), task=dropping, out=tmp_path / "stopped", observer=stop)
     stopped, whole = (lab.train(private("scaffold"), task=dropping, out=tmp_path / out) for out in ("stopped", "whole"))
     assert (stopped / "model.safetensors").read_bytes() == (whole / "model.safetensors").read_bytes()
+
+
+class Renormalising(nn.Embedding):
+    """Shortens the rows that it looks up, in place."""
+
+    def __init__(self):
+        super().__init__(4, 3, max_norm=0.1)
+
+    def forward(self, x):
+        return super().forward(x.argmax(1))
+
+
+@pytest.mark.parametrize("train", [DATA, list(zip(*DATA, strict=True))], ids=["tensors", "items"])
+def test_a_record_leaves_no_trace_in_the_weights(train):
+    """Only the gradient gets noise, so any other change would show which records were drawn."""
+    learner = Runtime(lab.prepare(private(), task(model=Renormalising, train=train))).make_learner()
+    learner.mechanism_of = lambda rank: Mechanism(np.arange(4), 1.0, 0.5, 0.0, False)
+    before = torch.ones_like(learner.initial_weights)
+    assert learner.gradient(weights := before.clone(), Batch(np.arange(2), 0), 0)[0].any()
+    assert weights.equal(before)

@@ -1,10 +1,15 @@
 """Error feedback: all decoded messages and the residual add up to all vectors."""
 
+from math import prod
+from types import SimpleNamespace
+
 import pytest
 import torch
-from compressing import ALL, LOSSLESS, LOSSY, SIZE, UNBIASED, Workers, distance, vector
+from compressing import ALL, LOSSLESS, LOSSY, SHAPES, SIZE, UNBIASED, Workers, distance, vector
 from hypothesis import given, settings
 from hypothesis import strategies as st
+
+from manyhands.nodes.compressor import Compressor
 
 everywhere_the_same = settings(derandomize=True, deadline=None, max_examples=10)
 
@@ -104,3 +109,19 @@ def test_each_stream_has_its_own_residual() -> None:
     other.coder().encode(vector(2))
     assert set(one.states[0]) == {"update/residual", "other/residual"}
     assert not torch.equal(one.residual(), other.residual())
+
+
+@pytest.mark.parametrize("text", ["top-k:0.2", "sign"])
+def test_a_parameter_that_is_unused_in_some_steps_loses_no_gradient(text: str) -> None:
+    workers, sizes = Workers(text, 1), torch.tensor([prod(shape) for shape in SHAPES])
+    storage = SimpleNamespace(layout=SimpleNamespace(shapes=SHAPES), kept=workers.states[0])
+    compressor = Compressor(storage=storage, meter=None, rank=0, workers=range(1), seed=0)
+    total, applied = torch.zeros(SIZE), torch.zeros(SIZE)
+    for step in range(4):
+        unused = torch.arange(len(SHAPES)) % 3 == step - 1
+        gradient = vector(step).masked_fill(unused.repeat_interleave(sizes), 0)
+        total += gradient
+        mean = compressor.without_unused(workers.mean([gradient])[0], unused.tolist(), "update")
+        assert not mean[unused.repeat_interleave(sizes)].any()
+        applied += mean
+    assert distance(applied + workers.residual(), total) <= 1e-6

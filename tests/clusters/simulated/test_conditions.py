@@ -45,3 +45,12 @@ def test_each_choice_takes_as_long_as_auto_expects(workers, network):
     for choice in choices:
         ratio = choice.seconds_per_step / simulated_step(run, parse_strategy(choice.strategy))
         assert 0.8 <= ratio <= 1.25, choice.strategy
+
+
+def test_the_slowest_device_sets_the_pace_and_one_worker_alone_has_the_fastest():
+    run = {"task": "mnist-mini/logistic", "workers": 2, "epochs": 1}
+    usual, slow = (conditions_of(lab.outline(Specification(**run, slow=slow))) for slow in ((), ("0:2", "1:5")))
+    for name in ("step_seconds", "compression_seconds", "eden_seconds", "sign_seconds"):
+        assert getattr(slow, name) / getattr(usual, name) == pytest.approx(5), name
+    for name in ("alone_seconds", "update_seconds"):
+        assert getattr(slow, name) / getattr(usual, name) == pytest.approx(2), name

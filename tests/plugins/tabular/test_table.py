@@ -99,3 +99,12 @@ def test_what_does_not_fit_is_named(rest: str, words: str, tmp_path: Path) -> No
     columns = {"x": [3, 4, 6] * 4, "gap": [*range(11), ""], "site": "ab" * 6, "label": [0, 1] * 6}
     with pytest.raises(UserError, match=words):
         load_task(f"{write(tmp_path / 'a.csv', columns)}/{rest}")
+
+
+@pytest.mark.parametrize("cells", [[-3, 1, 2], [0, 0, 0], [-6, -2, -1]])
+def test_a_missing_cell_gets_the_mean_also_if_that_is_zero_or_negative(cells: list[int], tmp_path: Path) -> None:
+    file = write(tmp_path / "a.csv", {"x": [*cells, "NA"], "y": [0.5, 1.5, 4, 2], "label": [0, 1, 0, 1]})
+    test = write(tmp_path / "b.csv", {"x": ["NA"], "y": [1], "label": [1]})
+    task = load_task(f"{file}/mlp:test={test}")
+    assert task.train.inputs[:, 0].tolist() == [*cells, sum(cells) / 3]
+    assert task.test.inputs[:, 0].tolist() == [sum(cells) / 3]

@@ -320,3 +320,24 @@ def test_under_auto_the_advice_names_the_intervals(hosts, tmp_path):
     (warning,), _ = hosts.call(tmp_path, average_under_auto)
     assert "`intervals=`" in warning
     assert "period=" not in warning
+
+
+# ---- unequal workers
+
+
+def own_and_averaged_states():
+    """The second worker has three times the weight. The training ends before the first exchange."""
+    model = nn.Sequential(nn.BatchNorm1d(16), build()[0])
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with distribute(model, optimizer, "local-sgd:period=4", weight=1 + 2 * own_rank()) as run:
+        take_step(run, optimizer, 0)
+        own = copy.deepcopy(model.state_dict())
+        with run.averaged():
+            averaged = copy.deepcopy(model.state_dict())
+    return own, averaged, model.state_dict()
+
+
+def test_parameters_and_statistics_count_by_the_weight_of_their_worker(hosts, tmp_path):
+    (first, *means), (second, *other_means) = hosts.call(tmp_path, own_and_averaged_states)
+    expected = {name: ((first[name] + 3 * second[name]) / 4).to(first[name]) for name in first}
+    assert_close([*means, *other_means], [expected] * 4)
