@@ -77,7 +77,7 @@ def test_a_divided_model_costs_no_accuracy(more, tmp_path, capsys):
     single, *others = (run.history[-1]["test_loss"] for run in Study.read(tmp_path).runs)
     assert others == pytest.approx([single, single], rel=1e-5)
     printed = " ".join(capsys.readouterr().out.split())
-    assert "as with one worker" in printed
+    assert "The weights are those of one worker" in printed
     assert "base-" not in printed
 
 
