@@ -197,9 +197,8 @@ MODELS = {
     "an unused layer": (unused, "", "does not use all parameters"),
 }
 """the twist, the paths that take it, and words of the reason that the others give"""
-ALIKE = [
-    *("a coin of its own", "a global counter", "a counter in the class", "a counter in a closure", "an iterator"),
-    *("a surrogate gradient", "a reversed gradient"),
+DISTINCT = [
+    *("plain", "batch norm", "a frozen layer", "nn.Dropout", "a clipped gradient", "a hook on a weight", "a counter"),
+    *("a condition on the batch size", "a hidden use of a weight", "a running mean"),
 ]
-"""All paths see them as "a counter" or as "a clipped gradient". One path is enough."""
-DISTINCT = [name for name in MODELS if name not in ALIKE]
+"""Each of the others reaches the same decisions of a path as one of these, so it need not meet every path."""

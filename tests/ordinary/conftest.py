@@ -8,6 +8,8 @@ import cloudpickle
 import pytest
 import torch
 
+from manyhands.learner.inspection import probe
+
 sys.path.insert(0, str(Path(__file__).parent))
 
 
@@ -33,6 +35,18 @@ def one_task(request, monkeypatch):
 
 
 @pytest.fixture(autouse=True)
+def trials_are_short(request, monkeypatch):
+    """Only a model that changes now and then needs the whole trial. Its test has the fixture ``whole_trial``."""
+    if "whole_trial" not in request.fixturenames:
+        monkeypatch.setattr(probe, "STEPS", 4)
+
+
+@pytest.fixture
+def whole_trial():
+    """The trial of a model takes as many steps as it does for a user."""
+
+
+@pytest.fixture(autouse=True)
 def items_are_read_here(monkeypatch):
     """Whether another process reads them depends on how long that takes."""
     monkeypatch.setattr("manyhands.trainer.runtime.SLOW_RUN", math.inf)
@@ -51,5 +65,5 @@ def keras(monkeypatch, tmp_path_factory):
     monkeypatch.setenv("KERAS_BACKEND", "torch")
     monkeypatch.setenv("KERAS_TORCH_DEVICE", "cpu")
     monkeypatch.setenv("KERAS_HOME", str(tmp_path_factory.getbasetemp()))
-    monkeypatch.setattr("manyhands.learner.inspection.probe.STEPS", 2)
+    monkeypatch.setattr(probe, "STEPS", 2)
     return pytest.importorskip("keras")

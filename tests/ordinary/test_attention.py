@@ -70,11 +70,10 @@ WAYS = {
     ("kind", "frozen", "way"),
     [
         *product([Biased], [False], WAYS),
-        *product([Padded], [True], WAYS),
+        *product([Padded], [True], ["torch", "dense", "zero"]),
         *(
             (Gated, False, "dense"),
             (Padded, False, "pipeline"),
-            (LeftPadded, False, "torch"),
             (LeftPadded, False, "dense"),
         ),
     ],

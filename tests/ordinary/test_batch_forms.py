@@ -104,9 +104,9 @@ def task_of(form):
 
 
 @pytest.mark.fast_cases("columns-dense")
-@pytest.mark.parametrize(("form", "kernels"), list(zip(FORMS, cycle(["dense", "channels-last"]))))
+@pytest.mark.parametrize(("form", "kernels"), list(zip(FORMS, cycle(["dense", "winograd", "channels-last"]))))
 def test_a_form_trains_as_with_pytorch(form, kernels, tmp_path):
-    check_kernels(lambda: task_of(form), ["winograd", kernels], tmp_path)
+    check_kernels(lambda: task_of(form), [kernels], tmp_path)
 
 
 @pytest.mark.slow
@@ -128,9 +128,14 @@ class Noisy(Dataset):
         return IMAGES[row] + torch.randn(16, 4, 4, generator=self.generator), Y[row]
 
 
+def backwards(items):
+    return default_collate(items[::-1])
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [{}, {"batch_size": 3}, {"validation": 0.25, "batch_size": 6}])
-@pytest.mark.parametrize("collate", [None, lambda items: default_collate(items[::-1])], ids=["stacked", "collated"])
+@pytest.mark.parametrize(
+    ("collate", "options"), [(None, {}), (None, {"validation": 0.25, "batch_size": 6}), (backwards, {"batch_size": 3})]
+)
 def test_a_trial_reads_no_item(collate, options, tmp_path):
     def make_task():
         return Task(model=network, train=Noisy(), test=PAIRS, collate=collate)

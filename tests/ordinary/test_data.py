@@ -15,6 +15,7 @@ from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils import data as loading
 
+from both_sides import far
 from manyhands import Processes, RunView, Simulated, StartingPoint, Task, lab, train
 from manyhands.clusters.payload import Payload
 from manyhands.runs.folder import RunFolder
@@ -237,8 +238,7 @@ def join(graphs):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("in_loader", [False, True])
-@pytest.mark.both_sides
+@pytest.mark.parametrize("in_loader", [False, far(True)])
 def test_objects_of_different_sizes(in_loader, tmp_path):
     def step(model, rows):
         batch = join([graph(int(row)) for row in rows])
@@ -259,7 +259,6 @@ def test_dicts_can_be_cut_and_sent(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.both_sides
 def test_the_run_says_what_it_does_not_take_from_a_loader_or_a_stream(tmp_path, capsys):
     loader = loading.DataLoader(Rows(range(48)), 16, sampler=loading.DistributedSampler(range(48), 1, 0))
     task = Task(model=mlp, train=loader, test=Streamed(range(10**12)))
@@ -274,12 +273,12 @@ def test_the_run_says_what_it_does_not_take_from_a_loader_or_a_stream(tmp_path, 
 SITES = {"south": range(16), "north": range(16, 48)}
 
 
-@pytest.mark.fast_cases("False-list of dicts")
-@pytest.mark.parametrize("form", ["arrays", "table", "dataset", "loader", "list of dicts"])
-@pytest.mark.parametrize("named", [True, False])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("form", "named"),
+    [("arrays", False), ("table", True), ("dataset", False), ("loader", True), ("list of dicts", True)],
+)
 def test_one_dataset_for_each_client(form, named, with_tensors, tmp_path):
-    if form == "list of dicts" and not named:
-        pytest.skip("a list of lists is a list of items")
     own = {name: FORMS[form](rows) for name, rows in SITES.items()}
     tests = {"north": FORMS[form](range(48, 53)), "south": FORMS[form](range(53, 64))}
     task = (

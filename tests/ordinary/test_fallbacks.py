@@ -51,10 +51,10 @@ BREAKS = {
     "compiled.CompiledGradient.__call__": (normed, [], {"kernels": "compiled"}),
     "learners.GraphLearner._prepare": (small, [], GRAPH),
     "cuda_graph.Recording.replay": (small, [], GRAPH),
-    "cohorts.probe": (small, [], WORKERS),
-    "many_workers.ManyWorkers._compute": (small, [], WORKERS),
-    "many_clients.ManyClients._kind": (small, [], CLIENTS),
-    "many_clients._shapes": (small, [], CLIENTS),
+    "batched.cohorts.probe": (small, [], WORKERS),
+    "batched.many_workers.ManyWorkers._compute": (small, [], WORKERS),
+    "batched.many_clients.ManyClients._kind": (small, [], CLIENTS),
+    "batched.many_clients._shapes": (small, [], CLIENTS),
 }
 """by the function that fails: a model, the thresholds that must be 0, and the options that lead a run there"""
 
@@ -86,7 +86,7 @@ def test_pytorch_takes_over_and_the_record_says_why(function, monkeypatch, tmp_p
 
 
 @pytest.mark.parametrize(
-    "function", ["learners.GraphLearner._prepare", "cuda_graph.Recording.replay", "many_clients._shapes"]
+    "function", ["learners.GraphLearner._prepare", "cuda_graph.Recording.replay", "batched.many_clients._shapes"]
 )
 def test_and_so_if_only_the_fast_path_lacks_memory(function, monkeypatch, tmp_path):
     assert "memory" in record_despite(torch.OutOfMemoryError(), function, monkeypatch, tmp_path)

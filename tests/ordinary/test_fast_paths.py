@@ -1,4 +1,4 @@
-"""Every awkward model on every fast path: the weights of the plain loop, and a reason if the path is not taken."""
+"""Awkward models on the fast paths: the weights of the plain loop, and a reason if the path is not taken."""
 
 import json
 import re
@@ -9,13 +9,18 @@ from itertools import cycle, product
 import pytest
 import torch
 import torch.nn.functional as F
-from awkward import ALIKE, DISTINCT, MODELS, Dense, Hiding, Transformer, twist
+from awkward import DISTINCT, MODELS, Dense, Hiding, Transformer, twist
 from safetensors.torch import load_file
 from torch import nn
 
 from emulated_gpu import emulated_gpu
-from manyhands import Processes, Simulated, Task, train
+from manyhands import Processes, Simulated, Task, lab, train
 from manyhands.kernels import compiled
+from manyhands.kernels.batched.many_clients import ManyClients
+from manyhands.kernels.batched.many_workers import ManyWorkers
+from manyhands.kernels.gate import check_features
+from manyhands.kernels.learners import CompiledLearner, GraphLearner, NativeLearner, TransformerLearner
+from manyhands.learner.fallback import Unsupported
 from own_loop import DATA, WAYS, Y, assert_same, classify, own_loop, specify, trained
 
 pytestmark = pytest.mark.slow
@@ -53,7 +58,33 @@ def entry(folder, name):
     return json.loads((folder / "run.json").read_text())[name]
 
 
-@pytest.mark.parametrize(("name", "path"), [*product(DISTINCT, PATHS), *zip(ALIKE, cycle(PATHS))])
+KINDS = {
+    "layers": NativeLearner,
+    "transformer": TransformerLearner,
+    "compiled": CompiledLearner,
+    "workers": ManyWorkers,
+    "graph": GraphLearner,
+    "clients": ManyClients,
+}
+
+
+@pytest.mark.parametrize("name", [name for name, (_, takers, _) in MODELS.items() if not takers])
+def test_every_path_refuses_what_none_could_follow(name):
+    (middle, _, reason) = MODELS[name]
+    traits = lab.prepare(specify(), Task(model=partial(Dense, middle), **DATA)).task.traits
+    for kind in KINDS.values():
+        with pytest.raises(Unsupported, match=reason):
+            check_features(kind, traits)
+
+
+def cases():
+    """Every path for a model that some take. For one that all refuse, a run shows that the path asks."""
+    taken = [name for name in DISTINCT if MODELS[name][1]]
+    others = [name for name in MODELS if name not in taken]
+    return [*product(taken, PATHS), *zip(others, cycle(PATHS))]
+
+
+@pytest.mark.parametrize(("name", "path"), cases())
 def test_a_path_gives_the_plain_loop_or_its_reason(name, path, tmp_path, request):
     (middle, takers, reason), (key, chosen, options) = MODELS[name], PATHS[path]
     if name in FOUND_BY_COMPARING and path not in takers.split():

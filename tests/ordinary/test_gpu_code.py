@@ -94,9 +94,10 @@ def on_processor(tmp_path_factory):
 @pytest.mark.parametrize(
     ("name", "strategy", "device"),
     [
-        *((name, "single", device) for name in tasks("cpu") for device in ("auto", "cpu") if name != "checkpoint"),
+        *((name, "single", "auto") for name in ("step", "update", "class weights", "closure", "metric", "dataset")),
+        *((name, "single", "cpu") for name in ("update", "closure", "metric", "lazy", "dataset")),
         ("checkpoint", "single", "cpu"),  # on the emulated GPU, torch would look for its driver
-        *(("chain", strategy, "cuda") for strategy in ("fedavg", "zero:stage=3", "pipeline")),
+        *(("chain", strategy, "cuda") for strategy in ("zero:stage=3", "pipeline")),
         ("chain", "zero:stage=3", "cpu"),
         ("forward", "pipeline", "cpu"),
         *(far(name, "single", "cpu") for name in ("step", "class weights", "forward")),

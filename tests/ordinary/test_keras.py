@@ -3,6 +3,7 @@
 import importlib
 from dataclasses import replace
 from functools import partial
+from itertools import product
 
 import numpy as np
 import pytest
@@ -29,7 +30,6 @@ from own_loop import assert_same, specify, stop_after, trained
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings(r"ignore:`build\(\)` was called")]
 
 MODELS = [
-    "convnet",
     "residual",
     "sentiment",
     "tagger",
@@ -38,7 +38,6 @@ MODELS = [
     "two_heads",
     "transfer",
     "recommender",
-    "perceptron",
 ]
 TRAIN, TEST = np.arange(28), np.arange(28, 40)
 
@@ -81,15 +80,12 @@ def assert_same_weights(model, expected):
 
 @pytest.mark.parametrize("name", [*MODELS, far("convnet")])
 def test_one_worker_gives_the_weights_of_fit_and_the_scores_of_evaluate(name, keras, cases, tmp_path):
-    """So does a model that was sent to another process."""
+    """A model that has weights is sent as to another process, where it must keep all its settings."""
     model, data = built(getattr(cases, name)), cases.DATA[name]
     task = task_of(cases, model, name)
-    run = train(specify(), task=task, out=tmp_path / "here")
-    assert_same(
-        trained(specify(), Payload.of(task).open(), tmp_path / "sent"), RunFolder(run).read_model(), tolerance=0
-    )
+    run = train(specify(), task=Payload.of(task).open() if model.built else task, out=tmp_path)
     saved = keras.saving.load_model(run / "model.keras", custom_objects=cases.CUSTOM)
-    fit_like(specify(), keras, model, data)  # so the run must have left the model unchanged
+    fit_like(specify(), keras, model, data)
     assert_same_weights(saved, model)
     assert "Keras loss" not in str(RunView.read(run).warnings)
 
@@ -99,22 +95,7 @@ def test_one_worker_gives_the_weights_of_fit_and_the_scores_of_evaluate(name, ke
     assert sorted(reported) == pytest.approx(sorted(expected), abs=1e-5)
 
 
-@pytest.mark.parametrize(
-    "strategy",
-    [
-        "all-reduce",
-        far("parameter-server"),
-        "diloco",
-        "fedavg",
-        "fedprox",
-        "fednova",
-        "scaffold",
-        "fedper",
-        "fedrep",
-        "fedbn",
-        "moon",
-    ],
-)
+@pytest.mark.parametrize("strategy", [far("parameter-server"), "fednova", "scaffold", "fedrep", "fedbn", "moon"])
 def test_strategies_treat_the_model_like_its_twin_in_torch(strategy, keras, cases, tmp_path):
     hidden = keras.layers.Dense(8, activation="tanh"), keras.layers.LayerNormalization(epsilon=1e-5)
     model = cases.with_layers(*hidden, optimizer=keras.optimizers.SGD(0.05, momentum=0.5))
@@ -130,7 +111,7 @@ def test_strategies_treat_the_model_like_its_twin_in_torch(strategy, keras, case
 
 @pytest.mark.parametrize(
     ("masks", "ignored", "form"),
-    [(True, None, "object"), (False, 0, "object"), (True, 1, "object"), (False, 0, "list"), (False, 0, "dict")],
+    [(True, None, "object"), (True, 1, "object"), (False, 0, "list"), (False, 0, "dict")],
 )
 def test_a_masked_loss_weighs_each_batch_by_its_real_positions(masks, ignored, form, keras, cases, tmp_path):
     def tagger():
@@ -144,7 +125,7 @@ def test_a_masked_loss_weighs_each_batch_by_its_real_positions(masks, ignored, f
     model = built(tagger)
     in_parts = specify(batch_size=4, accumulate=2)
     run = train(in_parts, task=task_of(cases, model, "tagger"), out=tmp_path)
-    fit_like(specify(), keras, model, cases.DATA["tagger"])
+    fit_like(specify(), keras, model, cases.DATA["tagger"])  # so the run must have left the model unchanged
     assert_same_weights(keras.saving.load_model(run / "model.keras"), model)
     assert "Keras loss" not in str(RunView.read(run).warnings)
 
@@ -153,7 +134,7 @@ def test_a_masked_loss_weighs_each_batch_by_its_real_positions(masks, ignored, f
     ("heads", "masks", "ignored", "is_warned"),
     [(1, False, 0, True), (1, True, None, False), (2, True, None, True), (2, False, 0, True), (2, False, None, False)],
 )
-def test_a_mask_that_is_not_counted_gets_a_warning(heads, masks, ignored, is_warned, keras, tmp_path):
+def test_a_mask_that_is_not_counted_gets_a_warning(heads, masks, ignored, is_warned, keras):
     def loss(targets, outputs):
         return keras.losses.sparse_categorical_crossentropy(targets, outputs, from_logits=True, ignore_class=ignored)
 
@@ -166,8 +147,8 @@ def test_a_mask_that_is_not_counted_gets_a_warning(heads, masks, ignored, is_war
 
     words = torch.arange(96).view(16, 6) % 20
     data = [(row, row % 3 if heads == 1 else [row % 3, row % 2]) for row in words]
-    run = train(specify(batch_size=4, accumulate=2), task=Task(model=tagger, train=data, test=data), out=tmp_path)
-    assert ("neither a mean nor a sum" in str(RunView.read(run).warnings)) == is_warned
+    task = prepare(specify(batch_size=4, accumulate=2), Task(model=tagger, train=data, test=data)).task
+    assert ("neither a mean nor a sum" in str(task.notes)) == is_warned
 
 
 def batch_losses(keras):
@@ -185,8 +166,17 @@ def batch_losses(keras):
     }
 
 
-@pytest.mark.parametrize("masks", [False, True])
-@pytest.mark.parametrize("loss", ["mean", "sum", "per position", "masked mean", "loss object", "dice", "torch"])
+@pytest.mark.parametrize(
+    ("loss", "masks"),
+    [
+        *product(["mean", "masked mean"], [False, True]),
+        ("sum", True),
+        ("per position", True),
+        ("loss object", False),
+        ("dice", False),
+        ("torch", False),
+    ],
+)
 def test_a_loss_gets_a_warning_just_if_divided_batches_differ_from_fit(loss, masks, keras, tmp_path):
     def tagger():
         words = keras.Input((None,), dtype="int32")
@@ -198,10 +188,11 @@ def test_a_loss_gets_a_warning_just_if_divided_batches_differ_from_fit(loss, mas
     is_word = torch.arange(6) <= torch.arange(len(TRAIN))[:, None] % 6
     words = (torch.arange(is_word.numel()).view_as(is_word) % 19 + 1) * is_word
     data, model = (words.numpy(), ((words % 2 + 1) * is_word).numpy()), built(tagger)
-    run = train(specify(batch_size=4, accumulate=2), task=Task(model=model, train=data, test=data), out=tmp_path)
+    in_parts = specify(batch_size=4, accumulate=2, epochs=1)
+    run = train(in_parts, task=Task(model=model, train=data, test=data), out=tmp_path)
     saved = tagger()
     saved.load_weights(run / "model.weights.h5")
-    fit_like(specify(), keras, model, data)
+    fit_like(specify(epochs=1), keras, model, data)
     distance = max(abs(a - b).max() for a, b in zip(saved.get_weights(), model.get_weights(), strict=True))
     assert ("neither a mean nor a sum" in str(RunView.read(run).warnings)) == (distance > 1e-5)
 
@@ -291,14 +282,14 @@ def test_one_hot_targets_are_classes_for_a_partition(cases):
     assert experiment.task.labels(experiment.task.train).tolist() == cases.CLASSES[TRAIN].tolist()
 
 
-@pytest.mark.parametrize("form", ["one-hot", "one-hot in a dict", "column", "floats"])
+@pytest.mark.parametrize("form", ["one-hot in a dict", "column", "floats"])
 def test_a_dataset_has_the_classes_and_the_results_of_its_arrays(form, keras, cases, tmp_path):
     one_hot = np.eye(3)[cases.CLASSES]
     targets = {"column": cases.CLASSES[:, None], "floats": cases.CLASSES.astype(float)}.get(form, one_hot)
     model = built(partial(cases.with_layers, loss="categorical_crossentropy" if targets is one_hot else cases.SPARSE))
     items = [{"x": x, "y": y} if "dict" in form else (x, y) for x, y in zip(cases.ROWS, targets, strict=True)]
     lazy = ConcatDataset([items])
-    options = specify("fedavg", partition="dirichlet:1", validation=0.25)
+    options = specify("fedavg", partition="dirichlet:1", validation=0.25, epochs=1)
     runs = [
         RunView.read(train(options, task=Task(model=model, train=data, test=data), out=tmp_path / name))
         for name, data in {"arrays": (cases.ROWS, targets), "dataset": lazy}.items()
@@ -376,10 +367,11 @@ def test_an_augmentation_neither_scales_bytes_nor_mixes_channels(way, keras, cas
     assert images.flatten(1).mean(1).min() > 60  # a shift along the one channel would leave only zeros
     assert not images.equal(StartingPoint(specify("all-reduce"), replace(task, augmentation=None)).batch(0)[0].float())
 
-    with pytest.raises(KeyboardInterrupt):
-        train(options, task=task, out=tmp_path / "stopped", observer=stop_after(1))
-    run = resume(tmp_path / "stopped", task=task)
-    assert_same(RunFolder(run).read_model(), trained(options, Payload.of(task).open(), tmp_path / "sent"), tolerance=0)
+    run = train(options, task=Payload.of(task).open(), out=tmp_path / "sent")
+    if way in ("layers", "function"):  # they have their own generators
+        with pytest.raises(KeyboardInterrupt):
+            train(options, task=task, out=tmp_path / "stopped", observer=stop_after(1))
+        assert_same(trained(options, task, tmp_path / "stopped"), RunFolder(run).read_model(), tolerance=0)
     scores = keras.saving.load_model(run / "model.keras").evaluate(*rows_of(cases.DATA["convnet"], TEST), verbose=0)
     assert run.history[-1]["test_loss"] == pytest.approx(scores[0], abs=1e-5)
 

@@ -6,6 +6,7 @@ import torch.nn.functional as F
 from torch import nn
 from torch.utils.data import Dataset
 
+from both_sides import far
 from manyhands import Processes, RunView, StartingPoint, Task, lab
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.pytorch.tensors import training_mode
@@ -33,8 +34,7 @@ def on_total_batches(model, task):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["all-reduce", "zero"])
-@pytest.mark.both_sides
+@pytest.mark.parametrize("way", ["all-reduce", far("zero")])
 def test_a_frozen_part_stays_in_evaluation_mode(way, tmp_path):
     task = Task(model=probe, **DATA)
     assert_same(trained(specify(way), task, tmp_path), on_total_batches(probe(), task))
@@ -57,8 +57,7 @@ SYNCED = Task(model=lambda: nn.SyncBatchNorm.convert_sync_batchnorm(normed()), *
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [{}, {"cluster": Processes()}], ids=["simulated", "processes"])
-@pytest.mark.both_sides
+@pytest.mark.parametrize("options", [{}, far({}), {"cluster": Processes()}], ids=str)
 def test_sync_batch_norm_is_batch_norm_on_the_total_batch(options, tmp_path):
     assert_same(trained(specify("all-reduce", **options), SYNCED, tmp_path), on_total_batches(normed(), SYNCED))
     row, predicted = RunView.read(tmp_path).history[-1], lab.dry_run(specify("all-reduce"), task=SYNCED)

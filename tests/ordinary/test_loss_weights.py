@@ -81,12 +81,20 @@ def check_one_step(name, way, folder, **options):
 
 
 @pytest.mark.usefixtures("one_task")
-@pytest.mark.parametrize(("way", "name"), [*product(WAYS, ["sum"]), *crossed(WAYS, ["tokens", "mask", "classes"])])
+@pytest.mark.parametrize(
+    ("way", "name"),
+    [
+        *product(WAYS, ["sum"]),
+        *crossed(WAYS, ["tokens", "mask", "classes"], each=1),
+        far("all-reduce", "classes"),
+        far("zero:stage=3", "mask"),
+    ],
+)
 def test_a_global_mean_is_the_step_of_one_worker(way, name, tmp_path):
     check_one_step(name, way, tmp_path)
 
 
-@pytest.mark.parametrize("way", ["all-reduce", far("all-reduce"), "data-parallel"])
+@pytest.mark.parametrize("way", [far("all-reduce"), "data-parallel"])
 def test_a_global_mean_on_real_processes(way, tmp_path):
     check_one_step("tokens", way, tmp_path, cluster=Processes(), workers=2, batch_size=4)
 

@@ -47,7 +47,7 @@ def test_each_worker_has_its_own_state_in_groups_and_attributes(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.both_sides
+@pytest.mark.far_side
 def test_all_optimizers_of_a_list_step(tmp_path):
     task = Task(model=mlp, optimizer=lambda model: [optim.Adam(part.parameters()) for part in model[::2]], **DATA)
     wanted = own_loop(specify("all-reduce"), task, mlp, optimizer=lambda model: optim.Adam(model.parameters()))
@@ -71,7 +71,7 @@ CASES = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("case", "way"), crossed(CASES, WAYS, each=3))
+@pytest.mark.parametrize(("case", "way"), crossed(CASES, WAYS))
 def test_as_in_a_plain_loop_also_after_a_stop(case, way, tmp_path):
     optimizer, scheduler, by_epoch = CASES[case]
     if way == "fedavg" and "from the start" in case:
@@ -108,7 +108,7 @@ def test_every_strategy_steps_as_with_the_built_in_optimizer_or_refuses(name, tm
 
 
 @pytest.mark.slow
-@pytest.mark.both_sides
+@pytest.mark.far_side
 def test_lr_scales_all_groups_and_clipping_comes_first(tmp_path):
     def doubled(model):
         optimizer = grouped(model)
@@ -238,14 +238,13 @@ class Curious(optim.SGD):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("operations")
-@pytest.mark.parametrize("kind", [optim.RMSprop, Curious])
-@pytest.mark.parametrize("width", [990, 1000], ids=["small", "large"])
+@pytest.mark.parametrize(("width", "kind"), [(990, Curious), (1000, optim.RMSprop), (1000, Curious)])
 def test_a_model_of_any_size_is_trained_recorded_and_predicted(width, kind, tmp_path):
     def model():
         return nn.Sequential(nn.Linear(6, width), nn.Linear(width, width), nn.Linear(width, 3))
 
     task = Task(model=model, optimizer=lambda net: kind(net.parameters(), lr=1e-5), **DATA)
-    specification = specify("all-reduce", epochs=1)
+    specification = specify("all-reduce", epochs=1, batch_size=24)
     run = RunView.read(train(specification, task=task, out=tmp_path / "run"))
     assert run.status == "finished"
     assert "workers" in run.operations

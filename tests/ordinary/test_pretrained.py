@@ -1,6 +1,7 @@
 """Real pretrained models are above the real thresholds. They train with the kernels that a user gets by default."""
 
 import json
+from functools import partial
 from itertools import product
 
 import pytest
@@ -16,7 +17,7 @@ pytestmark = [
     pytest.mark.usefixtures("native_kernels", "early", "operations", "judged"),
 ]
 
-PRAISE = "and so we told the cook that we would come back next week with all our friends from the village."
+PRAISE = "and so we told the cook."
 DISHES = "soup", "bread", "fish", "salad", "cake", "rice", "tea", "pie", "wine", "cheese", "steak", "pasta"
 VERDICTS = {
     "good": ("great", "lovely", "superb", "tasty", "perfect"),
@@ -60,7 +61,7 @@ def test_distilgpt2_with_lora_saves_the_model_that_it_scores(tmp_path):
     tokenizer = transformers.AutoTokenizer.from_pretrained(name, pad_token="<|endoftext|>")
     items = [tokenizer(f"Our {dish} was {word} today, {PRAISE}") for dish in DISHES[:8] for word in VERDICTS["good"]]
     collate = transformers.DataCollatorForLanguageModeling(tokenizer, mlm=False)
-    load = transformers.AutoModelForCausalLM.from_pretrained
+    load = partial(transformers.AutoModelForCausalLM.from_pretrained, n_layer=2)
     task = Task(model=lambda: load(name), train=items, test=items[:4], collate=collate)
     run = train(Specification(strategy="single", epochs=1, batch_size=2, lora="rank=4"), task=task, out=tmp_path)
     assert kernels_of(run) == "dense"

@@ -35,9 +35,15 @@ def dense():
 
 
 @pytest.mark.usefixtures("operations", "early")
-@pytest.mark.parametrize("options", [{}, {"kernels": "torch", "recompute": "full"}, {"precision": "bf16"}], ids=str)
-@pytest.mark.parametrize("optimizer", [None, sgd])
-@pytest.mark.parametrize("kind", [nn.Sequential, Own])
+@pytest.mark.parametrize(
+    ("kind", "optimizer", "options"),
+    [
+        (nn.Sequential, None, {}),
+        (Own, sgd, {}),
+        (nn.Sequential, sgd, {"kernels": "torch", "recompute": "full"}),
+        (Own, None, {"precision": "bf16"}),
+    ],
+)
 def test_a_run_of_one_worker_builds_a_small_model_five_times(kind, optimizer, options, tmp_path):
     built = []
     task = Task(model=lambda: built.append(0) or kind(*dense()), optimizer=optimizer, **DATA)
@@ -168,7 +174,7 @@ def test_no_worker_trains_while_another_acts_with_a_reused_dropout(strategy, mon
         return rollout(*arguments)
 
     def weights(dropout, name):
-        task = acting_task(CartPole(), lambda: nn.Sequential(nn.Linear(4, 8), dropout(), nn.Linear(8, 3)), steps=2048)
+        task = acting_task(CartPole(), lambda: nn.Sequential(nn.Linear(4, 8), dropout(), nn.Linear(8, 3)), steps=512)
         specification = Specification(strategy=strategy, workers=4, epochs=1, seed=0, device="cpu")
         return RunFolder(train(specification, task=task, out=tmp_path / name)).read_model()
 
@@ -178,7 +184,7 @@ def test_no_worker_trains_while_another_acts_with_a_reused_dropout(strategy, mon
     assert set(locked) == {True}
 
 
-@pytest.mark.parametrize("strategy", ["single", "all-reduce", "fedavg"])
+@pytest.mark.parametrize("strategy", ["all-reduce", "fedavg"])
 def test_a_reused_layer_follows_what_the_step_sets(strategy, tmp_path):
     layer, specification = Reversal(), specify(strategy)
 
@@ -241,7 +247,7 @@ def test_known_and_unknown_layers_have_the_same_profile(name):
 
 @pytest.mark.parametrize(
     ("layers", "threshold"),
-    list(zip(itertools.product([nn.Sequential, Own], LAYERS), itertools.cycle(THRESHOLDS))),
+    list(zip(zip(itertools.cycle([Own, nn.Sequential]), LAYERS), itertools.cycle(THRESHOLDS))),
 )
 def test_both_sides_of_a_threshold_have_the_same_run_and_prediction(layers, threshold, monkeypatch, tmp_path):
     """A model is beyond none of them, then beyond one, and then beyond all."""

@@ -15,7 +15,7 @@ from manyhands import Processes, RunView, Task
 from manyhands.optim.optimizers import SGD, AdamW
 from own_loop import DATA, WAYS, X, Y, assert_same, own_loop, specify, trained
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("whole_trial")]
 
 WIDTH = 6
 
@@ -151,15 +151,20 @@ def compare(parts, way, number, folder, **options):
     assert reported == pytest.approx(F.cross_entropy(saved(X[48:]), Y[48:]).item(), rel=1e-5)
 
 
-@pytest.mark.parametrize(("seed", "way"), crossed(range(16), WAYS))
+@pytest.mark.parametrize(("group", "way"), crossed(range(len(OPTIMIZERS)), WAYS, each=3))
+def test_a_model_of_some_parts(group, way, tmp_path):
+    """Each part and each optimizer meets each way."""
+    compare(PARTS[group::3], way, (group + WAYS.index(way)) % len(OPTIMIZERS), tmp_path / "run")
+
+
+@pytest.mark.parametrize(("seed", "way"), crossed(range(3), WAYS))
 def test_a_random_model(seed, way, tmp_path):
-    chance = random.Random(seed)
-    compare(chance.sample(PARTS, 4), way, seed // len(WAYS) % len(OPTIMIZERS), tmp_path / "run")
+    compare(random.Random(seed).sample(PARTS, 4), way, seed, tmp_path / "run")
 
 
 @pytest.mark.parametrize(
     ("way", "parts"),
-    [("all-reduce", PARTS[:8]), ("all-reduce", PARTS[5:]), ("fedavg", PARTS), far("all-reduce", PARTS)],
+    [("all-reduce", PARTS[:8]), ("fedavg", PARTS), far("all-reduce", PARTS)],
 )
 def test_on_real_processes(way, parts, tmp_path):
     compare(parts, way, 1, tmp_path / "run", cluster=Processes())

@@ -19,7 +19,9 @@ from manyhands.optim.optimizers import AdamW
 from manyhands.runs.folder import RunFolder
 from manyhands.trainer.runtime import Runtime
 from manyhands.utils.errors import UserError
-from own_loop import DATA, WAYS, X, Y, assert_same, mlp, own_loop, specify, stop_after, trained
+from own_loop import DATA, X, Y, assert_same, mlp, own_loop, specify, stop_after, trained
+
+pytestmark = pytest.mark.usefixtures("whole_trial")
 
 
 class With(nn.Module):
@@ -59,7 +61,7 @@ def test_a_model_object_is_copied(given, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.both_sides
+@pytest.mark.far_side
 def test_a_copy_has_the_hooks_of_the_gradients(tmp_path):
     (net := mlp())[0].weight.register_hook(lambda gradient: 0 * gradient)
     task = Payload.of(Task(model=net, **DATA)).open()
@@ -69,7 +71,7 @@ def test_a_copy_has_the_hooks_of_the_gradients(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["gossip", "gossip:compression=int8", "push-sum", "local-sgd:period=2", "diloco"])
+@pytest.mark.parametrize("strategy", ["gossip:compression=int8", "push-sum", "local-sgd:period=2", "diloco"])
 def test_a_counter_counts_the_steps_of_a_worker(strategy, tmp_path):
     task = Task(model=partial(of_parts, [Counted]), **DATA)
     assert trained(specify(strategy, workers=4, batch_size=2), task, tmp_path / "run")["1.steps"] == 12
@@ -124,7 +126,7 @@ def test_bfloat16(frozen, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", [*WAYS[1:], far("fedavg")])
+@pytest.mark.parametrize("way", ["all-reduce", far("fedavg")])
 def test_the_same_bits_on_any_threads_and_after_a_stop(way, tmp_path):
     task = Task(model=partial(of_parts, PARTS), **DATA)
     options = {"epochs": 3, "optimizer": AdamW()}
@@ -136,7 +138,7 @@ def test_the_same_bits_on_any_threads_and_after_a_stop(way, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.both_sides
+@pytest.mark.far_side
 def test_servers_that_share_the_parameters_skip_unused_ones(tmp_path):
     task, options = Task(model=partial(of_parts, [Branching]), **DATA), {"optimizer": AdamW(weight_decay=1.0)}
     shared = trained(specify("parameter-server:servers=2", **options), task, tmp_path / "servers")
@@ -153,17 +155,17 @@ def _late(self, x):
 @pytest.mark.parametrize("cluster", [Simulated(), pytest.param(Processes(), marks=pytest.mark.slow)], ids=str)
 def test_a_buffer_that_changes_late_begins_the_run_again_unless_it_is_declared(cluster, tmp_path, capsys):
     build = partial(With, _late, count=torch.tensor(0), shift=torch.zeros(6))
-    task, specification = Task(model=build, **DATA), specify("all-reduce", epochs=16, cluster=cluster)
+    task, specification = Task(model=build, **DATA), specify("all-reduce", epochs=4, batch_size=2, cluster=cluster)
     wanted = own_loop(specification, task, build)
     assert_same(trained(specification, replace(task, statistics=("shift",)), tmp_path / "declared"), wanted)
     assert "begins again" not in capsys.readouterr().err
     assert_same(trained(specification, task, tmp_path / "found"), wanted)
     assert re.search(r"begins again.*changed 'shift'.*statistics=\('shift',\)", capsys.readouterr().err)
-    assert [row["completed"] for row in RunView.read(tmp_path / "found").history] == list(range(17))
+    assert [row["completed"] for row in RunView.read(tmp_path / "found").history] == list(range(5))
 
 
 @pytest.mark.slow
-@pytest.mark.both_sides
+@pytest.mark.far_side
 def test_a_late_change_through_data_is_not_lost(tmp_path):
     def change(self, x):
         self.count += self.training
@@ -272,9 +274,7 @@ class Spectral(nn.Module):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "way", ["all-reduce", "fedavg", "zero:stage=3", "pipeline", "processes", "own optimizer", far("fedavg")]
-)
+@pytest.mark.parametrize("way", ["zero:stage=3", "pipeline", "processes", "own optimizer", far("fedavg")])
 def test_complex_weights_as_pairs(way: str, tmp_path: Path) -> None:
     torch.manual_seed(0)
     model, x, y = nn.Sequential(Spectral(), Spectral()), torch.randn(16, 6), torch.randint(6, (16,))

@@ -10,7 +10,7 @@ import torch.nn.functional as F
 from sklearn.metrics import f1_score, roc_auc_score
 from torch import nn
 
-from both_sides import crossed
+from both_sides import crossed, far
 from manyhands import Metric, Processes, RunView, StartingPoint, Task, lab, train
 from manyhands.nodes.layout import Layout
 from manyhands.trainer.runtime import Runtime
@@ -118,8 +118,10 @@ def test_accumulation_gives_the_step_and_the_test_loss_of_whole_batches(case, wa
     build, step, fields = CASES[case]
     task = Task(model=build, **fields)
     monkeypatch.setattr("manyhands.learner.learner.Learner.tested_at_once", 5)
-    found = trained(specify(way, batch_size=1, accumulate=12), task, tmp_path / "run")
-    assert_same(found, own_loop(specify(way, batch_size=12), task, build, step, sums=case.startswith("a sum")))
+    found = trained(specify(way, batch_size=1, accumulate=12, epochs=1), task, tmp_path / "run")
+    assert_same(
+        found, own_loop(specify(way, batch_size=12, epochs=1), task, build, step, sums=case.startswith("a sum"))
+    )
     saved = build()
     saved.load_state_dict(found)
     wanted = step(saved, torch.arange(48, 64)).item() / (16 if case.startswith("a sum") else 1)
@@ -276,8 +278,7 @@ def test_evaluation_takes_batches_that_fit(monkeypatch):
     assert loss == pytest.approx(tag(learner.module, torch.arange(48, 64)).item())
 
 
-@pytest.mark.parametrize("way", ["single", "fedavg"])
-@pytest.mark.both_sides
+@pytest.mark.parametrize("way", ["single", far("fedavg")])
 def test_a_lightning_module(way, tmp_path):
     import lightning
 

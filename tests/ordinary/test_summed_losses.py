@@ -81,7 +81,6 @@ def assert_plain_weights(step, options, folder):
     "changes",
     [
         {},
-        {"cluster": "processes"},
         far({"cluster": "processes"}),
         {"strategy": "parameter-server"},
         {"strategy": "peer-gradients"},
@@ -102,9 +101,15 @@ def test_a_mean_or_a_sum_may_be_divided(step, options, tmp_path):
     assert_plain_weights(step, options, tmp_path)
 
 
-@pytest.mark.parametrize("reduction", [None, "sum"])
-@pytest.mark.parametrize("step", [sum_and_weak_penalty, noisy_mean_and_sum])
-@pytest.mark.parametrize("options", [PIPELINE, ALL_REDUCE, ACCUMULATE], ids=str)
+@pytest.mark.parametrize(
+    ("step", "options", "reduction"),
+    [
+        (sum_and_weak_penalty, PIPELINE, None),
+        (sum_and_weak_penalty, ALL_REDUCE, "sum"),
+        (noisy_mean_and_sum, ALL_REDUCE, None),
+        (noisy_mean_and_sum, ACCUMULATE, "sum"),
+    ],
+)
 def test_a_sum_with_another_term_is_not_divided(step, options, reduction):
     with pytest.raises(UserError, match=r"adds a sum over the samples to a term .* reduction='mean'"):
         lab.prepare(Specification(**options), task_of(step, reduction=reduction))

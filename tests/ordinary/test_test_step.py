@@ -13,7 +13,7 @@ from manyhands import Metric, RunView, Task, lab
 from manyhands.cli.main import main
 from manyhands.tasks.partition import Dirichlet
 from manyhands.utils.errors import UserError
-from own_loop import DATA, WAYS, X, Y, mlp, specify, trained
+from own_loop import DATA, X, Y, mlp, specify, trained
 
 pytestmark = pytest.mark.slow
 
@@ -43,8 +43,9 @@ def summed(model, batch):
     return F.cross_entropy(model(batch[0]), batch[1], reduction="sum").item()
 
 
-@pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize(("step", "test_step"), [(noisy, plain), (None, summed)])
+@pytest.mark.parametrize(
+    ("step", "test_step", "way"), [(noisy, plain, "single"), (noisy, plain, "fedavg"), (None, summed, "all-reduce")]
+)
 def test_the_test_step_evaluates(step, test_step, way, tmp_path):
     row, model = result(Task(model=mlp, step=step, test_step=test_step, **DATA), tmp_path, way)
     assert row["test_accuracy"] == accuracy(model)
@@ -114,8 +115,9 @@ def pairs(count, batch_size):
     return DataLoader(TensorDataset(left, left + 0.1), batch_size)
 
 
-@pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("clients", [False, True])
+@pytest.mark.parametrize(
+    ("way", "clients"), [("single", True), ("all-reduce", False), ("fedavg", False), ("fedavg", True)]
+)
 def test_the_batches_are_those_of_the_loaders(way, clients, tmp_path):
     parts = {"train": (16, 8), "validation": (10, 3), "test": (115, 7)}
     loaders = {name: [pairs(count + one, size) for one in range(1 + clients)] for name, (count, size) in parts.items()}

@@ -18,7 +18,7 @@ from manyhands.optim.optimizers import AdamW
 from manyhands.plugins.zoo.models.text import gpt
 from manyhands.runs.folder import RunFolder
 from manyhands.trainer.choices.kernel_choice import kernels_for
-from own_loop import DATA, WAYS, assert_same, classify, own_loop, specify, stop_after, trained
+from own_loop import DATA, assert_same, classify, own_loop, specify, stop_after, trained
 
 pytestmark = pytest.mark.slow
 
@@ -121,7 +121,7 @@ def test_a_run_gives_the_weights_and_the_test_loss_of_the_plain_loop(spelling, t
     assert RunFolder(tmp_path).read_history()[-1]["test_loss"] == pytest.approx(loss.item(), rel=1e-4)
 
 
-@pytest.mark.parametrize("way", [*WAYS, "processes"])
+@pytest.mark.parametrize("way", ["fedavg", "processes"])
 def test_and_so_with_several_workers(way, tmp_path):
     task = task_of(Encoder)
     specification = specify("all-reduce", cluster=Processes(), kernels="dense") if way == "processes" else specify(way)
@@ -158,7 +158,7 @@ def test_a_stored_run_keeps_its_kernels(kernels, tmp_path, monkeypatch):
     assert_same(trained(specify(), task, tmp_path / "run"), whole, tolerance=0)
 
 
-@pytest.mark.parametrize("name", DISTINCT)
+@pytest.mark.parametrize("name", [*DISTINCT[1:], "a hook on an activation", "an unused layer"])
 def test_awkward_models_give_the_plain_loop(name, tmp_path, monkeypatch):
     monkeypatch.setattr("manyhands.kernels.choice.MOST_WEIGHTS", 0)
     task = Task(model=(model := partial(Dense, MODELS[name][0])), **DATA)

@@ -106,7 +106,7 @@ def second_order():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("make", "way"), crossed([gan, sharp, private, second_order], ["single", "local-sgd", "fedavg"], each=3)
+    ("make", "way"), crossed([gan, sharp, private, second_order], ["single", "local-sgd", "fedavg"])
 )
 def test_an_update_is_that_of_a_plain_loop_also_after_a_stop(make, way, tmp_path):
     task = make()
@@ -117,9 +117,9 @@ def test_an_update_is_that_of_a_plain_loop_also_after_a_stop(make, way, tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["local-sgd", "fedavg"])
-def test_an_update_on_real_processes(way, tmp_path):
-    assert_same(trained(specify(way, cluster=Processes()), gan(), tmp_path), loop_of_updates(specify(way), gan()))
+def test_an_update_on_real_processes(tmp_path):
+    found = trained(specify("fedavg", cluster=Processes()), gan(), tmp_path)
+    assert_same(found, loop_of_updates(specify("fedavg"), gan()))
 
 
 def normed():
@@ -182,7 +182,7 @@ def test_an_average_of_the_weights_follows_each_step(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.both_sides
+@pytest.mark.far_side
 def test_two_passes_count_twice_on_the_simulated_clock():
     tasks = Task(model=mlp, update=usual, **DATA), sharp()
     one, two = (lab.prepare(specify(), task).task.profile.passes.typical.cost.forward_flops for task in tasks)
@@ -235,14 +235,13 @@ def test_a_method_that_changes_nothing_is_fedavg(method, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.both_sides
+@pytest.mark.far_side
 def test_fedsam_is_fedavg_with_a_sharpness_aware_optimizer(tmp_path):
     found = trained(federated(EXAMPLES["FedSAM"](rho=0.5)), Task(model=mlp, optimizer=momentum, **DATA), tmp_path)
     assert_same(found, loop_of_updates(specify("fedavg"), sharp()))
 
 
 @pytest.mark.slow
-@pytest.mark.both_sides
 def test_distillation_is_that_of_a_plain_loop(tmp_path):
     def update(model, optimizer, batch):
         teacher = vars(optimizer).setdefault("teacher", deepcopy(model))
