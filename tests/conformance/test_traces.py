@@ -1,13 +1,15 @@
 """Every moment of a node is booked once, in its trace and in its ledger, on both clusters."""
 
 import json
+from collections import Counter
 from collections.abc import Callable
-from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import leaping_clock
 import pytest
+from leaping_clock import HOUR, Leaping
 from table import specify, train
 from toys import Normed, toy
 
@@ -52,31 +54,39 @@ REAL = [
 ]
 
 
-def nodes_agree_with_the_run(ledger: dict[str, Any]) -> bool:
-    """Whether each node's time is the run's time, with and without evaluations."""
-    for node in ledger["nodes"]:
-        seconds = node["seconds"]
-        wall = sum(seconds[part] for part in seconds if part != "hidden_communication")
-        if wall != pytest.approx(ledger["wall_seconds"], rel=0.02):
-            return False
-        if wall - seconds["evaluation"] != pytest.approx(ledger["seconds"], rel=0.05):
-            return False
-    return True
+def hours(seconds: float) -> int:
+    return round(seconds / HOUR)
 
 
 @pytest.mark.parametrize("variant", REAL)
-def test_a_real_nodes_time_adds_up_to_the_wall_clock(
+def test_a_real_node_books_every_moment_once(
     variant: str, tmp_path: Path, pool: Callable[[int], "ProcessPool"]
 ) -> None:
-    """The operating system can delay a node in one run, so try five times. A bug in the ledger fails all five."""
-    specification = specify(variant, 2, epochs=60 if "deadline" in variant else 20)  # half of its clients are halted
-    specification = replace(specification, evaluate_every=specification.total // 4)  # nodes do not stop at one instant
-    for attempt in range(5):
-        ledger = pool(specification.nodes).train(specification, toy(Normed), tmp_path / str(attempt)).ledger
-        if nodes_agree_with_the_run(ledger):
-            break
-    else:
-        pytest.fail(f"the nodes disagree with the run five times; the last ledger: {ledger}")
+    """The trace shows a gap or an overlap between two spans. The hours show one at an end, and time of a wrong kind."""
+    specification = specify(variant, 2, kernels="torch", evaluate_early=False)
+    processes = pool(specification.nodes)
+    processes.call(leaping_clock.install)
+    run = processes.train(specification, toy(Leaping, 64), tmp_path / "run")
+    ledger, passes = run.ledger, processes.call(leaping_clock.remove)
+    assert_lanes_are_whole(run.folder, ledger)
+
+    for node, own in zip(ledger["nodes"], passes, strict=True):
+        spent = {kind: hours(seconds) for kind, seconds in node["seconds"].items() if kind != "hidden_communication"}
+        assert Counter(spent) == own
+    assert sum(own["compute"] for own in passes) * specification.batch_size == run.history[-1]["samples"] > 0
+    assert hours(ledger["wall_seconds"]) == max(own.total() for own in passes)
+    lead = passes[-1 if specification.strategy.servers else 0]
+    assert lead["evaluation"] > 0
+    assert hours(ledger["seconds"]) == lead["compute"], "the clock of the run stops for evaluations"
+
+
+@pytest.mark.parametrize("variant", REAL)
+def test_a_real_trace_is_the_ledger(variant: str, tmp_path: Path, pool: Callable[[int], "ProcessPool"]) -> None:
+    """With the real clock, by which nodes can tell who has waited for whom."""
+    specification = specify(variant, 2)
+    run = pool(specification.nodes).train(specification, toy(Normed, 128), tmp_path / "run")
+    ledger = run.ledger
+    assert_lanes_are_whole(run.folder, ledger)
     assert ledger["seconds"] < ledger["wall_seconds"]
     compressed = "compression" in variant
     for node in ledger["nodes"]:
@@ -87,10 +97,3 @@ def test_a_real_nodes_time_adds_up_to_the_wall_clock(
         assert node["bytes"]["algorithmic"] == {"sent": node["bytes_sent"], "received": node["bytes_received"]}
         assert node["bytes"]["measured"] is None
         assert "loopback" in node["bytes"]["measured_why"]
-
-
-@pytest.mark.parametrize("variant", REAL)
-def test_a_real_trace_is_the_ledger(variant: str, tmp_path: Path, pool: Callable[[int], "ProcessPool"]) -> None:
-    specification = specify(variant, 2)
-    run = pool(specification.nodes).train(specification, toy(Normed), tmp_path / "run")
-    assert_lanes_are_whole(run.folder, run.ledger)
