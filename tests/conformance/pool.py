@@ -1,5 +1,7 @@
 """Process pools that the tests share, because starting processes for each test would take minutes."""
 
+import os
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -24,6 +26,12 @@ class ProcessPool(pool.ProcessPool):
         return Run(lab.train(replace(specification, cluster=cluster), task=task, out=folder, pool=self))
 
 
+def _keep_turns(_: object) -> None:
+    """On busy cores, a thread of Gloo that wakes up would displace the holder of a lock, and spin for it."""
+    if sys.platform == "linux":
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
+
 @contextmanager
 def pools() -> Iterator[Callable[[int], ProcessPool]]:
     """A function that gives the pool of a size, started when it is first asked for."""
@@ -33,7 +41,7 @@ def pools() -> Iterator[Callable[[int], ProcessPool]]:
         def pool(nodes: int) -> ProcessPool:
             if nodes not in started:
                 started[nodes] = ProcessPool(nodes, CLUSTER)
-                stack.enter_context(started[nodes])
+                stack.enter_context(started[nodes]).call(_keep_turns)
             return started[nodes]
 
         yield pool

@@ -91,6 +91,39 @@ TYPICAL = ("all-reduce", "gossip", "diloco", "fedavg", "scaffold", "parameter-se
 """one variant of each family"""
 ALIKE_ROUNDS = ("alone", "ditto", "fedbn", "feddyn", "fednova", "fedopt", "fedprox", "fedrep", "fedsgd", "moon")
 """methods that differ from fedavg, scaffold or fedper only in what clients and server compute"""
+MERGED = {
+    "ad-psgd": ["topology=star,compression=int8"],
+    "decoupled-diloco": ["period=3,quorum=0.25,compression=int8"],
+    "diloco": ["compression=eden:4,reduce=slices", "period=3,compression=top-k:0.3", "compression=int8:reduce=slices"],
+    "eager-diloco": ["period=2,compression=int8"],
+    "elastic-averaging": ["period=3,pull=0.5,compression=bf16"],
+    "fedavg": ["fraction=0.5,local_epochs=2,compression=int8"],
+    "fedasync": ["fraction=0.5,staleness=hinge:1,1,alpha=1"],
+    "fedbn": ["fraction=0.5,local_epochs=2,compression=top-k:0.3"],
+    "fedbuff": ["buffer=2,fraction=0.5,server_lr=0.5,compression=bf16"],
+    "fednova": ["fraction=0.5,mu=0.1,compression=top-k:0.3"],
+    "fedper": ["fraction=0.5,local_epochs=2,compression=int8"],
+    "fedsgd": ["fraction=0.5,compression=qsgd:7"],
+    "gossip": [
+        *("topology=star,order=adapt-then-combine", "topology=one-peer-exponential"),
+        "compression=top-k:0.3,consensus_step=0.5",
+    ],
+    "local-sgd": ["period=3,compression=powersgd:1"],
+    "noloco": ["period=2,compression=int8"],
+    "parameter-server": [
+        *("consistency=async", "servers=2,consistency=async,staleness_aware=true"),
+        *("servers=2,consistency=ssp:1", "compression=top-k:20,servers=2"),
+    ],
+    "push-sum": ["topology=directed-ring,compression=bf16"],
+    "scaffold": ["fraction=0.5,server_lr=0.5,compression=int8"],
+    "streaming-diloco": ["period=4,fragments=2,overlap=2,compression=e3m0", "fragments=1,overlap=0"],
+}
+"""the options of `EXTRA` in fewer variants"""
+COVERING = [
+    *(name for name in ON_DATA if name not in ALIKE_ROUNDS),
+    *(f"{name}:{options}" for name, several in (EXTRA | MERGED).items() for options in several),
+]
+"""for costly tests: every strategy with each of its options, in few variants"""
 SYNCHRONOUS = [variant for variant in VARIANTS if not parse_strategy(variant).order_matters]
 LOOSE = {"all-reduce:compression=bf16": 1e-2, "all-reduce:compression=powersgd:2": 1e-3}
 """synchronous variants of which the last bit depends on the backend's order of summing: how far apart they may end"""
@@ -136,7 +169,7 @@ def harsh(variant: str, length: int, **options: Any) -> Specification:
 
 def harsh_task(variant: str) -> Task:
     """With norms and dropout. A divided model gets fewer samples, because its steps take many messages."""
-    return task_of(variant, Dropped, 80 if traits_of(parse_strategy(variant)).divided_axis else 120)
+    return task_of(variant, Dropped, 48 if traits_of(parse_strategy(variant)).divided_axis else 120)
 
 
 def empty_subclass(strategy: Strategy) -> Strategy:

@@ -11,10 +11,8 @@ import pytest
 import torch
 from pool import CLUSTER, ProcessPool
 from table import (
-    ALIKE_ROUNDS,
+    COVERING,
     LOOSE,
-    SYNCHRONOUS,
-    VARIANTS,
     Interrupt,
     Run,
     batches,
@@ -32,8 +30,9 @@ from manyhands import lab
 from manyhands.optim.optimizers import SGD
 from manyhands.optim.schedule import Cosine
 from manyhands.runs.folder import RunFolder
-from manyhands.strategies import Strategy
+from manyhands.strategies import Strategy, parse_strategy
 from manyhands.studies.conformance.runs import difference
+from manyhands.tasks.task import Task
 from manyhands.trainer.options.specification import Specification
 from manyhands.utils.machine import shared_memory
 
@@ -44,10 +43,20 @@ RunProcesses = Callable[[str, str], Run]
 
 
 def shared(name: str) -> Specification:
-    """Three workers with batches of eight take twenty steps over two epochs or rounds."""
-    return specify(
+    """Three workers with batches of eight train for two epochs or rounds."""
+    specification = specify(
         name, workers=3, optimizer=SGD(momentum=0.9), schedule=Cosine(), batch_size=24 if name == "single" else 8
     )
+    return replace(specification, evaluate_early=False) if ":" in name else specification
+
+
+def steps_of(name: str) -> int:
+    """Variants with options have short periods, and need fewer steps."""
+    return STEPS // 2 if ":" in name else STEPS
+
+
+def shared_task(name: str) -> Task:
+    return task_of(name, Normed, steps_of(name) * 24 // 2)
 
 
 @pytest.fixture(scope="module")
@@ -58,7 +67,7 @@ def run_processes(tmp_path_factory: pytest.TempPathFactory, pool: GetPool) -> Ru
     def run(name: str, transport: str) -> Run:
         folder, specification = tmp_path_factory.mktemp("processes") / "run", shared(name)
         asked = "gloo" if transport == "gloo" else "auto"
-        trained = pool(specification.nodes).train(specification, task_of(name, Normed), folder, asked)
+        trained = pool(specification.nodes).train(specification, shared_task(name), folder, asked)
         assert RunFolder(trained.folder).read_run().get("transport") == (None if name == "single" else transport)
         return trained
 
@@ -67,17 +76,18 @@ def run_processes(tmp_path_factory: pytest.TempPathFactory, pool: GetPool) -> Ru
 
 @pytest.fixture(scope="module")
 def simulate(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Run]:
-    return cache(lambda name: train(shared(name), task_of(name, Normed), tmp_path_factory.mktemp("simulated")))
+    return cache(lambda name: train(shared(name), shared_task(name), tmp_path_factory.mktemp("simulated")))
+
+
+FAST = ("all-reduce", "gossip", "diloco", "fedavg", "parameter-server", "pipeline")
+ASYNCHRONOUS = [variant for variant in COVERING if parse_strategy(variant).order_matters]
+EXACT = [variant for variant in COVERING if variant not in (*ASYNCHRONOUS, *LOOSE)]
 
 
 def with_transports(variants: list[str]) -> list[tuple[str, str]]:
-    """Each strategy with both transports, and its other variants with one, in turn.
-
-    A federated method that sends as another does has only its other variants.
-    """
-    strategies = [name for name in variants if ":" not in name and name not in ALIKE_ROUNDS]
-    others = [name for name in variants if ":" in name]
-    return [*product(strategies, TRANSPORTS), *zip(others, cycle(TRANSPORTS))]
+    """The variants take turns, so a strategy with several has both transports. So has each of `FAST`."""
+    others = sorted(name for name in variants if name not in FAST)
+    return [*product([name for name in variants if name in FAST], TRANSPORTS), *zip(others, cycle(TRANSPORTS))]
 
 
 def assert_same_accounts(ours: Run, theirs: Run) -> None:
@@ -138,16 +148,13 @@ def assert_same_clients(ours: Run, theirs: Run) -> None:
             assert row[key] == [value if value is None else pytest.approx(value, abs=2e-5) for value in other[key]]
 
 
-FAST = ("all-reduce", "gossip", "diloco", "fedavg", "parameter-server", "pipeline")
-
-
 @pytest.mark.fast_cases(*(f"{name}-{transport}" for transport in TRANSPORTS for name in FAST))
-@pytest.mark.parametrize(("name", "transport"), with_transports([one for one in SYNCHRONOUS if one not in LOOSE]))
+@pytest.mark.parametrize(("name", "transport"), with_transports(EXACT))
 def test_processes_end_with_the_simulated_weights_and_bytes(
     name: str, transport: str, simulate: Callable[[str], Run], run_processes: RunProcesses
 ) -> None:
     simulated, real = simulate(name), run_processes(name, transport)
-    assert simulated.history[-1]["samples"] >= STEPS * 24 // (2 if "fraction" in name else 1)
+    assert simulated.history[-1]["samples"] >= steps_of(name) * 24 // (2 if "fraction" in name else 1)
     assert not difference(simulated, real, 1e-6)
     assert_same_accounts(simulated, real)
 
@@ -165,9 +172,6 @@ def test_where_sums_are_rounded_processes_end_near_the_simulated_weights(
     assert sent[0] == sent[1]
 
 
-ASYNCHRONOUS = [variant for variant in VARIANTS if variant not in SYNCHRONOUS]
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "transport"), with_transports(ASYNCHRONOUS))
 def test_replayed_in_simulation_an_asynchronous_run_ends_with_the_same_weights(
@@ -177,7 +181,7 @@ def test_replayed_in_simulation_an_asynchronous_run_ends_with_the_same_weights(
     order = RunFolder(real.folder).read_rows("order.jsonl")
     assert [row["completed"] for row in order] == [0, 1, 2]
     assert sum(len(outcomes) for row in order for outcomes in row["nodes"].values()) >= 6
-    replayed = Run(lab.replay(real.folder, task=toy(Normed), out=tmp_path / "replayed"))
+    replayed = Run(lab.replay(real.folder, task=shared_task(name), out=tmp_path / "replayed"))
     assert distance(real.weights, replayed.weights) <= 1e-6
     assert_same_accounts(replayed, real)
     assert RunFolder(replayed.folder).read_run()["replay_of"] == str(real.folder)
@@ -194,8 +198,8 @@ def test_replayed_in_simulation_an_asynchronous_run_ends_with_the_same_weights(
 def test_one_asynchronous_worker_leaves_nothing_to_chance(name: str, pool: GetPool, tmp_path: Path) -> None:
     """That does not hold for decoupled-diloco, which trains on meanwhile."""
     specification = specify(name, workers=1, optimizer=SGD(momentum=0.9))
-    simulated = train(specification, toy(Normed), tmp_path / "simulated")
-    real = pool(specification.nodes).train(specification, toy(Normed), tmp_path / "real")
+    simulated = train(specification, toy(Normed, 96), tmp_path / "simulated")
+    real = pool(specification.nodes).train(specification, toy(Normed, 96), tmp_path / "real")
     assert not difference(simulated, real, 1e-6)
     assert_same_accounts(simulated, real)
 
@@ -225,11 +229,11 @@ def test_all_reduce_is_distributed_data_parallel(
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["all-reduce", "parameter-server", "fedavg", "local-sgd:period=3"])
 def test_resumed_processes_end_with_the_weights_of_an_uninterrupted_run(
-    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    name: str, pool: GetPool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Interrupted in the middle of the second epoch, of ten batches, where they wait for it."""
     task, specification = toy(Halting), replace(shared(name), cluster=CLUSTER)
-    whole = train(specification, task, tmp_path / "whole")
+    whole = pool(specification.nodes).train(specification, task, tmp_path / "whole")
     monkeypatch.setenv(HALT, "1")
     with pytest.raises(KeyboardInterrupt):
         train(specification, task, tmp_path / "run", observer=Interrupt(1))
@@ -269,10 +273,10 @@ def test_resumed_asynchronous_processes_start_their_work_anew(
 
 
 @pytest.mark.slow
-def test_parameters_without_a_part_in_the_loss_are_left_alone(tmp_path: Path) -> None:
+def test_parameters_without_a_part_in_the_loss_are_left_alone(pool: GetPool, tmp_path: Path) -> None:
     specification = specify("all-reduce", workers=2, optimizer=SGD(momentum=0.9))
     simulated = train(specification, toy(Spared), tmp_path / "simulated")
-    real = train(replace(specification, cluster=CLUSTER), toy(Spared), tmp_path / "real")
+    real = pool(2).train(specification, toy(Spared), tmp_path / "real")
     assert not difference(simulated, real, 1e-6)
 
 

@@ -1,4 +1,4 @@
-"""Workers that crash and return: every strategy on both clusters, and loops by hand over those who are there."""
+"""Workers that crash and return: every strategy, both clusters, and loops by hand over those who are there."""
 
 import json
 from collections.abc import Callable
@@ -37,15 +37,14 @@ class Linear(nn.Linear):
 GetPool = Callable[[int], ProcessPool]
 STEPS, GONE, BACK = 30, 10, 20
 """worker 2 is away from step 10 to step 20; ten steps are an epoch"""
-NAMES = [
-    *ON_DATA,
-    "gossip:compression=top-k:0.3",
-    "all-reduce:compression=top-k:0.3",
-    "parameter-server:consistency=async",
-    "parameter-server:consistency=ssp:2",
+SYNCHRONOUS = [
+    *("single", "all-reduce:compression=top-k:0.3", "data-parallel", "parameter-server", "scaffold"),
+    *("gossip:compression=top-k:0.3", "eager-diloco", "streaming-sgd", "pipeline", "zero"),
 ]
-FEDERATED = [name for name in ON_DATA if parse_strategy(name).unit == "round" and name not in ("fedavg", "scaffold")]
-"""methods that differ only in what clients and server compute, so that real processes need not show it again"""
+ASYNCHRONOUS = ["ad-psgd", "decoupled-diloco", "fedbuff", "parameter-server:consistency=ssp:2"]
+"""for real processes. They differ in who leads, in who holds the model, or in what is under way at a crash"""
+OTHERS = [name for name in (*ON_DATA, "parameter-server:consistency=async") if name not in SYNCHRONOUS + ASYNCHRONOUS]
+FEDERATED = [name for name in OTHERS if parse_strategy(name).unit == "round"]
 MIDWAY = "crash:1@step:4,rejoin@step:17"
 
 
@@ -65,12 +64,18 @@ def changes(run: Run) -> list[dict[str, Any]]:
 @pytest.mark.parametrize("name", FEDERATED)
 def test_the_server_goes_on_without_a_client(name: str, tmp_path: Path) -> None:
     specification = replace(crashing(name, "crash:1@round:1,rejoin@round:2"), epochs=None, rounds=3)
-    run = train(specification, task_of(name), tmp_path / "run")
+    run = train(specification, task_of(name, samples=72), tmp_path / "run")
     assert [change["away"] for change in changes(run)] == [[1], []]
     assert run.weights.isfinite().all()
 
 
-SYNCHRONOUS = [name for name in NAMES if not parse_strategy(name).order_matters and name not in FEDERATED]
+@pytest.mark.parametrize("name", [name for name in OTHERS if name not in FEDERATED])
+def test_the_others_go_on_without_a_worker(name: str, tmp_path: Path) -> None:
+    run = train(crashing(name, "crash:1@step:2,rejoin@step:7"), task_of(name, samples=96), tmp_path / "run")
+    assert changes(run)[0]["crashed"] == [1]
+    assert changes(run)[-1]["away"] == []
+    assert run.history[-1]["completed"] == 3
+    assert run.weights.isfinite().all()
 
 
 @pytest.mark.parametrize("name", SYNCHRONOUS)
@@ -87,7 +92,7 @@ def test_processes_go_on_as_the_simulation_does(name: str, pool: GetPool, tmp_pa
     assert [row["test_accuracy"] for row in simulated.history] == [row["test_accuracy"] for row in real.history]
 
 
-@pytest.mark.parametrize("name", [name for name in NAMES if parse_strategy(name).order_matters])
+@pytest.mark.parametrize("name", ASYNCHRONOUS)
 def test_an_asynchronous_run_is_replayed_with_its_crashes(name: str, pool: GetPool, tmp_path: Path) -> None:
     specification = crashing(name)
     real = pool(specification.nodes).train(specification, task_of(name), tmp_path / "real")
@@ -195,7 +200,8 @@ def test_masses_add_up_after_crashes(tmp_path: Path) -> None:
 def test_a_second_wait_is_as_long_as_the_first(tmp_path: Path) -> None:
     crashes = ("crash:2@epoch:1,rejoin@epoch:2", "crash:1@epoch:3,rejoin@epoch:4")
     specification = specify("zero", workers=3, epochs=5, faults=tuple(map(FAULTS.parse, crashes)))
-    waits = [change["waited"] for change in changes(train(specification, task_of("zero"), tmp_path / "run"))]
+    run = train(specification, task_of("zero", samples=48), tmp_path / "run")
+    waits = [change["waited"] for change in changes(run)]
     assert waits[1] == pytest.approx(waits[0], rel=0.01)
 
 

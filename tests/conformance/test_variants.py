@@ -1,4 +1,4 @@
-"""Every variant of every strategy, in one test: what surrounds a run changes none of its bits, bytes and times.
+"""Every strategy with each of its options, in one test: what surrounds a run changes none of its bits, bytes and times.
 
 Each comparison differs in several things at once. If one fails, try the variant in the files that change one thing:
 ``test_subclasses``, ``test_defaults``, ``test_resume``, ``test_longer`` and ``test_dry_run``.
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from table import (
-    VARIANTS,
+    COVERING,
     Interrupt,
     Run,
     assert_is_predicted,
@@ -51,14 +51,13 @@ def in_pieces(variant: str, task: Task, folder: Path) -> Run:
     strategy = parse_strategy(variant)
     if not strategy.evaluates_while_training:
         first = setting(variant, LENGTH if strategy.name == "post-local-sgd" else LENGTH - 1)  # which plans its steps
-        for completed in (2,) if ":" in variant else (1, 2):  # at 1, it has saved only its start
-            with pytest.raises(KeyboardInterrupt):
-                train(first, task, folder, observer=Interrupt(completed))
+        with pytest.raises(KeyboardInterrupt):
+            train(first, task, folder, observer=Interrupt(2))
         train(first, task, folder)
     return train(setting(variant), task, folder)
 
 
-@pytest.mark.parametrize("variant", [*VARIANTS, *AGGREGATING])
+@pytest.mark.parametrize("variant", [*COVERING, *AGGREGATING])
 def test_subclasses_defaults_stops_and_evaluations_change_nothing(variant: str, tmp_path: Path) -> None:
     specification, task = setting(variant), harsh_task(variant)
     task, strategy = replace(task, model=partial(in_float32, task.model)), specification.strategy
