@@ -179,6 +179,18 @@ def early_evaluations_are_left_out(request: pytest.FixtureRequest, monkeypatch: 
         monkeypatch.setattr("manyhands.clusters.simulated.simulation.marked_steps", _no_steps)
 
 
+@pytest.fixture(autouse=True)
+def pictures_are_coarse(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A PNG for print takes a second. A test that wants one has the fixture ``print_quality``."""
+    if "print_quality" not in request.fixturenames:
+        monkeypatch.setattr("manyhands.report.renderers.pictures._DOTS", 30)
+
+
+@pytest.fixture(scope="session")
+def print_quality() -> None:
+    """For tests of the resolution of pictures."""
+
+
 def _no_warning(*_: object) -> str:
     return ""
 

@@ -5,6 +5,7 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
+from PIL import Image
 
 import manyhands
 from manyhands.report.charts.coursework import COURSEWORK
@@ -123,11 +124,14 @@ def test_all_names_have_room_in_a_narrow_figure(fake: ModuleType, tmp_path: Path
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("print_quality")
 def test_each_format_is_a_file(files: list[list[Figure]], tmp_path: Path) -> None:
     written = write_charts(choose(files, ["speedup"]), tmp_path / "new", ["pdf", "svg", "png"])
     assert [file.name for file in written] == ["speedup.pdf", "speedup.svg", "speedup.png"]
     starts = [file.read_bytes()[:4] for file in written]
     assert starts == [b"%PDF", b"<svg", b"\x89PNG"]
+    with Image.open(written[-1]) as image:
+        assert image.width == pytest.approx(3.3 * 300, abs=2)
     (tmp_path / "file").write_text("")
     with pytest.raises(UserError, match="cannot write"):
         write_charts(choose(files, ["speedup"]), tmp_path / "file")
