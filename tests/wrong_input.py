@@ -24,6 +24,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import MISSING, fields
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 from unittest import mock
@@ -138,7 +139,8 @@ def options(command: str, words: tuple[str, ...] = ()) -> list[Option]:
     return list(dict.fromkeys(found))
 
 
-def wrong(kind: Any) -> list[str]:
+@cache
+def wrong(kind: Any) -> tuple[str, ...]:
     """Texts that are wrong for this type, or nearly so."""
     if get_origin(kind) is tuple:
         return wrong(get_args(kind)[0])
@@ -151,7 +153,7 @@ def wrong(kind: Any) -> list[str]:
         elif part is str:
             texts += [*PATHS, "x/y:z=1", "mnist-mini/resnet18:width=99999999", "1Gbit/s,", "-5ms", "1e999Gbit/s"]
             texts += ["0:2+0:3", "mnist-mini/lenet5:width=1"]
-    return list(dict.fromkeys([*NUMBERS, *WORDS, *texts]))
+    return tuple(dict.fromkeys([*NUMBERS, *WORDS, *texts]))
 
 
 def _members(member: Any) -> Iterator[str]:
@@ -173,7 +175,7 @@ def command_lines() -> Iterator[Case]:
             if option.kind is bool:
                 yield Case([*start, f"{option.flag}=x"], option.flag)
                 continue
-            texts = wrong(option.kind)
+            texts = list(wrong(option.kind))
             if option.flag == "--strategy":  # elsewhere than in train, its options follow its name
                 texts += [text for strategy in STRATEGIES.values() for text in _members(strategy)]
             for text in texts:

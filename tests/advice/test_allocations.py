@@ -34,6 +34,7 @@ WIDTH, LAYERS = 256, 16
 WEIGHTS = LAYERS * WIDTH**2
 DILOCO = "diloco:period=2,compression=e3m0"
 IMPORTED = ("manyhands.advice.advisor", "manyhands.scripts.distribute.run", "torch._dynamo", "torch.distributed.fsdp")
+IMPORTED += ("allocations", "gpu_memory", "hosts")
 SHORT_CHUNKS = {
     "advice.between_hosts": ("GPU_CHUNK",),
     "clusters.processes.means.digests": ("PIECE",),

@@ -14,9 +14,16 @@ from manyhands.report.builders.plan import plan_sheet
 from manyhands.report.views import advice_text
 from manyhands.strategies import parse_strategy
 from manyhands.trainer.options.traits import traits_of
+from shortcuts import advise_for_few_bandwidths
 
 pytestmark = pytest.mark.slow
 GPT2: dict[str, Any] = {"model": "gpt2", "gpu": "rtx4090", "hosts": 2, "per_host": 1, "batch": 32}
+
+
+@pytest.fixture(autouse=True)
+def few_bandwidths(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The manual's page on advice shows what the whole chart gives."""
+    advise_for_few_bandwidths(monkeypatch)
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ from pypdf import PdfReader
 from manyhands.cli import bench as command
 from manyhands.cli.main import main
 from manyhands.utils.errors import RunError
+from shortcuts import bench_briefly
 
 KINDS = ("communication", "batch-size", "scaling", "large-batch")
 SMALL = ["--task", "mnist-mini/logistic", "--samples", "400"]
@@ -29,9 +30,8 @@ def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(autouse=True)
-def known_peak(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Measuring it takes seconds; the tests of the benchmark itself do that."""
-    monkeypatch.setattr("manyhands.studies.bench.batch_size.measure_peak", lambda experiment: (512, 1e11))
+def short_measurements(monkeypatch: pytest.MonkeyPatch) -> None:
+    bench_briefly(monkeypatch)
 
 
 def test_help_names_the_kinds(capsys: pytest.CaptureFixture[str]) -> None:

@@ -81,7 +81,8 @@ CROSSED += ["--partition", "iid", "dirichlet:0.5", "--slow", "none", "1:4", "--o
 
 
 @pytest.mark.slow
-def test_conditions_are_groups_of_the_one_table(capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.usefixtures("early")
+def test_conditions_are_groups_of_the_one_table_and_json_tells_their_times(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*CROSSED, "--out", "study"]) == 0
     captured = capsys.readouterr()
     lines = captured.out.splitlines()
@@ -94,11 +95,7 @@ def test_conditions_are_groups_of_the_one_table(capsys: pytest.CaptureFixture[st
     assert "local-sgd ×2 slow 1:4 seed 0" in captured.err
     assert json.loads(Path("study/study.json").read_text())["factors"][-2:] == ["seed", "stragglers"]
 
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("early")
-def test_json_tells_the_times_under_each_condition(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main([*CROSSED, "--json"]) == 0
+    assert main([*CROSSED, "--out", "study", "--json"]) == 0
     study = json.loads(capsys.readouterr().out)
     assert [(row["partition"], row["stragglers"]) for row in study["rows"]][1:4] == [
         ("iid", ""),
@@ -114,13 +111,6 @@ def test_json_tells_the_times_under_each_condition(capsys: pytest.CaptureFixture
     assert slow["seconds"]["n"] == 2
     assert slow["factor"]["mean"] == pytest.approx(slow["seconds"]["mean"] / usual["seconds"]["mean"])
     assert slow["factor"]["mean"] > 1.5  # the last worker decides
-
-
-@pytest.mark.slow
-def test_quiet_prints_the_report_alone(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main([*TINY, "--strategy", "gossip", "--out", "study", "--quiet"]) == 0
-    captured = capsys.readouterr()
-    assert (captured.out, captured.err) == ("study/report.html\n", "")
 
 
 @pytest.mark.slow
@@ -193,7 +183,9 @@ def study_file(tmp_path: Path) -> Path:
 
 
 @pytest.mark.slow
-def test_a_study_in_a_file(study_file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_study_in_a_file_is_grouped_by_strategy_over_seeds(
+    study_file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["compare", "--from", "shares.py", "--jobs", "1"]) == 0
     captured = capsys.readouterr()
     assert [line.partition(": final test accuracy")[0] for line in without_summary(captured.err).splitlines()] == [
@@ -211,11 +203,6 @@ def test_a_study_in_a_file(study_file: Path, capsys: pytest.CaptureFixture[str])
     assert (study["name"], study["target"], study["factors"]) == ("Two fractions", 0.5, ["strategy", "seed"])
     assert "Rounds to accuracy" in Path(report).read_text()
 
-
-@pytest.mark.slow
-def test_the_table_groups_the_runs_of_a_file_by_strategy_over_seeds(
-    study_file: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
     assert main(["compare", "--from", "shares.py", "--json"]) == 0
     study = json.loads(capsys.readouterr().out)
     assert [(row["name"], row["accuracy"]["n"]) for row in study["rows"]] == [
@@ -232,13 +219,15 @@ def test_the_table_groups_the_runs_of_a_file_by_strategy_over_seeds(
 
 
 @pytest.mark.slow
-def test_flags_change_a_file(study_file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_flags_change_a_file_and_quiet_prints_the_report_alone(
+    study_file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     flags = ["--seed", "7", "--rounds", "2", "--samples", "500", "--evaluate-every", "2", "--out", "study", "--quiet"]
     assert main(["compare", "--from", "shares.py", *flags]) == 0
     saved = [json.loads(path.read_text())["specification"] for path in sorted(Path("study").glob("*/run.json"))]
     changed = [(one["seed"], one["rounds"], one["samples"], one["evaluate_every"]) for one in saved]
     assert changed == [(7, 2, 500, 2)] * 2
-    assert capsys.readouterr().out == "study/report.html\n"
+    assert capsys.readouterr() == ("study/report.html\n", "")
 
 
 @pytest.mark.slow

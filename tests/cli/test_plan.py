@@ -11,10 +11,16 @@ from manyhands.report.builders.plan import plan_sheet, read_plan
 from manyhands.report.document import Sentence
 from manyhands.tasks import registry
 from manyhands.trainer import preparation
+from shortcuts import advise_for_few_bandwidths
 from this_system import words_of
 
 TINY = {"model_type": "llama", "hidden_size": 32, "num_attention_heads": 4, "num_key_value_heads": 2}
 TINY |= {"num_hidden_layers": 4, "intermediate_size": 48, "vocab_size": 70, "tie_word_embeddings": True}
+
+
+@pytest.fixture(autouse=True)
+def few_bandwidths(monkeypatch: pytest.MonkeyPatch) -> None:
+    advise_for_few_bandwidths(monkeypatch)
 
 
 def planned(capsys: pytest.CaptureFixture[str], *words: str) -> Any:

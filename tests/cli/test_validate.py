@@ -1,12 +1,14 @@
 """``manyhands validate``: one line for what cannot be; and, where hosts can be emulated, a small one."""
 
 import json
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from manyhands.advice.predict import validate
 from manyhands.cli.main import main
+from shortcuts import let_cores_sleep
 
 SMALL = ["--task", "mnist-mini/logistic", "--batch-size", "8", "--strategy", "gossip", "--workers", "2"]
 
@@ -46,6 +48,8 @@ def test_a_small_validation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(validate, "SECONDS", 0.1)
+    monkeypatch.setattr(validate, "predict_step", partial(validate.predict_step, seeds=2))
+    let_cores_sleep(monkeypatch)
     words = ["--task", "mnist-mini/logistic", "--batch-size", "32", "--strategy", "all-reduce", "gossip"]
     words += ["--workers", "2", "--network", "100Mbit/s", "--repeats", "2", "--document", "page.md", "--out", "found"]
     assert main(["validate", *words]) == 0
