@@ -19,7 +19,8 @@ def test_the_example_learns_on_real_processes_too(tmp_path: Path) -> None:
     code = CODE.replace("Simulated()", cluster).replace("RunView, Simulated,", "Processes, RunView, Simulated,")
     assert cluster in code
     (tmp_path / "random_pairs.py").write_text(code)
-    done = subprocess.run([*forked.python(), "random_pairs.py"], cwd=tmp_path, capture_output=True, text=True)
+    command = [*forked.python("copied_workers"), "random_pairs.py"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert float(done.stdout) > 0.5
     assert len(list((tmp_path / "runs").glob("*-random-pairs/model.safetensors"))) == 1

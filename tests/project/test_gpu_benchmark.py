@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+import forked
+
 ROOT = Path(__file__).parents[2]
 BENCHMARKS = ROOT / "benchmarks"
 
@@ -23,15 +25,22 @@ def run_notebook(source: str, *options: str) -> None:
             names |= {"SOURCE": source, "OPTIONS": options}
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture
+def python() -> str:
+    """Ask for it before `elsewhere`: the server outlives the test, so its socket must not be in the test's folder."""
+    return forked.python("copied_workers")[0]
+
+
+@pytest.fixture
 def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
 
 
 @pytest.mark.slow
-def test_checks_pass_on_the_processor(capsys: pytest.CaptureFixture[str]) -> None:
+def test_checks_pass_on_the_processor(python, elsewhere, capsys, monkeypatch):
     """In simulation, on processes, and resumed."""
+    monkeypatch.setattr(sys, "executable", python)
     for folder in ("benchmarks", "tests/conformance"):
         shutil.copytree(ROOT / folder, Path("upload", "manyhands-main", folder))
     run_notebook(shutil.make_archive("manyhands", "zip", "upload"), "--device", "cpu", "--only", "gossip")
@@ -53,12 +62,14 @@ def test_the_checks_of_codes_pass_on_the_processor(monkeypatch: pytest.MonkeyPat
     assert ["the CPU's bits" in check.act("cpu").text for check in codes.checks().values()] == [True] * 4
 
 
+@pytest.mark.usefixtures("elsewhere")
 def test_the_notebook_says_if_the_project_was_not_uploaded() -> None:
     with pytest.raises(SystemExit, match=r"^The project is not in manyhands\.zip\. Upload it"):
         run_notebook("manyhands.zip")
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="the script ends groups of processes")
+@pytest.mark.usefixtures("elsewhere")
 def test_the_table_shows_that_a_run_fell_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its results are right, so its check passes."""
     monkeypatch.syspath_prepend(BENCHMARKS)

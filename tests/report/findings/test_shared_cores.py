@@ -1,12 +1,11 @@
 """The share of a core that real processes get, and what reports say about it."""
 
 import json
-import os
 import subprocess
-import sys
 
 import pytest
 
+import forked
 from manyhands import RunView, Specification, train
 from manyhands.cli.main import main
 from manyhands.clusters.processes import core_clock
@@ -114,31 +113,32 @@ def test_the_notebook_the_page_and_the_pdf_say_it_only_if_it_is_so(tmp_path):
             assert (SAID in " ".join(text.split())) == is_shared
 
 
-@pytest.fixture
-def one_core():
-    """A command that starts now has one core, as in Slurm's default job."""
-    before = os.sched_getaffinity(0)
-    os.sched_setaffinity(0, {min(before)})
-    yield
-    os.sched_setaffinity(0, before)
+ON_ONE_CORE = """
+import contextlib, os, sys
+from manyhands.cli.main import main
+
+os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})  # as in Slurm's default job
+options = "--task mnist-mini/cnn --samples 256 --test-samples 20 --workers 2 --cluster processes --device cpu"
+for command in sys.argv[1:]:
+    name = command.split()[0]
+    with open(f"{name}.txt", "w", encoding="utf-8") as log:
+        with contextlib.redirect_stdout(log), contextlib.redirect_stderr(log):
+            assert main([*command.split(), *options.split(), "--out", name]) == 0, command
+"""
 
 
 @pytest.mark.slow
 @pytest.mark.linux
-@pytest.mark.parametrize(
-    "command",
-    ["train --epochs 1", "compare --strategy all-reduce --epochs 1", "bench scaling --parts strong --repeats 1"],
-)
-def test_two_processes_on_one_core_get_at_most_about_half(command, one_core, tmp_path):
-    options = "--task mnist-mini/cnn --samples 256 --test-samples 20 --workers 2 --cluster processes --device cpu"
-    words = [sys.executable, "-m", "manyhands", *command.split(), *options.split(), "--out", str(tmp_path / "out")]
-    done = subprocess.run(words, capture_output=True, text=True, check=True)
-    assert SAID in " ".join((done.stdout + done.stderr).split())
-    if command.startswith("bench"):
-        conditions = json.loads((tmp_path / "out" / "result.json").read_text("utf-8"))["conditions"]
-        assert conditions["device"] == "cpu"
-        assert "shared memory" in conditions["transport"]
-    elif command.startswith("train"):
-        run = RunView.read(tmp_path / "out")
-        assert all(one.share < 0.75 for one in core_shares(run.ledger["nodes"]))
-        assert "2 threads for 1" in about_shared_cores([run])[0]
+def test_two_processes_on_one_core_get_at_most_about_half(tmp_path):
+    commands = ["train --epochs 1", "compare --strategy all-reduce --epochs 1"]
+    commands += ["bench scaling --parts strong --repeats 1"]
+    subprocess.run([*forked.python(), "-c", ON_ONE_CORE, *commands], cwd=tmp_path, check=True)
+    for name in ("train", "compare", "bench"):
+        assert SAID in " ".join((tmp_path / f"{name}.txt").read_text("utf-8").split()), name
+
+    conditions = json.loads((tmp_path / "bench" / "result.json").read_text("utf-8"))["conditions"]
+    assert conditions["device"] == "cpu"
+    assert "shared memory" in conditions["transport"]
+    run = RunView.read(tmp_path / "train")
+    assert all(one.share < 0.75 for one in core_shares(run.ledger["nodes"]))
+    assert "2 threads for 1" in about_shared_cores([run])[0]
