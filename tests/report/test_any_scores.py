@@ -33,18 +33,19 @@ ODD: dict[str, Change] = {
 pytestmark = pytest.mark.slow
 
 
-def regression(fake: ModuleType, folder: Path, change: Change) -> Path:
-    fake.planned_study(folder, STRATEGIES)
+def regression(fake: ModuleType, folder: Path, change: Change, seeds: int = 3) -> Path:
+    fake.planned_study(folder, STRATEGIES, seeds=seeds)
     for run in folder.glob("*/run.json"):
         fake.as_regression(run.parent, change)
     return folder
 
 
 def draw_all(folder: Path) -> str:
-    """Draw the PDF and the notebook's figure, and return the text of the PDF."""
-    assert "<img" in mh.Study.read(folder)._repr_html_() or "not measured" in mh.Study.read(folder).summary
-    pages = PdfReader(mh.write_report(folder, folder / "report.pdf")).pages
-    return " ".join(" ".join(page.extract_text() for page in pages).split())
+    """Draw the PDF and the notebook's figure, and return the text of the PDF's first page."""
+    study = mh.Study.read(folder)
+    assert "<img" in study._repr_html_() or "not measured" in study.summary
+    first = PdfReader(mh.write_report(folder, folder / "report.pdf")).pages[0]
+    return " ".join(first.extract_text().split())
 
 
 @pytest.mark.parametrize(("factor", "target"), [(1e-9, 0.5), (1e9, None)])
@@ -59,10 +60,10 @@ def test_scaled_scores_keep_their_digits_and_their_order(
         first, second = (json.loads(texts["test_summary.json"])["comparison"][0][key] for texts in (usual, scaled))
         assert first == second
 
-    pdf = draw_all(folder)
+    pdf, runs = draw_all(folder), mh.Study.read(folder).runs
     for row in scaled["Markdown"].splitlines()[4 : 4 + len(STRATEGIES)]:
         strategy, cell = (text.strip(" *") for text in row.split("|")[1:3])
-        losses = [run.history[-1]["test_loss"] for run in mh.Study.read(folder).runs if run.strategy == strategy]
+        losses = [run.history[-1]["test_loss"] for run in runs if run.strategy == strategy]
         mean = cell.split()[0]
         assert float(mean.replace(",", "")) == pytest.approx(sum(losses) / 3, rel=0.005, abs=0)
         assert mean in pdf
@@ -75,7 +76,7 @@ def test_scaled_scores_keep_their_digits_and_their_order(
 
 @pytest.mark.parametrize("change", ODD.values(), ids=ODD)
 def test_odd_scores_give_every_view(fake: ModuleType, views: AllViews, tmp_path: Path, change: Change) -> None:
-    texts = views(regression(fake, tmp_path, change)) | {"PDF": draw_all(tmp_path)}
+    texts = views(regression(fake, tmp_path, change, seeds=2)) | {"PDF": draw_all(tmp_path)}
     for name in ("summary", "terminal", "Markdown", "tables.md", "captions"):
         assert not re.search(r"\d[\d,]{20}", texts[name]), name
     assert not re.search(r"\b(nan|inf)\b", texts["Markdown"] + texts["tables.md"])

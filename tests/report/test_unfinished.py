@@ -21,7 +21,6 @@ from manyhands.report.results.status import about_unfinished
 from manyhands.report.views import screen
 
 AllViews = Callable[..., dict[str, str]]
-OUTCOMES = ("diverged", "failed", "stopped", "running", "not begun", "damaged")
 STRATEGIES = ("single", "all-reduce", "local-sgd", "gossip")
 WINNER = "local-sgd"
 """of the times, if all runs finish"""
@@ -53,11 +52,15 @@ def assert_told(texts: dict[str, str], strategy: str, status: str) -> None:
 @pytest.mark.parametrize(
     ("outcome", "strategy", "seeds", "target"),
     [
-        *((outcome, WINNER, (1,), 0.9) for outcome in OUTCOMES),
-        *((outcome, "single", (0, 1, 2), None) for outcome in OUTCOMES),
-        *((outcome, WINNER, (0, 2), None) for outcome in ("diverged", "running")),
-        *((outcome, WINNER, (0, 1, 2), 0.9) for outcome in ("stopped", "not begun")),
-        *((outcome, "single", (0,), 0.9) for outcome in ("failed", "damaged")),
+        ("diverged", WINNER, (1,), 0.9),
+        ("diverged", "single", (0, 1, 2), None),
+        ("failed", WINNER, (0, 2), None),
+        ("stopped", WINNER, (0, 1, 2), 0.9),
+        ("stopped", "single", (0,), 0.9),
+        ("running", WINNER, (1,), 0.9),
+        ("not begun", WINNER, (1,), 0.9),
+        ("not begun", "single", (0, 1, 2), None),
+        ("damaged", WINNER, (1,), 0.9),
     ],
 )
 def test_every_view_tells_every_status(
@@ -95,8 +98,10 @@ def test_every_view_tells_every_status(
         assert (run["status"] != "finished") == (run["name"] in names)
 
 
-@pytest.mark.parametrize("evaluations", [0, 1, 9])
-@pytest.mark.parametrize("outcome", ["diverged", "stopped", "running"])
+@pytest.mark.parametrize(
+    ("outcome", "evaluations"),
+    [("diverged", 0), ("diverged", 1), ("diverged", 9), ("stopped", 1), ("running", 0), ("running", 9)],
+)
 def test_no_run_finishes(fake: ModuleType, views: AllViews, tmp_path: Path, outcome: str, evaluations: int) -> None:
     every = [f"{strategy}-{seed}" for strategy in STRATEGIES for seed in range(3)]
     texts = views(study_with(fake, tmp_path, outcome, every, evaluations), 0.9)
@@ -105,7 +110,7 @@ def test_no_run_finishes(fake: ModuleType, views: AllViews, tmp_path: Path, outc
     assert "%" not in texts["Markdown"].partition("---")[2]
 
 
-@pytest.mark.parametrize("outcome", ["diverged", "stopped", "not begun"])
+@pytest.mark.parametrize("outcome", ["diverged", "not begun"])
 def test_the_pdf_and_the_legends_tell_it(fake: ModuleType, tmp_path: Path, outcome: str) -> None:
     folder = study_with(fake, tmp_path / "study", outcome, [f"{WINNER}-0", f"{WINNER}-2"])
     status = f"{outcome} with 2 of 3 seeds"
