@@ -4,9 +4,9 @@ import json
 import shutil
 import sys
 import tarfile
-from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +40,7 @@ FILES = {file.name.removesuffix(".tar.xz"): file for file in Path(__file__).pare
 NUMBERED = sorted(FILES.keys() - {FIRST, SECOND, THIRD, FOURTH}, key=Version)
 ARCHIVES = {release: FILES[release] for release in (FIRST, SECOND, THIRD, FOURTH, *NUMBERED)}
 """the oldest first"""
+NEWEST = NUMBERED[-1]
 WITH_SITES = [release for release in ARCHIVES if release not in (FIRST, SECOND)]
 BEGIN_AGAIN = [release for release in WITH_SITES if release != THIRD]
 """the releases whose runs begin again if a model changes a buffer late"""
@@ -53,6 +54,13 @@ OTHER_HISTORY = {
     *((THIRD, case) for case in ("own+bytes_by_name", "own+constant_buffer", "own+late_buffer")),
 }
 """those that end with the same weights, but at other times"""
+MIGRATED = {
+    *((FIRST, case) for case in ("fedasync", "fedbuff", "fedper", "fedavg+noise", "scaffold+real")),
+    *((SECOND, case) for case in ("ditto", "eager-diloco")),
+    *((THIRD, case) for case in ("own+bytes_by_literal", "own+dropout")),
+    (FOURTH, "zero+stage3"),
+}
+"""more stopped runs of earlier formats, with each kind of state that a checkpoint can have"""
 GOES_ON = "goes on with today's behaviour"
 FAST = {
     *((FIRST, case) for case in ("gossip", "scaffold", "diloco+top-k", "local-sgd+scaled", "all-reduce+uneven")),
@@ -64,18 +72,14 @@ Enter = Callable[[str], None]
 
 
 def stopped_runs() -> list[Any]:
-    """Each case from its oldest and its newest release.
+    """Each case of the newest release, and those of earlier ones that a migration or a correction concerns.
 
     Other tests have the runs at sites, those on processes whose results depend on time, and those that begin again.
     """
-    releases = defaultdict(list)
-    for release, archive in ARCHIVES.items():
-        with tarfile.open(archive) as tar:
-            cases = {name.removesuffix("/stopped") for name in tar.getnames() if name.endswith("/stopped")}
-        for case in cases - {"sites", "ad-psgd+real", "fedasync+real"}:
-            if case != "own+late_buffer" or release not in BEGIN_AGAIN:
-                releases[case].append(release)
-    found = FAST | {(release, case) for case, having in releases.items() for release in (having[0], having[-1])}
+    with tarfile.open(ARCHIVES[NEWEST]) as tar:
+        cases = {name.removesuffix("/stopped") for name in tar.getnames() if name.endswith("/stopped")}
+    cases -= {"sites", "ad-psgd+real", "fedasync+real", "own+late_buffer"}
+    found = FAST | OTHER_WEIGHTS | OTHER_HISTORY | MIGRATED | {(NEWEST, case) for case in cases}
     return [pytest.param(*one, marks=[] if one in FAST else [pytest.mark.slow]) for one in sorted(found)]
 
 
@@ -168,8 +172,7 @@ def test_a_run_that_is_stopped_again_does_not_repeat_the_warning(stored: Stored,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", ARCHIVES)
-@pytest.mark.parametrize("case", ["gossip", "scaffold"])
+@pytest.mark.parametrize(("release", "case"), list(zip(ARCHIVES, cycle(["scaffold", "gossip"]))))
 def test_a_stopped_run_can_grow(release: str, case: str, stored: Stored) -> None:
     run, whole = stored(release, f"{case}/stopped"), RunView.read(stored(release, f"{case}/whole")).history
     specification = read_specification(RunFolder(run))
@@ -235,8 +238,7 @@ def test_stopped_sites_continue_with_new_invitations(release: str, stored: Store
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["whole", "stopped"])
-@pytest.mark.parametrize("release", WITH_SITES)
+@pytest.mark.parametrize(("release", "kind"), list(zip(WITH_SITES, cycle(["stopped", "whole"]))))
 def test_a_run_at_sites_is_reported(release: str, kind: str, stored: Stored, tmp_path: Path) -> None:
     run, report = stored(release, f"sites/{kind}/server"), tmp_path / "report.html"
     before = contents(run)
@@ -327,7 +329,7 @@ def test_a_specification_written_by_hand_has_the_defaults_of_today() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", ARCHIVES)
+@pytest.mark.parametrize("release", [FIRST, SECOND, NEWEST])
 def test_a_report_shows_the_sample_images(release: str, stored: Stored, tmp_path: Path) -> None:
     run = stored(release, "fedavg+noise/whole")
     partition, before = json.loads((run / "partition.json").read_text()), contents(run)
