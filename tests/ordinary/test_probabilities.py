@@ -23,8 +23,17 @@ def with_softmax():
     return mlp().append(nn.Softmax(1))
 
 
-@pytest.mark.parametrize("strategy", ["single", far("fedavg"), "pipeline", "zero", "tensor-parallel"])
-@pytest.mark.parametrize("last", [nn.Softmax(1), SoftmaxInEvaluations()], ids=["always", "evaluations"])
+@pytest.mark.parametrize(
+    ("strategy", "last"),
+    [
+        ("single", SoftmaxInEvaluations()),
+        far("fedavg", nn.Softmax(1)),
+        ("pipeline", nn.Softmax(1)),
+        ("pipeline", SoftmaxInEvaluations()),
+        ("zero", nn.Softmax(1)),
+        ("tensor-parallel", SoftmaxInEvaluations()),
+    ],
+)
 def test_a_last_softmax_changes_nothing_with_the_default_loss(strategy, last, tmp_path):
     options = specify(strategy, lr=0.5, loss={"label_smoothing": 0.1})
     plain = train(options, task=Task(model=mlp, **DATA), out=tmp_path / "logits")

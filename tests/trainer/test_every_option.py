@@ -98,7 +98,12 @@ def of_keras():
     return Task(model=model, **DATA)
 
 
-TASKS = {"plain": lambda: Task(model=network, **DATA), "own parts": with_own_parts, "keras": of_keras}
+TASKS = {"plain, in a study": lambda: Task(model=network, **DATA), "own parts": with_own_parts, "keras": of_keras}
+OF_THE_MODEL = (
+    *("mesh", "lora", "keep", "accumulate", "micro_batch", "recompute", "sequence_parallel", "lr", "lr_scaling"),
+    *("schedule", "warm_up", "optimizer", "loss", "loss_mean", "pretrained", "augment", "precision", "kernels"),
+)
+"""the options that meet the model, its loss or its optimizer, which Keras has in other forms"""
 
 
 def in_a_study(specification, tasks, out):
@@ -109,25 +114,28 @@ def in_a_study(specification, tasks, out):
     return next(out.glob("*/run.json")).parent
 
 
-@pytest.fixture(scope="module", params=["plain, in a study", "own parts", "keras"])
-def run_with(request, tmp_path_factory):
-    """A function that trains with some options, once for each set of them. It returns the folder or the refusal."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("KERAS_BACKEND", "torch")
-        patch.setenv("KERAS_HOME", str(tmp_path_factory.getbasetemp()))
-        kind, _, in_study = request.param.partition(", ")
-        task = TASKS[kind]()
-    tasks = StudyTasks(task)
+@pytest.fixture(scope="module")
+def run_of(tmp_path_factory):
+    """A function that trains a kind of task with some options, once for each set. It returns the folder or refusal."""
 
     @cache
-    def run(specification):
-        out = tmp_path_factory.mktemp("run")
+    def tasks_of(kind):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("KERAS_BACKEND", "torch")
+            patch.setenv("KERAS_HOME", str(tmp_path_factory.getbasetemp()))
+            return (task := TASKS[kind]()), StudyTasks(task)
+
+    @cache
+    def run(kind, specification):
+        out, (task, tasks) = tmp_path_factory.mktemp("run"), tasks_of(kind)
         try:
-            return in_a_study(specification, tasks, out) if in_study else train(specification, task=task, out=out)
+            return (
+                in_a_study(specification, tasks, out) if "study" in kind else train(specification, task=task, out=out)
+            )
         except UserError as refusal:
             return refusal
 
-    return lambda options: run(Specification(**USUAL | {"test_samples": 8} | options))
+    return lambda kind, options: run(kind, Specification(**USUAL | {"test_samples": 8} | options))
 
 
 def result_of(folder):
@@ -148,21 +156,24 @@ def test_every_option_is_tried():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("option", CHANGES)
-def test_an_option_has_an_effect_or_is_named(option, run_with, early):
+@pytest.mark.parametrize(
+    ("kind", "option"), [(kind, option) for kind in TASKS for option in (OF_THE_MODEL if kind == "keras" else CHANGES)]
+)
+def test_an_option_has_an_effect_or_is_named(kind, option, run_of, early):
     value, others = CHANGES[option]
     if option == "pretrained":
-        value = str(run_with({}))
-    changed = run_with(others | {option: value})
+        value = str(run_of(kind, {}))
+    changed = run_of(kind, others | {option: value})
     if isinstance(changed, UserError):
         assert any(names(changed, given) for given in (option, *others))
         return
     record = RunView.read(changed).record
     is_named = names([record["warnings"], record.get("hints")], option)
-    assert is_named or result_of(changed) != result_of(run_with(others))
+    assert is_named or result_of(changed) != result_of(run_of(kind, others))
 
 
 @pytest.mark.slow
-def test_an_equal_run_has_an_equal_result(run_with, early):
+@pytest.mark.parametrize("kind", TASKS)
+def test_an_equal_run_has_an_equal_result(kind, run_of, early):
     """Otherwise any option would seem to have an effect."""
-    assert result_of(run_with({"accumulate": 1, "readers": 0})) == result_of(run_with({}))
+    assert result_of(run_of(kind, {"accumulate": 1, "readers": 0})) == result_of(run_of(kind, {}))

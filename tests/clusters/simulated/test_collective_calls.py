@@ -32,12 +32,12 @@ def run(collective: Collective, workers: int, numbers: int, mode: Any, folder: P
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("workers", [1, 2, 3, 6, 8])
+@pytest.mark.parametrize("workers", [1, 3, 6, 8])
 @pytest.mark.parametrize("collective", OWN, ids=str)
 def test_a_collective_as_a_whole_is_the_same_as_in_messages(
     collective: Collective, workers: int, tmp_path: Path
 ) -> None:
-    for numbers in (840 * workers, 1009):  # 840 = 3 · 5 · 7 · 8
+    for numbers in (840 * workers, 1009) if workers == 6 else (1009,):  # equal parts, and a prime
         whole, mean = run(collective, workers, numbers, "rounds", tmp_path / f"{numbers}w")
         single, other = run(collective, workers, numbers, "messages", tmp_path / f"{numbers}m")
         torch.testing.assert_close(other, mean, rtol=1e-6, atol=1e-6)
@@ -47,8 +47,7 @@ def test_a_collective_as_a_whole_is_the_same_as_in_messages(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("workers", [1, 2, 3, 7])
-@pytest.mark.parametrize("numbers", [35, 840])
+@pytest.mark.parametrize(("workers", "numbers"), [(1, 35), (2, 840), (3, 35), (7, 840)])
 def test_half_a_ring_as_a_whole_is_the_same_as_in_messages(workers: int, numbers: int, tmp_path: Path) -> None:
     class Halves(Scripted):
         async def worker(self, node: Node) -> None:

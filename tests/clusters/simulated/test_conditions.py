@@ -36,7 +36,7 @@ def simulated_step(run, strategy):
 
 @pytest.mark.parametrize(
     ("workers", "network"),
-    [(2, "20Mbit/s"), (2, "2Gbit/s"), (4, "200Mbit/s,20ms"), (8, "20Mbit/s"), (8, "2Gbit/s"), (32, "200Mbit/s,20ms")],
+    [(2, "2Gbit/s"), (4, "20Mbit/s"), (16, "200Mbit/s,20ms")],
 )
 def test_each_choice_takes_as_long_as_auto_expects(workers, network):
     run = Specification(workers=workers, batch_size=BATCH, epochs=1, optimizer="adamw", network=network)

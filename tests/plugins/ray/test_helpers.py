@@ -31,11 +31,10 @@ def specify(strategy: str, executor: Any) -> Specification:
     )
 
 
-@pytest.mark.parametrize("strategy", ["fedsgd", "scaffold"])
-def test_a_ray_cluster_gives_the_same_bits(strategy: str, ray_cluster: Any, tmp_path: Path) -> None:
-    """Local steps of clients, and gradients."""
-    here = lab.train(specify(strategy, "threads"), out=tmp_path / "here")
-    there = lab.train(specify(strategy, "ray"), out=tmp_path / "there")
+def test_a_ray_cluster_gives_the_same_bits(ray_cluster: Any, tmp_path: Path) -> None:
+    """These clients compute gradients. Those of the next test take local steps."""
+    here = lab.train(specify("fedsgd", "threads"), out=tmp_path / "here")
+    there = lab.train(specify("fedsgd", "ray"), out=tmp_path / "there")
     assert RunFolder(there).read_run()["executor"]["name"] == "ray"
     for name in ("model.safetensors", "history.jsonl", "ledger.json"):
         assert (here / name).read_bytes() == (there / name).read_bytes()

@@ -169,7 +169,7 @@ def test_a_model_that_computes_something_else_is_refused(trial):
 @pytest.mark.parametrize("privacy", ["dp-sgd:3", "dp:1,1"])
 def test_a_simulation_repeats_its_noise_only_for_public_data(privacy, tmp_path):
     def is_repeated(name, task):
-        options = specified(f"fedavg:privacy={privacy}", 1, samples=20)
+        options = specified(f"fedavg:privacy={privacy}", 1, samples=20, batch_size=100)
         runs = [lab.train(options, task=task, out=tmp_path / f"{name}-{number}") for number in range(2)]
         return len({(run / "model.safetensors").read_bytes() for run in runs}) == 1
 
@@ -187,7 +187,7 @@ def test_a_private_simulation_saves_no_statistics_of_a_table(kind, privacy, tria
         else:
             pair = frame[["income"]], (frame["fell"] == frame["fell"][0]).astype(int)
             task = Task(model=nn.Linear(1, 2), train=pair, test=pair, schema=schema)
-        return lab.train(specified(f"fedavg:privacy={privacy}", 1), task=task, out="run")
+        return lab.train(specified(f"fedavg:privacy={privacy}", 1, batch_size=200), task=task, out="run")
 
     write(ROWS)
     frame = pd.read_csv("north.csv")

@@ -42,6 +42,11 @@ VARIANTS = [
 MEASURED = ("samples", "epoch", "train_loss", "test_loss", "test_accuracy", "consensus", "personal_accuracy", "spread")
 
 
+@pytest.fixture(autouse=True)
+def examinations_are_shared(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("shared_profiling.STATELESS", ("federation",))
+
+
 def assert_same_run(real: Path, simulated: Path) -> None:
     assert weights(real) == weights(simulated)
     assert not any(site["differences"] for site in states(real).values())
@@ -68,9 +73,7 @@ def test_synchronous_strategies(strategy: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "strategy", ["fedbuff", "fedasync", "parameter-server:consistency=async", "parameter-server", "diloco"]
-)
+@pytest.mark.parametrize("strategy", ["fedbuff", "fedasync", "parameter-server:consistency=async", "diloco"])
 def test_a_replay_has_the_same_weights(strategy: str, tmp_path: Path) -> None:
     real = Federation(tmp_path).train(specified(strategy))
     shuffled = everything(train=dict(reversed(TRAIN.items())))

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, partial
-from itertools import product
+from itertools import cycle, product
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -131,7 +131,7 @@ def predictions_of(run: Path, form: Form) -> tuple[Tensor, Tensor]:
     return outputs, (outputs > form.threshold).long().view_as(form.true[SPLIT:])
 
 
-CASES = list(product(FORMS, ("tensors", "dataset", "step")))
+CASES = [*product(FORMS, ["tensors"]), *zip(FORMS, cycle(["dataset", "step"]))]
 PARTITIONS = ("dirichlet:0.5", "shards:1", "iid", "labels:1")
 
 
@@ -145,7 +145,7 @@ def split_of_classes(classes: Tensor, partition: str) -> list[list[int]]:
 @pytest.mark.parametrize(("name", "way"), CASES)
 def test_scores_and_splits_are_those_of_the_classes(name: str, way: str, tmp_path: Path) -> None:
     form, partition = FORMS[name], PARTITIONS[CASES.index((name, way)) % len(PARTITIONS)]
-    experiment = lab.prepare(specify(partition=partition), task_of(form, way))
+    experiment = lab.prepare(specify(partition=partition, rounds=1), task_of(form, way))
     assert list(map(list, experiment.split.train)) == split_of_classes(form.true, partition)
 
     run = RunView.read(Trainer(tmp_path).run(experiment))

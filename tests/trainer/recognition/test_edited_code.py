@@ -140,7 +140,7 @@ def hand_in(folder, at_the_top="import helper", in_forward="", helper="helper.py
 
 
 def losses(students, out, **options):
-    options = {"strategy": "all-reduce", "workers": 2, "epochs": 1, "batch_size": 8} | options
+    options = {"strategy": "all-reduce", "workers": 2, "epochs": 1, "batch_size": 24} | options
     runs = [mh.Specification(task=f"{student}/hand_in.py:task", **options) for student in students]
     study = mh.compare(runs, out=out, quiet=True, jobs=1)
     return {run.specification["task"].partition("/")[0]: run.history[-1]["test_loss"] for run in study.runs}

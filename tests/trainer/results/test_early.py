@@ -82,7 +82,10 @@ def test_the_time_to_any_target_is_within_a_fifth_of_that_with_an_evaluation_aft
     ],
 )
 def test_they_change_no_weight_and_no_time(strategy, tmp_path):
-    specification = specify(strategy, task="mnist-mini/mlp", samples=96, cluster=Simulated(jitter=0.3, slow=("0:2",)))
+    task = (
+        "mnist-mini/mlp" if strategy.startswith(("zero", "pipeline", "tensor", "streaming")) else "mnist-mini/logistic"
+    )
+    specification = specify(strategy, task=task, samples=96, cluster=Simulated(jitter=0.3, slow=("0:2",)))
     specification = replace(specification, workers=min(2, specification.size))
     dense = train(specification, out=tmp_path / "dense")
     plain = train(replace(specification, evaluate_early=False), out=tmp_path / "plain")

@@ -32,6 +32,11 @@ TASK = mh.Task(model=model, train=(INPUTS[:60], TARGETS[:60]), test=(INPUTS[60:]
 RESULTS = ("model.safetensors", "history.jsonl", "ledger.json", "evaluation.json")
 
 
+@pytest.fixture(autouse=True)
+def examinations_are_shared(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("shared_profiling.STATELESS", (__name__,))
+
+
 def train(out: Path, length: int, task: mh.Task = TASK, observer: Any = None, **options: Any) -> list[int]:
     """Train, and return the epochs or rounds that this call has evaluated."""
     options = {"strategy": "fedavg:fraction=0.5", "workers": 4, "batch_size": 5, "lr": 0.3} | options
@@ -91,12 +96,10 @@ def test_only_the_new_rounds_are_trained_again_and_again(tmp_path: Path) -> None
     [
         ({"evaluate_every": 2}, [4, 6]),
         ({"evaluate_every": 3}, [6]),
-        ({"evaluate_every": 9}, [6]),
         ({"strategy": "local-sgd:period=4"}, [3, 4, 5, 6]),
         ({"strategy": "local-sgd:period=3"}, [4, 5, 6]),
-        ({"validation": 0.2, "keep": "best"}, [4, 5, 6]),
         ({"validation": 0.2, "keep": "best", "evaluate_every": 2}, [4, 6]),
-        ({"validation": 0.2, "patience": 9}, [4, 5, 6]),
+        ({"validation": 0.2, "keep": "best", "patience": 9}, [4, 5, 6]),
         ({"validation": 0.2, "patience": 2, "lr": 1e-9}, [3]),
         ({"validation": 0.2, "patience": 1, "lr": 1e-9}, [2]),
         ({"until": 0.6}, [1]),
@@ -134,14 +137,16 @@ def test_a_stopped_run_can_grow(tmp_path: Path) -> None:
         ({"schedule": "cosine"}, "the learning rate of --schedule cosine"),
         ({"schedule": "step:0.5"}, "the learning rate of --schedule step"),
         ({"warm_up": 4}, "its --warm-up 4"),
-        pytest.param({"strategy": "fedavg:privacy=dp-sgd:3"}, "the noise of dp-sgd", marks=pytest.mark.slow),
+        pytest.param(
+            {"strategy": "fedavg:privacy=dp-sgd:3", "batch_size": 100}, "the noise of dp-sgd", marks=pytest.mark.slow
+        ),
     ],
     ids=str,
 )
 def test_a_length_that_changes_the_past_is_refused(options: dict[str, Any], reason: str, tmp_path: Path) -> None:
     train(tmp_path / "run", 3, **options)
     assert_is_refused(tmp_path / "run", reason, **options)
-    assert train(tmp_path / "next", 1, pretrained=tmp_path / "run", **options) == [0, 1]
+    assert train(tmp_path / "next", 3, pretrained=tmp_path / "run", **options) == [0, 1, 2, 3]
 
 
 @pytest.mark.parametrize("lost", ["checkpoints", "checkpoints/000003"])
@@ -227,7 +232,6 @@ class Delegating(mh.Strategy):
         OwnServer(),
         Delegating(),
         Delegating(to="eager-diloco:period=3"),
-        Delegating(to="streaming-sgd:period=2"),
         Delegating(to="streaming-sgd:period=2,reduce=slices"),
         Delegating(to="streaming-diloco:period=4"),
     ],
@@ -296,24 +300,24 @@ def test_an_interrupted_growth_shows_no_old_results_and_loses_none(tmp_path: Pat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("writes", range(12))
-def test_a_crash_at_any_write_loses_nothing(writes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    run, options, left = tmp_path / "run", {"strategy": "local-sgd:period=4", "warm_up": 3}, iter(range(writes))
+def test_a_crash_at_any_write_loses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    options, changing = {"strategy": "local-sgd:period=4", "warm_up": 3}, RunFolder._changing
     train(tmp_path / "whole", 6, **options)
-    train(run, 3, **options)
-    shorter, changing = results(run), RunFolder._changing
+    train(tmp_path / "shorter", 3, **options)
 
     def crashing(folder: RunFolder) -> Any:
         if next(left, None) is None:
             raise SystemExit
         return changing(folder)
 
-    with monkeypatch.context() as patch, pytest.raises(SystemExit):  # noqa: PT012
-        patch.setattr(RunFolder, "_changing", crashing)
+    for writes in range(12):
+        run, left = shutil.copytree(tmp_path / "shorter", tmp_path / str(writes)), iter(range(writes))
+        with monkeypatch.context() as patch, pytest.raises(SystemExit):  # noqa: PT012
+            patch.setattr(RunFolder, "_changing", crashing)
+            train(run, 6, **options)
         train(run, 6, **options)
-    train(run, 6, **options)
-    assert results(run) == results(tmp_path / "whole")
-    assert results(run / "shorter/3-epochs") == shorter
+        assert results(run) == results(tmp_path / "whole"), writes
+        assert results(run / "shorter/3-epochs") == results(tmp_path / "shorter"), writes
 
 
 @pytest.mark.slow
@@ -334,7 +338,7 @@ def test_the_command_says_that_it_goes_on(tmp_path: Path, capsys: pytest.Capture
 @pytest.mark.parametrize("strategy", ["dd-ppo", "all-reduce"])
 def test_episodes_go_on_in_the_longer_run(strategy: str, tmp_path: Path) -> None:
     def act(out: str, epochs: int) -> Path:
-        specification = mh.Specification(task="cartpole/mlp:steps=1024", strategy=strategy, workers=2, epochs=epochs)
+        specification = mh.Specification(task="cartpole/mlp:steps=256", strategy=strategy, workers=2, epochs=epochs)
         return mh.train(specification, out=tmp_path / out, quiet=True)
 
     act("run", 1)

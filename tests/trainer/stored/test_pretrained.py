@@ -34,6 +34,11 @@ OTHER_DATA = mh.Task(model=model, train=(INPUTS[:60], TARGETS[:60]), test=(INPUT
 STATE = {"0.weight": torch.arange(8.0).view(2, 4) / 8, "0.bias": torch.tensor([0.5, -0.5])}
 
 
+@pytest.fixture(autouse=True)
+def examinations_are_shared(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("shared_profiling.STATELESS", (__name__,))
+
+
 def train(out: Path, task: mh.Task = TASK, observer: Any = None, **options: Any) -> Path:
     defaults = {"strategy": "fedavg:fraction=0.5", "workers": 10, "rounds": 3, "batch_size": 3}
     return mh.train(mh.Specification(**defaults | options), task=task, out=out, observer=observer, quiet=True)
@@ -64,18 +69,19 @@ FILES: dict[str, Callable[[Path], None]] = {
 }
 
 
-@pytest.mark.parametrize("name", FILES)
-def test_a_file_gives_the_run_of_a_model_with_its_weights(name: str, tmp_path: Path) -> None:
-    FILES[name](tmp_path / name)
+@pytest.mark.slow
+def test_a_file_gives_the_run_of_a_model_with_its_weights(tmp_path: Path) -> None:
     without_draws = {"strategy": "fedavg", "batch_size": 8, "rounds": 1}
     module = model()
     module.load_state_dict(STATE)
     expected = train(tmp_path / "expected", mh.Task(model=module, train=TASK.train, test=TASK.test), **without_draws)
-    run = train(tmp_path / "run", pretrained=tmp_path / name, **without_draws)
-    torch.testing.assert_close(RunFolder(run).read_model(), RunFolder(expected).read_model())
     save_file(STATE, tmp_path / "same")
     same = train(tmp_path / "from-same", pretrained=tmp_path / "same", **without_draws)
-    assert RunFolder(run).read_run()["generation"] == RunFolder(same).read_run()["generation"]
+    for name, write in FILES.items():
+        write(tmp_path / name)
+        run = RunFolder(train(tmp_path / f"from-{name}", pretrained=tmp_path / name, **without_draws))
+        torch.testing.assert_close(run.read_model(), RunFolder(expected).read_model(), msg=name)
+        assert run.read_run()["generation"] == RunFolder(same).read_run()["generation"], name
 
 
 def test_tied_weights_need_only_be_stored_once(tmp_path: Path) -> None:
@@ -256,5 +262,5 @@ def test_epsilon_says_which_run_it_lacks(earlier: Any, tmp_path: Path, capsys: p
 
 @pytest.mark.slow
 def test_the_epsilon_of_dp_sgd_says_that_it_lacks_the_earlier_run(tmp_path: Path) -> None:
-    options = {"strategy": "fedavg:privacy=dp-sgd:3", "workers": 2, "rounds": 1, "batch_size": 20}
+    options = {"strategy": "fedavg:privacy=dp-sgd:3", "workers": 2, "rounds": 1, "batch_size": 100}
     assert lacking(train(tmp_path / "second", pretrained=train(tmp_path / "first", **options), **options))

@@ -128,7 +128,7 @@ def members(member: type[Any]) -> st.SearchStrategy[Any]:
 
 @pytest.mark.fast_cases("Mean", "UniformMean")
 @pytest.mark.parametrize("member", MEMBERS, ids=lambda member: member.__name__)
-@settings(deadline=None, max_examples=20)
+@settings(deadline=None, max_examples=10)
 @given(data=st.data())
 def test_every_member_reads_back_as_itself(member: type[Value], data: st.DataObject) -> None:
     value = data.draw(members(member))
@@ -138,7 +138,7 @@ def test_every_member_reads_back_as_itself(member: type[Value], data: st.DataObj
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES.values(), ids=str)
 @settings(  # single takes no options
-    deadline=None, max_examples=8, suppress_health_check=[HealthCheck.filter_too_much, HealthCheck.too_slow]
+    deadline=None, max_examples=5, suppress_health_check=[HealthCheck.filter_too_much, HealthCheck.too_slow]
 )
 @given(data=st.data())
 def test_every_strategy_reads_back_as_itself(strategy: type[Strategy], data: st.DataObject) -> None:

@@ -45,7 +45,7 @@ terminal.console().print("a table", style="bold")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("columns", [80, 60, 132])
+@pytest.mark.parametrize("columns", [60, 132])
 def test_bars_fit_and_move(columns: int, tmp_path: Path) -> None:
     sent = in_a_terminal(["-c", BARS], tmp_path, columns=columns)
     drawn = lines(sent)

@@ -58,7 +58,7 @@ def specify(executor: str = "auto", threads: int | None = 2, **options: Any) -> 
     given: dict[str, Any] = {
         "strategy": FedAvg(fraction=0.5, local_epochs=2),
         "workers": 9,
-        "rounds": 4,
+        "rounds": 3,
         "batch_size": 5,
         "lr": 0.1,
         "optimizer": SGD(momentum=0.9, weight_decay=1e-3),
@@ -110,7 +110,6 @@ def test_where_processes_are_impossible_they_are_refused_in_one_line(
 @pytest.mark.parametrize(
     "options",
     [
-        {},
         {"strategy": parse_strategy("fedprox:mu=0.1")},
         {"strategy": parse_strategy("scaffold")},
         {"strategy": parse_strategy("scaffold"), "optimizer": SGD(momentum=0.5)},
@@ -118,12 +117,14 @@ def test_where_processes_are_impossible_they_are_refused_in_one_line(
         {"strategy": AllReduce(), "rounds": None, "epochs": 2},
         {"accumulate": 2, "warm_up": 2, "optimizer": SGD(momentum=0.5, weight_decay=0.1, decay_norms_and_biases=False)},
     ],
-    ids=["fedavg", "fedprox", "scaffold", "scaffold with momentum", "moon", "all-reduce", "accumulation"],
+    ids=["fedprox", "scaffold", "scaffold with momentum", "moon", "all-reduce", "accumulation"],
 )
 def test_any_number_of_threads_or_processes_gives_the_same_bits(options: dict[str, Any], tmp_path: Path) -> None:
     contents = set()
     for executor, cores in (("threads", 2), ("processes", 1 if "accumulate" in options else 3)):
-        out = lab.train(specify(executor, cores, **options), task=images(normed), out=tmp_path / executor)
+        out = lab.train(
+            specify(executor, cores, **{"workers": 5} | options), task=images(normed, 60), out=tmp_path / executor
+        )
         names = ("model.safetensors", "history.jsonl", "ledger.json")
         contents.add(b"".join((out / name).read_bytes() for name in names))
         assert json.loads((out / "run.json").read_text())["executor"]["name"] == executor

@@ -4,6 +4,7 @@ import csv
 import json
 import shutil
 from collections.abc import Callable
+from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from torch import Tensor
 
 from manyhands import Specification, StartingPoint, Task, compare, lab, load_task, train
 from manyhands.cli.main import main
+from manyhands.learner.inspection import probe
 from manyhands.learner.lora import Lora
 from manyhands.plugins.inference.model import load_model
 from manyhands.runs.folder import RunFolder
@@ -29,6 +31,12 @@ WORDS = ["<end>", "<unk>", "good", "fine", "bad", "poor", "film", "book", "very"
 TEXTS = [f"{'very ' * (row % 3)}{WORDS[2 + row % 4]} {WORDS[6 + row % 5 % 2]}" for row in range(24)]
 MOODS = ["glad" if row % 4 < 2 else "sad" for row in range(24)]
 LR = 0.2
+
+
+@pytest.fixture(autouse=True)
+def trials_are_short(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These models stand for large ones, whose trial has few steps."""
+    monkeypatch.setattr(probe, "STEPS", probe.FEW_STEPS)
 
 
 @pytest.fixture(scope="module")
@@ -195,7 +203,7 @@ def test_exact_lora_gives_the_mean_of_the_clients_models(dtype: str, hf: Any, ho
     point, states = StartingPoint(specification), []
     start = point.model.state_dict()
     for client in range(2):
-        model = StartingPoint(specification).model
+        model = deepcopy(point.model)
         for batch in point.one_pass(client):
             descend(model, batch, steps=1)
         states.append(model.state_dict())
