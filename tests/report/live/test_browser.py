@@ -120,7 +120,7 @@ def listed(page: Any, running: Running) -> None:
 
 @pytest.fixture
 def quick_commands(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The page starts commands without the import of torch. They do not hear Ctrl-C."""
+    """The page starts commands without the import of torch."""
     monkeypatch.setattr(launching, "Background", lambda words: Background([*forked.python(), *words[1:]]))
 
 
@@ -336,6 +336,7 @@ def test_a_new_one_like_this_has_the_same_weights(
     assert weights(job.folder) == weights(running.root / "first") != []
 
 
+@pytest.mark.usefixtures("quick_commands")
 def test_a_study_is_stopped_and_resumed_after_a_restart_with_the_keyboard(page: Any, running: Running) -> None:
     page.goto(f"{running.base}/new?form=compare")
     page.get_by_text("More options").click()

@@ -295,11 +295,8 @@ def test_paper_has_what_is_open(open_page: Callable[..., Any], traced: Path) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("width", "scheme"), [(1280, "light"), (390, "dark")])
-def test_a_browser_draws_every_chart_without_a_network(
-    open_page: Callable[..., Any], report: Path, page: Page, width: int, scheme: str
-) -> None:
-    tab = open_page(report, width, scheme=scheme)
+def test_a_browser_draws_every_chart_without_a_network(open_page: Callable[..., Any], report: Path, page: Page) -> None:
+    tab = open_page(report, 390, scheme="dark")
     tab.evaluate("document.querySelectorAll('details').forEach((one) => { one.open = true; })")
     tab.wait_for_function(f"document.querySelectorAll('.plot svg').length === {len(page.plots())}")
-    assert tab.evaluate("document.documentElement.scrollWidth") == width
+    assert tab.evaluate("document.documentElement.scrollWidth") == 390

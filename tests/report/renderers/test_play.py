@@ -37,11 +37,11 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@pytest.fixture(scope="module", params=[(1280, "light"), (390, "dark")], ids=["wide", "phone"])
-def tab(request: pytest.FixtureRequest, browser: Any, runs: Path) -> Iterator[Any]:
-    width, scheme = request.param
+@pytest.fixture(scope="module")
+def tab(browser: Any, runs: Path) -> Iterator[Any]:
+    """A dark phone, where the charts have least room. The tests with their own pages have a wide window."""
     report = write_report([runs], runs / "report.html")
-    context = browser.new_context(viewport={"width": width, "height": 900}, color_scheme=scheme, offline=True)
+    context = browser.new_context(viewport={"width": 390, "height": 900}, color_scheme="dark", offline=True)
     page = context.new_page()
     said: list[str] = []
     page.on("console", lambda message: said.append(message.text))
@@ -51,7 +51,7 @@ def tab(request: pytest.FixtureRequest, browser: Any, runs: Path) -> Iterator[An
     page.wait_for_function("document.querySelectorAll('#play .played svg').length === 2")
     yield page
     assert said == []
-    assert page.evaluate("document.documentElement.scrollWidth") == width
+    assert page.evaluate("document.documentElement.scrollWidth") == 390
     context.close()
 
 
@@ -64,16 +64,15 @@ def as_in_the_run(request: pytest.FixtureRequest) -> None:
         tab.wait_for_function("document.querySelector('#play .outcome').textContent.includes('as in the run')")
 
 
-def choose(tab: Any, name: str, text: str) -> str:
-    """Move a slider with the keyboard until it shows this text; what the page then says."""
+def choose(tab: Any, name: str, text: str, key: str = "ArrowRight") -> str:
+    """Move a slider with a key until it shows this text; what the page then says."""
     slider = tab.locator(f"#play input[name={name}]")
-    slider.press("Home")
     for _ in range(30):
         tab.evaluate("() => new Promise(requestAnimationFrame)")
         tab.evaluate("() => new Promise(requestAnimationFrame)")
         if slider.get_attribute("aria-valuetext").replace("\u00a0", " ") == text:
             return str(tab.locator("#play .outcome").inner_text()).replace("\u00a0", " ")
-        slider.press("ArrowRight")
+        slider.press(key)
     raise AssertionError(f"{name} never shows {text}")
 
 
@@ -95,7 +94,7 @@ def marks(tab: Any, chart: str) -> list[dict[str, Any]]:
 
 
 def test_a_slower_network_makes_the_all_reduce_longer(tab: Any) -> None:
-    outcome = choose(tab, "bandwidth", "100 Mbit/s")
+    outcome = choose(tab, "bandwidth", "100 Mbit/s", "ArrowLeft")
     assert seconds(outcome) == pytest.approx(predicted(cluster=Simulated(bandwidth="100Mbit/s")), rel=0.01)
     assert "times as long as in the run" in outcome
     outcome = choose(tab, "latency", "5 ms")
@@ -115,7 +114,7 @@ def test_the_winner_is_that_of_a_training_on_that_network(browser: Any, rows_of:
         page.locator("#play").scroll_into_view_if_needed()
         page.wait_for_selector("#play .winner b")
         for bandwidth, folder in networks.items():
-            choose(page, "bandwidth", bandwidth)
+            choose(page, "bandwidth", bandwidth, "ArrowLeft")
             time, name = min((row.seconds_to_target.mean, row.series.label) for row in rows_of(folder, 0.65))
             winner, *_, number, unit = page.inner_text("#play .winner b").rstrip(".").split()
             assert (winner, float(number) * UNITS[unit]) == (name, pytest.approx(time, rel=0.02))
@@ -136,7 +135,7 @@ def test_the_verdict_agrees_with_the_table_and_the_chart(browser: Any, rows_of: 
         page.goto(write_report(tmp_path, tmp_path / "report.html", target).as_uri())
         page.locator("#play").scroll_into_view_if_needed()
         page.wait_for_selector("#play .winner b")
-        choose(page, "bandwidth", "1 Mbit/s")
+        choose(page, "bandwidth", "1 Mbit/s", "Home")
         verdict = page.inner_text("#play .winner").replace("\u00a0", " ")
         rows = page.evaluate("document.querySelector('[data-chart=learning]').parentNode.drawing().spec.datasets.lines")
     assert (first := re.match(r"single reaches .* first, in at most ([\d.]+) (\S+)\.", verdict))
