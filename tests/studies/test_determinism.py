@@ -17,9 +17,11 @@ from manyhands.trainer.options.cluster import Simulated
 from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.options.traits import traits_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_profiling")]
+pytestmark = pytest.mark.slow
 
 REPETITIONS = 2
+EXAMINED_AGAIN = ("all-reduce", "fedavg", "impala", "pipeline")
+"""the strategies whose repetitions do not share the examination of their task"""
 FILES = ("model.safetensors", "history.jsonl", "ledger.json")
 
 
@@ -46,7 +48,12 @@ def digest(specification: Specification, folder: Path) -> str:
         *("peer-gradients:compression=qsgd:3", "gossip:compression=int8"),
     ],
 )
-def test_all_repetitions_are_one(name: str, tmp_path: Path) -> None:
+def test_all_repetitions_are_one(
+    name: str, tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("shared_profiling.STATELESS", (__name__,))
+    if name in EXAMINED_AGAIN:
+        request.getfixturevalue("own_profiling")
     strategy = parse_strategy(name)
     specification = Specification(
         **({"task": "cartpole/mlp:steps=1000", "test_samples": 2} if strategy.algorithm else {}),

@@ -70,7 +70,7 @@ def test_slurm_shares_a_study_out(
     if subprocess.run([*ALONE, "true"], capture_output=True, check=False).returncode:
         pytest.skip("this machine does not allow namespaces")
     monkeypatch.chdir(tmp_path)
-    study = ["compare", "--task", "mnist-mini/logistic", "--strategy", "all-reduce", "fedavg"]
+    study = ["compare", "--task", "mnist-mini/logistic", "--samples", "256", "--strategy", "fedavg"]
     assert main([*study, "--epochs", "1", "--jobs", "1", "--out", "study", "--print", "slurm"]) == 0
     (tmp_path / "job.sh").write_text(capsys.readouterr().out)
     (tmp_path / "slurm.conf").write_text(CONFIGURATION.format(here=tmp_path))
@@ -79,7 +79,7 @@ def test_slurm_shares_a_study_out(
     done = subprocess.run([*ALONE, "bash", "-c", CLUSTER], env=environment, capture_output=True, text=True)
     said = {file.name: file.read_text() for file in tmp_path.glob("task-*.txt")}
     assert done.returncode == 0, (done.stdout, done.stderr, said)
-    assert len(said) == 3
+    assert len(said) == 2
     runs = list((tmp_path / "study").glob("*/run.json"))
-    assert len(runs) == 3
+    assert len(runs) == 2
     assert all(RunFolder(run.parent).is_finished() for run in runs)

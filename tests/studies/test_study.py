@@ -516,14 +516,19 @@ if sys.platform == "linux":
     os.getpid = lambda: 1
 sys.exit(main())
 """
+FAST_CLOCK = """
+import time
+time.monotonic = lambda real=time.monotonic: 20 * real()
+"""
+"""for a command that waits alone for the end of a lease"""
 
 
 @pytest.mark.slow
 def test_several_commands_share_a_study_and_take_over_from_one_that_is_killed(tmp_path: Path) -> None:
     """As in containers, on a file system whose locks do nothing."""
 
-    def start(out: str) -> subprocess.Popen[bytes]:
-        command = [*forked.python(), "-c", WITHOUT_LOCKS, *TOGETHER, "--jobs", "1", "--quiet", "--out", out]
+    def start(out: str, program: str = WITHOUT_LOCKS) -> subprocess.Popen[bytes]:
+        command = [*forked.python(), "-c", program, *TOGETHER, "--jobs", "1", "--quiet", "--out", out]
         return subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL)
 
     alone, doomed, *others = start("alone"), start("study"), start("study"), start("study")
@@ -533,7 +538,7 @@ def test_several_commands_share_a_study_and_take_over_from_one_that_is_killed(tm
     assert [command.wait() for command in (alone, *others)] == [0, 0, 0]
     for lease in tmp_path.glob("study/*/.lease.lock"):  # the others cannot see a death in another container
         os.utime(lease, (1, 1))  # so they have left its run, until its lease ends
-        assert start("study").wait() == 0
+        assert start("study", FAST_CLOCK + WITHOUT_LOCKS).wait() == 0
     names = json.loads((tmp_path / "alone" / "study.json").read_text())["runs"]
     assert len(names) == 4
     for name in names:
@@ -591,6 +596,7 @@ def test_ctrl_c_lets_every_run_save_what_it_has(which: str, tmp_path: Path) -> N
     """A terminal sends it to all processes of the command; ``kill -INT`` only to one."""
     out = tmp_path / "study"
     flags = ["--strategy", "gossip", "local-sgd", "--epochs", "1000", "--jobs", "2", "--out", str(out), "--lr", "0.01"]
+    flags += ["--task", "mnist-mini/logistic", "--samples", "1200", "--test-samples", "20"]
     command = [sys.executable, "-m", "manyhands", "compare", *flags]
     study = subprocess.Popen(command, stderr=subprocess.PIPE, text=True, start_new_session=True)
     checkpoints = "*/checkpoints/[0-9]*"

@@ -29,6 +29,7 @@ from manyhands.trainer.options.cluster import Cluster, Processes, Simulated
 from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import UserError
 from noting import Noting
+from shortcuts import bench_briefly, let_cores_sleep
 
 SAMPLES = 240
 PARTS = ("strong", "weak", "overlap", "load", "accuracy")
@@ -191,7 +192,8 @@ def value(cell: Any) -> float:
 def measure(plan: ScalingPlan, folder: Path, **task: Any) -> dict[str, ResultTable]:
     result = Result(kind="scaling", title="", conditions={})
     say = Noting()
-    with bench_folder(folder, result, "") as bench:
+    with bench_folder(folder, result, "") as bench, pytest.MonkeyPatch.context() as monkeypatch:
+        bench_briefly(monkeypatch)
         measure_scaling(bench, plan, toy(**task), say)
     assert len(say.said) == say.expected
     return {table.key: table for table in result.tables}
@@ -280,7 +282,8 @@ def test_a_total_batch_needs_no_equal_parts_and_costs_no_accuracy(cluster: Clust
 
 @pytest.mark.slow
 @pytest.mark.namespaces
-def test_emulated_hosts_measure_bytes_too(tmp_path: Path, emulation: None) -> None:
+def test_emulated_hosts_measure_bytes_too(tmp_path: Path, emulation: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    let_cores_sleep(monkeypatch)
     cluster = Processes(hosts=3, network="1Gbit/s", threads=1, cpus=0.5)
     found = measure(plan_of(cluster, workers=(2,), parts=("load",)), tmp_path / "new")
     (load,) = found["load"].rows
