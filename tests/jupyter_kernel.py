@@ -11,6 +11,7 @@ from typing import Any
 from jupyter_client import BlockingKernelClient, KernelManager
 from jupyter_client.kernelspec import KernelSpecManager
 
+import forked
 from waiting import PATIENCE
 
 
@@ -51,9 +52,20 @@ class Kernel:
 
 
 @contextmanager
-def started(folder: Path) -> Iterator[Kernel]:
-    """A kernel of this Python in a folder, whatever kernels and settings the user has."""
+def started(folder: Path, *, is_fresh: bool = True) -> Iterator[Kernel]:
+    """A kernel of this Python in a folder, whatever kernels and settings the user has.
+
+    Unless it ``is_fresh``, it is a copy from `forked`, and so are the processes that it starts.
+    """
     manager = KernelManager(kernel_spec_manager=KernelSpecManager(kernel_dirs=[]))
+    if not is_fresh:
+        manager.kernel_spec.argv = [
+            *forked.python("copied_workers"),
+            "-m",
+            "ipykernel_launcher",
+            "-f",
+            "{connection_file}",
+        ]
     sockets = TemporaryDirectory()  # the path of a socket must be short
     if os.name == "posix":  # another test could take a free port before the kernel does
         manager.transport, manager.ip = "ipc", os.path.join(sockets.name, "kernel")

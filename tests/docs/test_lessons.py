@@ -18,6 +18,19 @@ CONVERTER = runpy.run_path(str(ROOT / "docs" / "lessons.py"))
 LESSONS = CONVERTER["LESSONS"]
 SMALL = {"dataset": "mnist-mini", "images": "400", "epochs": 1}
 """the settings of the course"""
+AS_IN_OTHER_TESTS = f"""
+import sys
+sys.path.append({str(ROOT / "tests")!r})
+import shared_profiling
+from manyhands.clusters.simulated import simulation
+from manyhands.tasks import task
+from manyhands.trainer import preparation
+
+preparation.profile_task = shared_profiling.SharedProfiling()
+task.look_shuffled = shared_profiling.look_shuffled_once
+simulation.write_operations = lambda *_: None
+"""
+"""Each task is examined once, and nothing is recorded for the sliders of a page, which no lesson shows."""
 
 
 @pytest.mark.parametrize("lesson", LESSONS, ids=lambda lesson: lesson.stem)
@@ -32,7 +45,8 @@ def test_it_opens_in_marimo_and_its_ipynb_is_up_to_date(lesson: Path) -> None:
 
 @pytest.fixture(scope="module")
 def kernel(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kernel]:
-    with started(tmp_path_factory.mktemp("lessons")) as kernel:
+    with started(tmp_path_factory.mktemp("lessons"), is_fresh=False) as kernel:
+        assert not kernel.run(AS_IN_OTHER_TESTS).error
         yield kernel
 
 
@@ -40,6 +54,9 @@ def shortened(code: str) -> str:
     """With the small settings of the course, and with other trainings of at most two rounds or one epoch."""
     code = re.sub(rf"(?m)^({'|'.join(SMALL)}) = .*@param.*", lambda line: f"{line[1]} = {SMALL[line[1]]!r}", code)
     code = re.sub(r"(?m)^( +epochs)=\d+,$", r"\1=1,", code)
+    code = re.sub(r"\btest_samples=\d+", "test_samples=8", code)
+    code = re.sub(r'(?m)^(networks = \["\S+").*(, "\S+"\])$', r"\1\2", code)  # the slowest and the fastest
+    code = re.sub(r"(?m)^steps = 2$", "steps = 1", code)
     return re.sub(r"\brounds=\d+", "rounds=2", code)
 
 

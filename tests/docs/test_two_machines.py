@@ -27,11 +27,26 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.namespaces]
 EXAMPLE = "examples/ddp_digits.py"
 BLOCKS = [block for page in ("two-machines.md", "elastic.md") for block in blocks(ROOT / "docs" / "how-to" / page)]
 (SCRIPT,) = (block.content for block in BLOCKS if block.language == "python")
+SHORTER = {
+    "STEPS = 400": "STEPS = 120",
+    "intervals=100": "intervals=40",
+    "% 100 == 99": "% 40 == 39",
+    "timeout=15": "timeout=8",
+    "grace=30": "grace=2",  # one save never ends
+}
+SHORT_SCRIPT = re.sub("|".join(SHORTER), lambda found: SHORTER[found[0]], SCRIPT)
 COMMANDS = [block.content for block in BLOCKS if block.mark.endswith(Path(__file__).name)]
 FIRST, SECOND, _, REPORT, STORE, ELASTIC = (
     command.replace(f"--strategy auto {EXAMPLE}", "train.py") for command in COMMANDS
 )
 ON_ONE_MACHINE = COMMANDS[2]
+WITH_SLEEPING_CORES = """
+import runpy
+from manyhands.clusters.emulated_hosts import cgroups
+cgroups.keep_awake = lambda cores, group: []
+runpy.run_module("manyhands", run_name="__main__", alter_sys=True)
+"""
+"""``manyhands`` without the processes that spin while emulated hosts wait"""
 FOR_CLUSTERS = blocks(ROOT / "docs" / "how-to" / "multi-node.md")
 
 
@@ -58,7 +73,7 @@ class Machine:
     def install(self) -> None:
         shutil.rmtree(self.disk, ignore_errors=True)
         (self.disk / "checkpoints").mkdir(parents=True)
-        (self.disk / "train.py").write_text(SCRIPT.replace("grace=30", "grace=2"))  # one save never ends
+        (self.disk / "train.py").write_text(SHORT_SCRIPT)
 
     def start(self, commands: str) -> None:
         commands = commands.replace("--local-addr 10.0.0.1", f"--local-addr 10.0.0.{self._number + 1}")
@@ -119,11 +134,11 @@ def the_first_returns_with_an_empty_disk(commands: Commands, first: Machine, sec
         machine.start(commands.elastic)
     second.wait_for(lambda: list(second.disk.glob("checkpoints/*.pt")))
     first.power_off()
-    second.wait_for(lambda: "after step 100: 1 continuing, 1 lost, 0 new" in second.log.read_text())
+    second.wait_for(lambda: "after step 40: 1 continuing, 1 lost, 0 new" in second.log.read_text())
     first.install()
     first.start(commands.elastic)
     first.wait()
-    assert "after step 100: 1 continuing, 1 lost, 1 new" in first.log.read_text()
+    assert "after step 40: 1 continuing, 1 lost, 1 new" in first.log.read_text()
 
 
 @pytest.mark.parametrize(
@@ -147,14 +162,24 @@ def test_both_machines_end_with_the_trained_model(
     test, weights = load_task("mnist-mini/mlp").test, list(ours.values())
     outputs = F.linear(F.linear(test.inputs.flatten(1) / 255, *weights[:2]).relu(), *weights[2:])
     history = RunView.read(first.disk / "runs" / "digits").history
-    assert [row["step"] for row in history] == [100, 200, 300, 400]
+    assert [row["step"] for row in history] == [40, 80, 120]
     assert 0.8 < history[-1]["test_accuracy"] == pytest.approx(float(outputs.argmax(1).eq(test.targets).float().mean()))
 
 
 @pytest.mark.usefixtures("emulation")
 def test_a_ddp_script_trains_on_the_hosts_that_the_page_emulates(tmp_path: Path) -> None:
     *launch, script = ON_ONE_MACHINE.split()
-    command = [forking_commands() / "python", "-m", *launch, "--out", "run", ROOT / script, "--epochs", "1"]
+    command = [
+        forking_commands() / "python",
+        "-c",
+        WITH_SLEEPING_CORES,
+        *launch[1:],
+        "--out",
+        "run",
+        ROOT / script,
+        "--epochs",
+        "1",
+    ]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert "manyhands report hosts/0/run" in done.stderr.splitlines()[-1]
     assert (done.stdout + done.stderr).count("DDP would have sent 59.6 MB") == 2, done.stdout + done.stderr
