@@ -23,11 +23,11 @@ SENT = {"zero": (1 + 3) / 2}
 def test_micro_batches_end_where_whole_batches_do(name: str, tmp_path: Path) -> None:
     parts = train(
         specify(name, workers=3, optimizer=OPTIMIZER, batch_size=3, accumulate=3),
-        task_of(name, samples=108),
+        task_of(name, samples=54),
         tmp_path / "parts",
     )
     nine = train(
-        specify(name, workers=3, optimizer=OPTIMIZER, batch_size=9), task_of(name, samples=108), tmp_path / "nine"
+        specify(name, workers=3, optimizer=OPTIMIZER, batch_size=9), task_of(name, samples=54), tmp_path / "nine"
     )
     assert distance(nine.weights, parts.weights) <= 1e-6
     for row, other in zip(nine.history, parts.history, strict=True):

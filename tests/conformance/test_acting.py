@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 from pool import ProcessPool
-from table import Interrupt, Run, distance, specify, train
+from table import ALIKE_ROUNDS, Interrupt, Run, distance, specify, train
 
 from manyhands import lab
 from manyhands.optim.optimizers import AdamW
@@ -34,7 +34,9 @@ SYNCHRONOUS = ["all-reduce", "data-parallel", "parameter-server", "gossip", "str
 """one for each way in which a worker's weights reach its actor"""
 HALTING = "fedavg:over_selection=0.5,fraction=0.6"
 """the server stops one of three clients in each round"""
-ASYNCHRONOUS = [name for name in NAMES if parse_strategy(name).order_matters]
+ALIKE = ("elastic-averaging", "fedasync")
+"""they give their actors new weights as decoupled-diloco and fedbuff do"""
+ASYNCHRONOUS = [name for name in NAMES if parse_strategy(name).order_matters and name not in ALIKE]
 ASYNCHRONOUS += ["parameter-server:consistency=async", HALTING]
 
 
@@ -106,7 +108,7 @@ def test_a_learner_that_is_tested_meanwhile_learns_the_same(tmp_path: Path) -> N
     assert [row["test_return"] for row in replayed.history] == [row["test_return"] for row in real.history]
 
 
-@pytest.mark.parametrize("name", SYNCHRONOUS)
+@pytest.mark.parametrize("name", ["all-reduce", "parameter-server", "streaming-diloco", "scaffold"])
 def test_a_resumed_run_is_uninterrupted(name: str, simulate: Callable[[str], Run], tmp_path: Path) -> None:
     with pytest.raises(KeyboardInterrupt):
         train(shared(name), walking(), tmp_path / "broken", observer=Interrupt(2))
@@ -115,7 +117,7 @@ def test_a_resumed_run_is_uninterrupted(name: str, simulate: Callable[[str], Run
     assert Run(lab.resume(tmp_path / "broken", task=walking())).files() == simulate(name).files()
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", [name for name in NAMES if name not in ALIKE_ROUNDS or name in SYNCHRONOUS])
 def test_acting_has_its_own_account_and_a_dry_run_knows_its_time(name: str, simulate: Callable[[str], Run]) -> None:
     run = simulate(name)
     actors = [node for node in run.ledger["nodes"] if node["seconds"].get("acting")]

@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 import torch
 import torch.nn.functional as F
-from table import TYPICAL, distance, specify, task_of, train
+from table import distance, specify, task_of, train
 from torch.testing import assert_close
 from toys import Normed, Plain, toy
 
@@ -38,7 +38,7 @@ def with_module(task):
         return replace(task, model=task.model())
 
 
-@pytest.mark.parametrize("variant", TYPICAL)
+@pytest.mark.parametrize("variant", ["gossip", "fedavg"])
 def test_a_strategy_gives_the_same_bits(variant, tmp_path):
     """``test_variants`` shows it for all others."""
     task = with_module(task_of(variant, Normed, samples=96))
@@ -56,7 +56,7 @@ OPTIONS = {
 
 @pytest.mark.parametrize("name", OPTIONS)
 def test_other_options_give_the_same_bits(name, tmp_path):
-    (variant, options), task = OPTIONS[name], with_module(toy(samples=96))
+    (variant, options), task = OPTIONS[name], with_module(toy(samples=64))
     assert_same_run(specify(variant, workers=4, epochs=1, **options), lambda: task, tmp_path)
 
 
@@ -89,14 +89,14 @@ def test_a_built_in_model_has_the_same_weights_and_outputs(name):
 @pytest.mark.parametrize("strategy", ["all-reduce", "impala", "ape-x"])
 def test_actors_give_the_same_bits(strategy, tmp_path):
     specification = specify(strategy, workers=2, epochs=1, lr=1e-3, test_samples=2)
-    assert_same_run(specification, lambda: acting_task(CartPole(), copies=2, steps=600), tmp_path)
+    assert_same_run(specification, lambda: acting_task(CartPole(), copies=2, steps=300), tmp_path)
 
 
 def test_lists_of_numbers_keep_their_digits(tmp_path):
     model, (inputs, targets) = Plain(), toy().train.example(48)
     items = list(zip(inputs.tolist(), targets.tolist(), strict=True))
     data = inputs.tolist(), targets.tolist()
-    assert_same_run(specify("single", 1), lambda: Task(model=model, train=items, test=data), tmp_path)
+    assert_same_run(specify("single", 1, epochs=1), lambda: Task(model=model, train=items, test=data), tmp_path)
 
 
 def test_a_table_is_trained_evaluated_and_applied_alike(tmp_path):
@@ -133,7 +133,7 @@ def test_worker_processes_have_the_defaults_of_each_run(pool, tmp_path):
             assert (torch.get_default_dtype(), torch.are_deterministic_algorithms_enabled()) == expected
             return F.cross_entropy(outputs, targets)
 
-        return replace(toy(), model=lambda: Plain().float(), loss=loss)
+        return replace(toy(samples=48), model=lambda: Plain().float(), loss=loss)
 
     specification = specify("local-sgd", workers=2, kernels="torch")
     with default_dtype(torch.float64), deterministic():
@@ -161,7 +161,7 @@ class Shifted(Normed):
 )
 def test_a_default_gpu_means_the_device_of_the_run(variant, device, tmp_path):
     task = with_module(toy(Shifted, samples=48))
-    specification = specify(variant, workers=2, kernels="torch", precision="fp32")
+    specification = specify(variant, workers=2, epochs=1, kernels="torch", precision="fp32")
     expected = train(replace(specification, device="cpu"), task, tmp_path / "expected")
     with emulated_gpu("cuda") as gpu, gpu.device:
         run = train(replace(specification, device=device), task, tmp_path / "run")

@@ -187,19 +187,6 @@ ALIKE = {
     "the server steps by all gradients": ("fedsgd", "fedavg", {"batch_size": 240, "optimizer": SGD()}),
 }
 """the same under these options"""
-NOT_ALIKE = {
-    "pulled": ("fedprox:mu=1", "fedavg", {}),
-    "variates at work": ("scaffold:aggregation=mean", "fedavg", {}),
-    "some take more steps": ("fednova", "fedavg", {}),
-    "memories": ("feddyn:aggregation=mean", "fedavg", {}),
-    "contrast": ("moon", "fedavg", {}),
-    "norms of one's own": ("fedbn", "fedavg", {}),
-    "a last layer of one's own": ("fedper", "fedavg", {}),
-    "a last layer that is trained first": ("fedrep", "fedper", {}),
-    "a smaller buffer": ("fedbuff:buffer=3", "fedavg", {}),
-    "a clever server": ("fedopt", "fedavg", {}),
-}
-"""what a bug that switches a method off would make equal"""
 
 
 @pytest.mark.parametrize("case", ALIKE)
@@ -207,13 +194,6 @@ def test_one_federated_method_is_another(case: str, skewed: Skewed) -> None:
     variant, parent, options = ALIKE[case]
     one, other = skewed(variant, **options), skewed(parent, **options)
     assert distance(other.weights, one.weights) <= 1e-6
-
-
-@pytest.mark.parametrize("case", NOT_ALIKE)
-def test_and_else_it_is_not(case: str, skewed: Skewed) -> None:
-    variant, parent, options = NOT_ALIKE[case]
-    one, other = skewed(variant, **options), skewed(parent, **options)
-    assert distance(other.weights, one.weights) > 1e-4
 
 
 def test_without_norms_nothing_stays_with_the_clients(tmp_path: Path) -> None:

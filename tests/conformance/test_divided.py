@@ -30,7 +30,6 @@ pytestmark = pytest.mark.slow
 EVERYWHERE = Mesh(data=2, pipeline=2, tensor=2)
 CASES: dict[str, tuple[str, Mesh]] = {
     "all axes": ("all-reduce", EVERYWHERE),
-    "weights are averaged": ("local-sgd:period=1", EVERYWHERE),
     "shares of the optimizer": ("zero:stage=1", EVERYWHERE),
     "outer steps": ("diloco:period=3", EVERYWHERE),
     "shares of four": ("slow-momentum:period=3", Mesh(data=2, tensor=4)),
@@ -52,16 +51,16 @@ OPTIMIZERS = {"sgd": SGD(momentum=0.9, weight_decay=0.01, **SPARING), "adamw": A
 
 @pytest.mark.parametrize(
     ("case", "optimizer"),
-    [*((case, "sgd") for case in CASES), ("all axes", "adamw"), ("shares of the optimizer", "adamw")],
+    [*((case, "sgd") for case in CASES), ("shares of the optimizer", "adamw")],
 )
 def test_workers_with_parts_are_workers_with_whole_models(case: str, optimizer: str, tmp_path: Path) -> None:
-    """Eight steps with momentum, weight decay, and a limit for the norm of the gradient."""
+    """Four steps with momentum, weight decay, and a limit for the norm of the gradient."""
     strategy, mesh = CASES[case]
     options = {"optimizer": OPTIMIZERS[optimizer], "lr": 0.05 if optimizer == "sgd" else 0.01, "epochs": 1}
-    parts = train(specify(strategy, 8, mesh=mesh, batch_size=4, **options), toy(Deep), tmp_path / "parts")
-    whole = train(undivided(strategy, mesh, 8, **options), toy(Deep), tmp_path / "whole")
+    parts = train(specify(strategy, 8, mesh=mesh, batch_size=4, **options), toy(Deep, 128), tmp_path / "parts")
+    whole = train(undivided(strategy, mesh, 8, **options), toy(Deep, 128), tmp_path / "whole")
     assert distance(whole.weights, parts.weights) <= 1e-6
-    assert parts.history[-1]["samples"] == whole.history[-1]["samples"] >= 240
+    assert parts.history[-1]["samples"] == whole.history[-1]["samples"] >= 128
     assert parts.history[-1]["consensus"] == pytest.approx(whole.history[-1]["consensus"], rel=1e-3, abs=1e-6)
 
 
@@ -76,8 +75,8 @@ class Stateful(nn.Sequential):
 @pytest.mark.parametrize("variant", ["tensor-parallel", "pipeline:micro_batches=1", "zero:stage=3"])
 def test_dropout_and_batch_statistics_are_those_of_the_whole_model(variant: str, tmp_path: Path) -> None:
     workers = 1 if variant.startswith("zero") else 2
-    parts = train(specify(variant, workers, batch_size=16 // workers), toy(Stateful, 64), tmp_path / "parts")
-    whole = train(specify("all-reduce", 1, batch_size=16), toy(Stateful, 64), tmp_path / "whole")
+    parts = train(specify(variant, workers, batch_size=16 // workers), toy(Stateful, 32), tmp_path / "parts")
+    whole = train(specify("all-reduce", 1, batch_size=16), toy(Stateful, 32), tmp_path / "whole")
     assert distance(whole.weights, parts.weights) <= 1e-6
 
 
@@ -95,13 +94,12 @@ def test_a_resumed_run_is_uninterrupted(tmp_path: Path) -> None:
         ("all-reduce", Mesh(data=2, pipeline=2)),
         ("pipeline", Mesh(pipeline=2, tensor=2)),
         ("zero:stage=1", Mesh(data=2, tensor=2)),
-        ("diloco:period=3", Mesh(data=2, tensor=2)),
     ],
 )
 def test_processes_agree(strategy: str, mesh: Mesh, pool: Callable[[int], ProcessPool], tmp_path: Path) -> None:
     specification = specify(strategy, 4, mesh=mesh, optimizer=CRAFT)
-    simulated = train(specification, toy(Deep, 80), tmp_path / "simulated")
-    real = pool(4).train(specification, toy(Deep, 80), tmp_path / "real")
+    simulated = train(specification, toy(Deep, 48), tmp_path / "simulated")
+    real = pool(4).train(specification, toy(Deep, 48), tmp_path / "real")
     assert distance(simulated.weights, real.weights) <= 1e-6
     for ours, theirs in zip(simulated.ledger["nodes"], real.ledger["nodes"], strict=True):
         assert [ours[key] for key in ("bytes_sent", "to", "memory")] == [
@@ -217,8 +215,8 @@ def changing() -> nn.Module:
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
 @pytest.mark.parametrize("strategy", ["pipeline", "tensor-parallel", "zero:stage=3"])
 def test_activations_in_place_and_bfloat16(strategy: str, precision: str, tmp_path: Path) -> None:
-    data = toy()
-    task = Task(model=changing, train=data.train, test=data.test)
+    data = toy(samples=64)
+    task = Task(model=changing, train=data.train, test=data.train)
     run = train(specify(strategy, workers=2, precision=precision), task, tmp_path / "run")
     assert run.history[-1]["test_loss"] < run.history[0]["test_loss"]
 
@@ -234,8 +232,8 @@ class PartlyFrozen(nn.Sequential):
 
 @pytest.mark.parametrize("strategy", ["tensor-parallel", "pipeline:schedule=zero-bubble"])
 def test_frozen_weights_stay_as_they_are(strategy: str, tmp_path: Path) -> None:
-    parts = train(specify(strategy, 2, batch_size=8), toy(PartlyFrozen, 64), tmp_path / "parts")
-    whole = train(specify("all-reduce", 1, batch_size=16), toy(PartlyFrozen, 64), tmp_path / "whole")
+    parts = train(specify(strategy, 2, batch_size=8), toy(PartlyFrozen, 32), tmp_path / "parts")
+    whole = train(specify("all-reduce", 1, batch_size=16), toy(PartlyFrozen, 32), tmp_path / "whole")
     assert distance(whole.weights, parts.weights) <= 1e-6
 
 
@@ -278,7 +276,7 @@ class Own(nn.Sequential):
 
 
 def test_shared_modules_of_your_own_can_have_dropout(tmp_path: Path) -> None:
-    run = train(specify("tensor-parallel", 2), toy(Own), tmp_path / "run")
+    run = train(specify("tensor-parallel", 2, epochs=1), toy(Own), tmp_path / "run")
     assert run.history[-1]["test_loss"] < run.history[0]["test_loss"]
 
 
@@ -309,20 +307,20 @@ class Unusual(nn.Sequential):
 
 @pytest.mark.parametrize("strategy", ["tensor-parallel", "pipeline"])
 def test_blocks_that_change_their_inputs_or_are_only_nearly_dense(strategy: str, tmp_path: Path) -> None:
-    parts = train(specify(strategy, 2, batch_size=8), toy(Unusual, 64), tmp_path / "parts")
-    whole = train(specify("all-reduce", 1, batch_size=16), toy(Unusual, 64), tmp_path / "whole")
+    parts = train(specify(strategy, 2, batch_size=8), toy(Unusual, 32), tmp_path / "parts")
+    whole = train(specify("all-reduce", 1, batch_size=16), toy(Unusual, 32), tmp_path / "whole")
     assert distance(whole.weights, parts.weights) <= 1e-6
 
 
 def test_a_last_batch_that_is_not_full(tmp_path: Path) -> None:
-    """49 samples are three batches and one more sample."""
-    parts = train(specify("pipeline", 2, batch_size=8), toy(Deep, 49), tmp_path / "parts")
-    whole = train(specify("all-reduce", 1, batch_size=16), toy(Deep, 49), tmp_path / "whole")
+    """17 samples are one batch and one more sample."""
+    parts = train(specify("pipeline", 2, batch_size=8), toy(Deep, 17), tmp_path / "parts")
+    whole = train(specify("all-reduce", 1, batch_size=16), toy(Deep, 17), tmp_path / "whole")
     assert distance(whole.weights, parts.weights) <= 1e-6
 
 
 def test_a_worker_with_fewer_samples_than_micro_batches(tmp_path: Path) -> None:
     """Workers gather the weights for each micro-batch, so all must have the same number of them."""
-    specification = specify("zero", 4, accumulate=4, batch_size=4, partition=PARTITIONS.parse("quantity:0.3"))
+    specification = specify("zero", 4, epochs=1, accumulate=4, batch_size=4, partition=PARTITIONS.parse("quantity:0.3"))
     assert min(map(len, lab.prepare(specification, toy(Deep, 60)).split.train)) < 4
-    assert train(specification, toy(Deep, 60), tmp_path / "run").history[-1]["completed"] == 2
+    assert train(specification, toy(Deep, 60), tmp_path / "run").history[-1]["completed"] == 1

@@ -4,6 +4,8 @@ import gc
 import threading
 from collections.abc import Callable
 from copy import deepcopy
+from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -493,10 +495,15 @@ def transformer(name: str) -> nn.Module:
     return built(lambda: kind(kind.config_class(**sizes, **options)))
 
 
-@pytest.mark.parametrize("case", ["zero 3", "late gradients"])
-@pytest.mark.parametrize("name", ["GPT2LMHeadModel", "LlamaForCausalLM", "BertForMaskedLM", "DistilBertForMaskedLM"])
+@pytest.mark.parametrize(
+    ("name", "case"),
+    [
+        *product(["GPT2LMHeadModel", "LlamaForCausalLM"], ["zero 3", "late gradients"]),
+        *(("BertForMaskedLM", "late gradients"), ("DistilBertForMaskedLM", "zero 3")),
+    ],
+)
 def test_transformers_train_as_in_a_plain_loop(name: str, case: str, tmp_path: Path) -> None:
-    model, specification = transformer(name), DIVIDED[case]
+    model, specification = transformer(name), replace(DIVIDED[case], epochs=1)
     if name == "LlamaForCausalLM":
         model.gradient_checkpointing_enable()  # type: ignore[operator]
     run = train(specification, texts(model), tmp_path / "run")
@@ -508,7 +515,7 @@ def test_a_pipeline_of_a_model_that_is_tried_without_its_weights(
 ) -> None:
     """Then nothing shows that the frequencies of Llama's positions, which all stages need, are constant."""
     monkeypatch.setattr(models, "LARGE", 0)
-    model, specification = transformer("LlamaForCausalLM"), DIVIDED["late gradients"]
+    model, specification = transformer("LlamaForCausalLM"), replace(DIVIDED["late gradients"], epochs=1)
     task = Task(model=model, train={"input_ids": TOKENS, "labels": LABELS}, test=TEXTS)
     wanted = plain_loop(model, lambda model, rows: model(TOKENS[rows], labels=LABELS[rows]).loss, specification, 1)
     run, dry = train(specification, task, tmp_path / "run"), lab.dry_run(specification, task=task)

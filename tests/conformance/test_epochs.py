@@ -26,12 +26,12 @@ WITH_EPOCHS = [
 
 @pytest.mark.parametrize(
     ("variant", "accumulate"),
-    [*((variant, 1) for variant in WITH_EPOCHS), *((variant, 3) for variant in WITH_EPOCHS if ":" not in variant)],
+    [(variant, 1 if ":" in variant else 3) for variant in WITH_EPOCHS] + [("all-reduce", 1)],
 )
 def test_epochs_are_trained_as_often_as_asked(variant: str, accumulate: int, tmp_path: Path) -> None:
-    """With equally fast workers, and with a slow one, whose steps the others take if they share them."""
+    """With a slow worker, whose steps the others take if they share them. Those are also tried equally fast."""
     task = task_of(variant, samples=SAMPLES)
-    for slow in ((), ("0:3",)):
+    for slow in ((), ("0:3",)) if parse_strategy(variant).order_matters else (("0:3",),):
         specification = specify(
             variant,
             WORKERS,

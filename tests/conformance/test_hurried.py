@@ -38,7 +38,7 @@ DEADLINES = [
     "scaffold:deadline={}",
 ]
 VARIANTS = [*DEADLINES, "fedavg:fraction=0.5,over_selection=0.5", "fedprox:fraction=0.5,cohort=diurnal:{},0.4"]
-ROUNDS = 5
+ROUNDS = 4
 
 
 @cache
@@ -59,10 +59,16 @@ def specification(variant: str, **options: Any) -> Specification:
     return specify(variant.format(f"{10 * usual}" if "diurnal" in variant else f"{round(usual * 1e9)}ns"), **common)
 
 
+@pytest.fixture(scope="module")
+def simulate(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Run]:
+    """Each variant is run once for all the tests here."""
+    return cache(lambda variant: train(specification(variant), toy(Dropped), tmp_path_factory.mktemp("whole")))
+
+
 @pytest.mark.parametrize("variant", DEADLINES)
-def test_some_are_late_and_some_are_not(variant: str, tmp_path: Path) -> None:
+def test_some_are_late_and_some_are_not(variant: str, simulate: Callable[[str], Run]) -> None:
     """Else the other tests would show nothing."""
-    figures = train(specification(variant), toy(Dropped), tmp_path / "run").history[-1]["figures"]
+    figures = simulate(variant).history[-1]["figures"]
     assert figures["late"] > 0
     assert figures["replies"] > figures.get("skipped", 0)
 
@@ -84,7 +90,9 @@ LOSSES = ["deadline={}", "fraction=0.5,over_selection=0.5", "fraction=0.5,cohort
 def test_clients_and_server_remember_the_same(method: str, name: str, options: str, tmp_path: Path) -> None:
     """c = Σ c_i / N in SCAFFOLD, and h = Σ g_i / N in FedDyn: replies that do not count leave no trace."""
     faults = (FAULTS.parse("drop-out:0.1"),)
-    given = specification(f"{method}{',' if ':' in method else ':'}{options}", faults=faults, rounds=12)
+    given = specification(
+        f"{method}{',' if ':' in method else ':'}{options}", faults=faults, rounds=12, evaluate_every=12, batch_size=12
+    )
     run = train(given, toy(), tmp_path / "run")
     figures = run.history[-1]["figures"]
     assert figures.get("skipped", 0) + figures["late"] + figures["dropped"] > 0
@@ -117,9 +125,8 @@ def test_a_client_that_is_stopped_before_its_second_pass_keeps_its_own_model(nam
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_a_dry_run_takes_what_the_run_takes(variant: str, tmp_path: Path) -> None:
-    given, task = specification(variant), toy(Normed)
-    result, run = lab.dry_run(given, task=task), train(given, task, tmp_path / "run")
+def test_a_dry_run_takes_what_the_run_takes(variant: str, simulate: Callable[[str], Run]) -> None:
+    result, run = lab.dry_run(specification(variant), task=toy(Dropped)), simulate(variant)
     assert [tuple(row) for row in result.rows] == [
         (row["completed"], row["seconds"], row["bytes"]) for row in run.history
     ]
@@ -129,10 +136,10 @@ def test_a_dry_run_takes_what_the_run_takes(variant: str, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_resumed_is_uninterrupted(variant: str, tmp_path: Path) -> None:
+def test_resumed_is_uninterrupted(variant: str, simulate: Callable[[str], Run], tmp_path: Path) -> None:
     """Figures too, what the devices have drawn, and the ledger, in which every node's time adds up."""
     given, task = specification(variant), toy(Dropped)
-    whole = train(given, task, tmp_path / "whole")
+    whole = simulate(variant)
     for node in whole.ledger["nodes"]:
         parts = [seconds for part, seconds in node["seconds"].items() if part != "hidden_communication"]
         assert sum(parts) == pytest.approx(whole.ledger["seconds"], rel=1e-12)
@@ -142,7 +149,7 @@ def test_resumed_is_uninterrupted(variant: str, tmp_path: Path) -> None:
     assert resumed.files() == whole.files()
 
 
-@pytest.mark.parametrize("variant", VARIANTS)
+@pytest.mark.parametrize("variant", DEADLINES[1:])
 def test_threads_and_executor_change_no_time(variant: str, tmp_path: Path) -> None:
     """How clients are computed changes weights by rounding at most, and nothing else."""
     given, task = specification(variant), toy()

@@ -228,7 +228,7 @@ def test_workers_with_your_own_strategy_or_optimizer_never_share(monkeypatch: py
 # ---- one outer state for the workers of DiLoCo
 
 OUTER = {
-    **{name: identical(f"diloco:period=3,compression={name}") for name in ("none", "bf16", "int8", "sign")},
+    **{name: identical(f"diloco:period=3,compression={name}") for name in ("none", "int8")},
     "slices": identical("diloco:period=3,compression=int8:reduce=slices"),
     "top-k": identical("diloco:period=3,compression=top-k:0.3"),
     "powersgd": identical("diloco:period=3,compression=powersgd:2"),

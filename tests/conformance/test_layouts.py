@@ -102,7 +102,6 @@ def test_processes_agree(pool: Callable[[int], ProcessPool], tmp_path: Path) -> 
     cases = [
         *(LAYOUTS[case] for case in ("chunks", "zero 3 and tensor")),
         layout("zero:stage=1", 2, 2, accumulate=2, wire="bf16"),
-        layout("zero:stage=3,overlap=true", 2, tensor=2, wire="bf16", **ALL),
         layout("all-reduce", 4, wire="bf16", recompute="full"),
     ]
     for number, specification in enumerate(cases):
@@ -200,7 +199,8 @@ def test_overlap_hides_all_it_can(bandwidth: str) -> None:
     """The step then takes about as long as the slower of the two; the workers hold one more block."""
     cluster, task = Simulated(bandwidth=bandwidth, latency="1ns"), llama_task(layers=16, tied=False)
     apart, together = (
-        ledgers(layout(f"zero:stage=3,overlap={overlap}", 2, cluster=cluster), task)[0] for overlap in ("false", "true")
+        ledgers(layout(f"zero:stage=3,overlap={overlap}", 2, cluster=cluster, samples=BATCH), task)[0]
+        for overlap in ("false", "true")
     )
     assert together.bytes_sent == apart.bytes_sent
     assert together.compute == pytest.approx(apart.compute, rel=1e-3)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pytest
-from table import ON_DATA, SYNCHRONOUS, VARIANTS, Run, specify, task_of, train
+from table import COVERING, ON_DATA, SYNCHRONOUS, VARIANTS, Run, specify, task_of, train
 from toys import Normed, toy
 
 from manyhands import lab
@@ -267,7 +267,10 @@ def test_compressed_messages_are_as_long_as_they_should_be(compression: str, tmp
     assert conserved(run)[:WORKERS] == [case.steps * payload] * WORKERS
 
 
-@pytest.mark.parametrize("variant", [one for one in SYNCHRONOUS if one != "single" and "compression=" not in one])
+WAITING = [one for one in COVERING if one in SYNCHRONOUS and one != "single" and "compression=" not in one]
+
+
+@pytest.mark.parametrize("variant", WAITING)
 def test_fast_workers_wait_for_the_slow_one(variant: str) -> None:
     specification = specify(variant, WORKERS, cluster=Simulated(slow=("1:10",)))
     ledgers = lab.dry_run(
@@ -282,7 +285,7 @@ def test_fast_workers_wait_for_the_slow_one(variant: str) -> None:
 @pytest.mark.parametrize("variant", ["all-reduce", "gossip", "peer-gradients:compression=top-k:9"])
 def test_both_clusters_count_the_same_bytes(variant: str, tmp_path: Path, pool: Callable[[int], "ProcessPool"]) -> None:
     """Algorithmic ones and, where messages are the same ones, those predicted on the wire."""
-    specification, task = specify(variant, 3), toy(Normed)
+    specification, task = specify(variant, 3), toy(Normed, 48)
     simulated = train(specification, task, tmp_path / "simulated").ledger["nodes"]
     real = pool(3).train(specification, task, tmp_path / "real").ledger["nodes"]
     for line in ("algorithmic", "wire"):

@@ -1,11 +1,13 @@
 """A finished run that goes on to a greater length is the run that had this length at once, or it is refused by name."""
 
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
-from table import ON_DATA, TYPICAL, Run, harsh, harsh_task, task_of, train
+from pool import ProcessPool
+from table import ON_DATA, Run, harsh, harsh_task, task_of, train
 from toys import Dropped
 
 from manyhands.optim.schedule import Constant
@@ -18,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 PERIODS = ["local-sgd:period=5", "eager-diloco:period=5", "streaming-diloco:period=5,fragments=2,overlap=2"]
 """that do not divide the 8 steps of the shorter run"""
-GROWING = [variant for variant in TYPICAL if not parse_strategy(variant).evaluates_while_training]
+GROWING = ["all-reduce", "fedavg"]
 """``test_variants`` lets all others grow"""
 REFUSED = [name for name in ON_DATA if parse_strategy(name).evaluates_while_training]
 REFUSED += ["parameter-server:consistency=async", "parameter-server:consistency=ssp:2", "post-local-sgd"]
@@ -48,9 +50,9 @@ def test_two_and_then_three_is_three_at_once(variant: str, tmp_path: Path) -> No
 @pytest.mark.parametrize("variant", REFUSED)
 def test_the_others_are_refused_by_name(variant: str, tmp_path: Path) -> None:
     task, name = task_of(variant, Dropped, 120), parse_strategy(variant).name
-    before = train(steady(variant, 3), task, tmp_path).files()
+    before = train(steady(variant, 2), task, tmp_path).files()
     with pytest.raises(UserError, match=f"because {name} (is asynchronous|plans its steps).*--pretrained"):
-        train(steady(variant, 4), task, tmp_path)
+        train(steady(variant, 3), task, tmp_path)
     assert Run(tmp_path).files() == before
 
 
@@ -74,17 +76,17 @@ def test_crashes_and_returns_happen_as_in_the_longer_run(variant: str, fault: st
 @pytest.mark.parametrize("variant", ["local-sgd:period=5", "scaffold:fraction=0.5"])
 def test_an_exponential_schedule_lets_a_run_go_on(variant: str, tmp_path: Path) -> None:
     task = task_of(variant, Dropped, 120)
-    short, long = (steady(variant, length, schedule="exponential:0.7") for length in (3, 7))
+    short, long = (steady(variant, length, schedule="exponential:0.7") for length in (2, 4))
     train(short, task, tmp_path / "grown")
     assert_is_uninterrupted(train(long, task, tmp_path / "grown"), train(long, task, tmp_path / "whole"))
 
 
 @pytest.mark.parametrize("variant", ["local-sgd:period=5", "scaffold:fraction=0.5"])
-def test_real_processes_go_on_too(variant: str, tmp_path: Path) -> None:
+def test_real_processes_go_on_too(variant: str, pool: Callable[[int], ProcessPool], tmp_path: Path) -> None:
     task = task_of(variant, Dropped, 120)
-    short, long = (replace(steady(variant, length, cluster="processes"), workers=2) for length in (2, 3))
-    whole = train(long, task, tmp_path / "whole")
-    train(short, task, tmp_path / "grown")
-    grown = train(long, task, tmp_path / "grown")
+    short, long = (replace(steady(variant, length), workers=2) for length in (2, 3))
+    whole = pool(3).train(long, task, tmp_path / "whole")
+    pool(3).train(short, task, tmp_path / "grown")
+    grown = pool(3).train(long, task, tmp_path / "grown")
     assert grown.files()["model.safetensors"] == whole.files()["model.safetensors"]
     assert [row["test_loss"] for row in grown.history] == [row["test_loss"] for row in whole.history]

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 from table import (
+    COVERING,
     CRAFT,
     EXTRA,
     VARIANTS,
@@ -66,7 +67,8 @@ def plainly(variant: str) -> str:
     return f"{name}:{options},{OTHERWISE[name]}" if name in OTHERWISE else variant
 
 
-PLAIN = [plainly(variant) for variant in VARIANTS if "compression=" not in variant and not variant.startswith(NEVER)]
+CHOSEN = [variant for variant in VARIANTS if variant in COVERING or ":" not in variant]
+PLAIN = [plainly(variant) for variant in CHOSEN if "compression=" not in variant and not variant.startswith(NEVER)]
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from small_llama import llama_task
-from table import ALIKE_ROUNDS, SYNCHRONOUS, craft, specify, task_of
+from table import ALIKE_ROUNDS, COVERING, craft, specify, task_of
 from toys import Normed
 
 from manyhands import lab
@@ -46,18 +46,23 @@ def tab(browser: Any) -> Any:
     return page
 
 
-DISTINCT = [variant for variant in SYNCHRONOUS if variant.partition(":")[0] not in ALIKE_ROUNDS or ":" not in variant]
-"""without the options of federated methods whose rounds are like those of others"""
+SYNCHRONOUS = [variant for variant in COVERING if not parse_strategy(variant).order_matters]
+ON_ALL_SIZES = ("all-reduce", "gossip", "fedavg")
+"""recorded for as many workers as in a report, which takes most of the time"""
+PLAYED = [
+    one
+    for one in SYNCHRONOUS
+    if "compression" not in one or ("," in one and one.startswith(("all-reduce", "diloco", "gossip", *ALIKE_ROUNDS)))
+]
+"""a compression changes the sizes of messages, and only in a few strategies their order"""
 
 
-@pytest.mark.parametrize("variant", [one for one in DISTINCT if "compression" not in one or "," in one])
+@pytest.mark.parametrize("variant", PLAYED)
 def test_the_page_and_the_package_agree(variant: str, tab: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    if (
-        ":" in variant or variant in ALIKE_ROUNDS
-    ):  # recording many workers takes most of the time: once for each strategy and graph
-        others = COMPARED if "topology" in variant or "collective" in variant else COMPARED[:1]
+    if variant not in ON_ALL_SIZES:
+        others = COMPARED if ":" not in variant or "topology" in variant or "collective" in variant else COMPARED[:1]
         monkeypatch.setattr("manyhands.clusters.simulated.operations.WORKERS", others)
-    task, specification = task_of(variant, Normed, 192), specify(variant, workers=4, optimizer=craft(variant))
+    task, specification = task_of(variant, Normed, 128), specify(variant, workers=4, optimizer=craft(variant))
     check(task, specification, tab)
 
 
@@ -69,8 +74,9 @@ def test_they_agree_on_workers_that_act(strategy: str, tab: Any) -> None:
 
 
 @pytest.mark.parametrize("strategy", ["all-reduce", "tensor-parallel"])
-def test_they_agree_on_the_options_of_large_models(strategy: str, tab: Any) -> None:
-    specification = specify(strategy, 2, batch_size=1, wire="bf16", recompute="full")
+def test_they_agree_on_the_options_of_large_models(strategy: str, tab: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("manyhands.clusters.simulated.operations.WORKERS", COMPARED)
+    specification = specify(strategy, 2, batch_size=1, samples=8, wire="bf16", recompute="full")
     check(llama_task(layers=1), replace(specification, sequence_parallel=strategy != "all-reduce"), tab)
 
 
@@ -85,7 +91,7 @@ def test_a_run_is_not_playable_if_only_fewer_workers_can_be_recorded(monkeypatch
     assert record_operations(outline, ModelInfo.of(outline)).keys() == {"unplayable"}
 
 
-@pytest.mark.parametrize("variant", DISTINCT)
+@pytest.mark.parametrize("variant", SYNCHRONOUS)
 def test_operations_for_any_seed_are_those_of_another_seed(variant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("manyhands.clusters.simulated.operations.WORKERS", ())
     task, specification = task_of(variant, Normed, 64), specify(variant, workers=4, optimizer=craft(variant))

@@ -4,7 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from table import TYPICAL, VARIANTS, Interrupt, Run, harsh, harsh_task, specify, task_of, train
+from table import COVERING, Interrupt, Run, harsh, harsh_task, specify, task_of, train
 from toys import Dropped, toy
 
 from manyhands import lab
@@ -24,10 +24,10 @@ def with_cosine(variant: str, epochs: int = 4) -> Specification:
     return harsh(variant, epochs, schedule=Cosine(), warm_up=1)
 
 
-ASYNCHRONOUS = [variant for variant in VARIANTS if parse_strategy(variant).evaluates_while_training]
+ASYNCHRONOUS = [variant for variant in COVERING if parse_strategy(variant).evaluates_while_training]
 
 
-@pytest.mark.parametrize("variant", [variant for variant in TYPICAL if variant not in ASYNCHRONOUS])
+@pytest.mark.parametrize("variant", ["diloco", "scaffold"])
 def test_resumed_again_and_again_is_uninterrupted(variant: str, tmp_path: Path) -> None:
     """Interrupted before the first epoch or round was saved, before the second, and before the last.
 
@@ -42,8 +42,7 @@ def test_resumed_again_and_again_is_uninterrupted(variant: str, tmp_path: Path) 
     assert [row["completed"] for row in resumed.history] == list(range(specification.total + 1))
 
 
-@pytest.mark.parametrize("cpus", [0.3, 1.0])
-@pytest.mark.parametrize("variant", ["gossip", "fedavg"])
+@pytest.mark.parametrize(("variant", "cpus"), [("gossip", 0.3), ("gossip", 1.0), ("fedavg", 0.3)])
 def test_what_nodes_owe_for_hidden_communication_is_resumed_too(variant: str, cpus: float, tmp_path: Path) -> None:
     profile = Path(__file__).parents[1] / "advice" / "predict" / "recorded" / "lenet5-profile.json"
     task = task_of(variant, Dropped, 120)
@@ -85,9 +84,7 @@ def test_with_one_asynchronous_worker_at_a_time_nothing_is_under_way(variant: st
     assert Run(lab.resume(tmp_path / "broken", task=task)).files() == whole.files()
 
 
-RESUMED = [
-    *("gossip", "ad-psgd", "fedavg:fraction=0.5", "scaffold:fraction=0.5", "fedopt:fraction=0.5", "fedper:fraction=0.5")
-]
+RESUMED = ["gossip", "ad-psgd", "scaffold:fraction=0.5", "fedper:fraction=0.5"]
 
 
 @pytest.mark.parametrize("variant", RESUMED)

@@ -15,12 +15,14 @@ from manyhands.runs.folder import RunFolder
 pytestmark = pytest.mark.slow
 
 WITHOUT_OWN_SCHEDULER = ("fednova", "pipeline", "slow-momentum", "tensor-parallel", "zero")
+SAVED_ALIKE = ("feddyn", "fedopt", "fedprox", "moon", "peer-gradients", "post-local-sgd", "sparse-loco", "demo")
+"""they hold their model as fedavg, all-reduce or diloco do"""
 
 
 def specified(name, **options):
     optimizer = SGD() if name in WITHOUT_OWN_SCHEDULER else None
     variant = "elastic-averaging:period=2" if name == "elastic-averaging" else name  # or its server never moves
-    return specify(variant, 3, lr=0.05, batch_size=6, epochs=3, optimizer=optimizer, **options)
+    return specify(variant, 3, lr=0.05, batch_size=6, optimizer=optimizer, **options)
 
 
 @torch.no_grad()
@@ -53,11 +55,11 @@ def assert_scores_as_reported(run):
         assert run.clients[kept]["loss"] == pytest.approx(losses, abs=2e-5)
 
 
-@pytest.mark.parametrize("name", ON_DATA)
+@pytest.mark.parametrize("name", [name for name in ON_DATA if name not in SAVED_ALIKE])
 def test_with_clients_that_are_not_alike(name, tmp_path):
     assert_scores_as_reported(train(specified(name), UNEQUAL, tmp_path / "run"))
 
 
 @pytest.mark.parametrize("name", ["fedavg", "fedper", "ditto"])
 def test_the_best_weights_on_processes(name, pool, tmp_path):
-    assert_scores_as_reported(pool(4).train(specified(name, keep="best"), UNEQUAL, tmp_path / "run"))
+    assert_scores_as_reported(pool(4).train(specified(name, epochs=3, keep="best"), UNEQUAL, tmp_path / "run"))

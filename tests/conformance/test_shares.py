@@ -7,7 +7,6 @@ import sys
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, partial
-from itertools import product
 from pathlib import Path
 from unittest.mock import patch
 
@@ -62,8 +61,8 @@ def undivided(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Run]:
 @pytest.mark.parametrize(
     ("strategy", "model"),
     [
-        *product(["zero:stage=3", "pipeline"], TASKS),
-        *(("zero:stage=1", "chain"), ("zero", "traced"), ("zero:stage=3,overlap=true", "chain")),
+        *(("zero:stage=1", "chain"), ("zero:stage=3,overlap=true", "chain"), ("pipeline", "chain")),
+        *(("zero", "traced"), ("zero:stage=3", "traced"), ("pipeline", "traced")),
     ],
 )
 def test_adapters_learn_the_same_in_a_divided_model(

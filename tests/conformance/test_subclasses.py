@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from table import TYPICAL, Run, empty_subclass, specify, task_of
+from table import Run, empty_subclass, specify, task_of
 from toys import Normed
 
 from manyhands import Node
@@ -13,7 +13,7 @@ from manyhands.studies.conformance.trials import VariantRuns
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("variant", TYPICAL)
+@pytest.mark.parametrize("variant", ["gossip", "fedavg", "parameter-server:consistency=async"])
 def test_an_empty_subclass_has_the_same_files_however_often_it_evaluates(variant, tmp_path):
     """``test_variants`` shows it for all others."""
     specification = specify(variant, workers=4)

@@ -146,15 +146,20 @@ TASKS = {
 SEEDED_BY_SAMPLE = ("a function of images", "a random Dataset")
 
 
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory):
+    return trained(tmp_path_factory.mktemp("plain"), task_with(), strategy="single", lr=0.02, total_batch=TOTAL)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TASKS)
-def test_own_data_augmentations_and_losses(name, tmp_path):
+def test_own_data_augmentations_and_losses(name, plain, tmp_path):
     task, batch = task_with(**TASKS[name]), "total_batch" if name in SEEDED_BY_SAMPLE else "batch_size"
     expected = trained(tmp_path / "alone", task, strategy="single", lr=0.02, **{batch: TOTAL})
-    assert not torch.allclose(
-        expected, trained(tmp_path / "plain", task_with(), strategy="single", lr=0.02, total_batch=TOTAL)
-    )
-    strategies = ["all-reduce", "zero:stage=2", "parameter-server", "data-parallel", "pipeline:micro_batches=2"]
+    assert not torch.allclose(expected, plain)
+    strategies = ["all-reduce", "data-parallel"]  # in the second, the root loads the samples of all
+    if name in ("crops and flips", "class weights", "a sum"):
+        strategies += ["zero:stage=2", "parameter-server", "pipeline:micro_batches=2"]
     for number, strategy in enumerate(strategies):
         options = {"strategy": strategy, "total_batch": TOTAL, "lr": 0.02, **EXACT[strategy]}
         assert_same(trained(tmp_path / str(number), task, **options), expected)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from pool import ProcessPool
-from table import ALIKE_ROUNDS, SYNCHRONOUS, VARIANTS, Interrupt, Run, distance, specify, task_of, train
+from table import ALIKE_ROUNDS, ON_DATA, Interrupt, Run, distance, specify, task_of, train
 from toys import Dawdling, Normed, toy
 
 from manyhands import lab
@@ -18,20 +18,22 @@ from manyhands.trainer.options.specification import Specification
 pytestmark = pytest.mark.slow
 
 GetPool = Callable[[int], ProcessPool]
-CHOSEN = [variant for variant in VARIANTS if ":" not in variant or variant.startswith("parameter-server")]
-"""without options that do not matter for the end of a run"""
 ON_PROCESSES = [
-    *("single", "all-reduce", "data-parallel", "gossip", "eager-diloco", "streaming-diloco", "streaming-sgd"),
-    *("parameter-server", "parameter-server:servers=3", "fedavg", "fedper", "pipeline", "zero"),
+    *("all-reduce", "data-parallel", "gossip", "streaming-diloco", "streaming-sgd"),
+    *("parameter-server:servers=3", "fedper", "pipeline"),
 ]
 """synchronous ones that differ in who leads, in who holds the model, or in what is under way at an evaluation"""
-SAMPLES = 96
-"""four steps in an epoch"""
+ASYNCHRONOUS = ["ad-psgd", "decoupled-diloco", "fedbuff", "parameter-server:servers=2,consistency=ssp:1"]
+"""without a server, with workers that loop, with clients, and with several servers"""
+SIMULATED = [name for name in ON_DATA if name not in ALIKE_ROUNDS]
+SIMULATED += [f"parameter-server:{one}" for one in ("servers=3", "consistency=async", "servers=2,consistency=ssp:1")]
+SAMPLES = 72
+"""three steps in an epoch"""
 
 
 @dataclass(frozen=True)
 class Stopped:
-    """A simulated run that reaches its target in the first half."""
+    """A simulated run that reaches its target before its last epoch or round."""
 
     specification: Specification
     run: Run
@@ -46,7 +48,7 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Stopped
     @cache
     def run(variant: str) -> Stopped:
         folder, task = tmp_path_factory.mktemp("stopped"), task_of(variant, Normed, SAMPLES)
-        specification = specify(variant, workers=3, epochs=4, optimizer=SGD())  # AdamW would enlarge rounding errors
+        specification = specify(variant, workers=3, epochs=3, optimizer=SGD())  # AdamW would enlarge rounding errors
         rows = train(specification, task, folder / "whole").history
         until = max(row["test_accuracy"] for row in rows[1:3])
         first = next(place for place, row in enumerate(rows) if place and row["test_accuracy"] >= until)
@@ -56,7 +58,7 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Stopped
     return run
 
 
-@pytest.mark.parametrize("variant", [variant for variant in CHOSEN if variant not in ALIKE_ROUNDS])
+@pytest.mark.parametrize("variant", SIMULATED)
 def test_the_simulation_stops_there(variant: str, stopped: Callable[[str], Stopped]) -> None:
     run, rows = stopped(variant).run, stopped(variant).rows
     record = RunFolder(run.folder).read_run()
@@ -80,7 +82,7 @@ def test_processes_stop_at_the_same_row(
     assert distance(simulated.weights, real.weights) <= 1e-6
 
 
-@pytest.mark.parametrize("variant", [variant for variant in CHOSEN if variant not in SYNCHRONOUS])
+@pytest.mark.parametrize("variant", ASYNCHRONOUS)
 def test_asynchronous_processes_keep_the_model_that_reached_it(variant: str, pool: GetPool, tmp_path: Path) -> None:
     """Worker 1 is slow, so it is busy when the others are done. A replay has the same rows and weights."""
     specification = specify(variant, workers=3, epochs=30, batch_size=40, until=0.4)
