@@ -85,7 +85,7 @@ def trainer(model: Classifier) -> None:
         report_to=[],
     )
     training = Trainer(model, arguments, train_dataset=dataset(), strategy=STRATEGY, out="runs/trainer")
-    training.train(resume_from_checkpoint=Path(f"trainer/results/checkpoint-{SAVED_AT}").exists())
+    training.train(resume_from_checkpoint=Path(f"trainer/checkpoint-{SAVED_AT}").exists())
 
 
 def accelerate(model: Classifier) -> None:
@@ -159,7 +159,7 @@ def store(release: str, *names: str) -> None:
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
         train(Path(folder), names or list(SCRIPTS), PORT)
         shutil.rmtree("runs")
-        shutil.rmtree(f"trainer/results/checkpoint-{STEPS}", ignore_errors=True)
+        shutil.rmtree(f"trainer/checkpoint-{STEPS}", ignore_errors=True)
         pack(ARCHIVES / f"{release}.tar.xz")
 
 

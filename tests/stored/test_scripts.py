@@ -1,7 +1,6 @@
 """A script continues from the checkpoint of an earlier release. The expected weights are that release's."""
 
 import subprocess
-import sys
 import tarfile
 from pathlib import Path
 
@@ -35,10 +34,9 @@ def test_scripts_end_as_they_would_have(archive: Path, tmp_path: Path) -> None:
             torch.testing.assert_close(result["weights"], expected["weights"], rtol=0, atol=2e-5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("module", ["own_loop.drop_in", "own_loop.drop_in.wrapper"], ids=["0.4.0", "0.6.0"])
 def test_a_wrapper_that_was_saved_whole_finds_its_class(module) -> None:
     """Also in a program that has not imported manyhands."""
     saved = f"cmanyhands.{module}\nDistributedDataParallel\n.".encode()
     program = f"import pickle; assert pickle.loads({saved}) is __import__('manyhands').DistributedDataParallel"
-    subprocess.run([sys.executable, "-c", program], check=True)
+    subprocess.run([*forked.python_without_manyhands(), "-c", program], check=True)
