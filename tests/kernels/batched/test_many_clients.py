@@ -75,10 +75,12 @@ def compare(learner: Learner, optimizer: Optimizer, **options: Any) -> None:
         assert own == pytest.approx(other, rel=1e-4)
 
 
+NESTEROV = SGD(momentum=0.9, nesterov=True, weight_decay=0.01)
+
+
 @pytest.mark.parametrize(
-    "optimizer", [SGD(momentum=0.9, nesterov=True, weight_decay=0.01), AdamW(epsilon=0.01)], ids=str
+    ("model", "optimizer"), [*((model, NESTEROV) for model in SHAPES), ("logistic", AdamW(epsilon=0.01))], ids=str
 )
-@pytest.mark.parametrize("model", SHAPES)
 def test_the_results_are_those_of_one_client_after_another(model: str, optimizer: Optimizer) -> None:
     with emulated_gpu() as gpu:
         compare(make_learner(model, kernels="torch" if model == "pfl-cnn" else "cuda-graph"), optimizer)

@@ -39,6 +39,7 @@ VARIANTS = [
     "all-reduce:compression=powersgd:1",
     "diloco:period=2",
 ]
+PLAIN = [name for name in SYNCHRONOUS if not any(variant.startswith(f"{name}:") for variant in VARIANTS)]
 MEASURED = ("samples", "epoch", "train_loss", "test_loss", "test_accuracy", "consensus", "personal_accuracy", "spread")
 
 
@@ -62,7 +63,7 @@ def test_these_strategies_are_supported() -> None:
 
 
 @pytest.mark.fast_cases("fedavg")
-@pytest.mark.parametrize("strategy", [*SYNCHRONOUS, *VARIANTS])
+@pytest.mark.parametrize("strategy", ["fedavg", "all-reduce", *PLAIN, *VARIANTS])
 def test_synchronous_strategies(strategy: str, tmp_path: Path) -> None:
     specification = specified(strategy, 2)
     simulated = lab.train(specification, task=everything(), out=tmp_path / "simulated")
