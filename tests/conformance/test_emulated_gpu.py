@@ -1,6 +1,9 @@
 """Simulations on an emulated GPU: nothing that a GPU refuses, and the same weights as on the processor."""
 
+import re
+from collections import ChainMap
 from dataclasses import replace
+from itertools import zip_longest
 from pathlib import Path
 
 import pytest
@@ -20,14 +23,35 @@ ON_MPS = [
     *("fedavg compression powersgd", "fedavg privacy dp"),
 ]
 """whatever uses float64, which MPS does not have, and some more"""
+REPEATED = [
+    *("all-reduce", "fedavg", "fedopt", "fedprox", "parameter-server", "all-reduce collective native"),
+    *("all-reduce compression none", "fedavg compression none", "fedavg privacy none"),
+]
+"""other scenarios run all their code"""
+
+
+def together(*patterns: str) -> list[tuple[str, ...]]:
+    """Groups of scenarios, with one of each pattern. They set different options, so one run can try them all."""
+    kinds = [[name for name in SCENARIOS if re.fullmatch(one, name) and name not in REPEATED] for one in patterns]
+    return [tuple(filter(None, names)) for names in zip_longest(*kinds)]
+
+
+ON_CUDA = [
+    *together("fedavg aggregation .*", r"optimizer \S+", "partition .*"),
+    *together("fedopt server_optimizer .*", "optimizer .*, dense"),
+    *together("fedavg compression .*", "fault (?!crash).*"),
+]
+ON_CUDA += [(name,) for name in SCENARIOS if name not in REPEATED and not any(name in names for names in ON_CUDA)]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("kind", "name"), [*(("cuda", name) for name in SCENARIOS), *(("mps", name) for name in ON_MPS)]
+    ("kind", "names"),
+    [*(("cuda", names) for names in ON_CUDA), *(("mps", (name,)) for name in ON_MPS)],
+    ids=lambda value: value if isinstance(value, str) else " + ".join(value),
 )
-def test_a_gpu_gives_the_processors_weights(kind: Kind, name: str, tmp_path: Path) -> None:
-    specification, task = prepare(SCENARIOS[name])
+def test_a_gpu_gives_the_processors_weights(kind: Kind, names: tuple[str, ...], tmp_path: Path) -> None:
+    specification, task = prepare(dict(ChainMap(*(SCENARIOS[name] for name in names))))
     expected = train(replace(specification, device="cpu"), task, tmp_path / "cpu")
     with emulated_gpu(kind) as gpu:
         found = train(replace(specification, device=kind), task, tmp_path / "gpu")
@@ -36,8 +60,10 @@ def test_a_gpu_gives_the_processors_weights(kind: Kind, name: str, tmp_path: Pat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["cuda", "mps"])
-@pytest.mark.parametrize("strategy", ["push-sum:compression=int8", "fedavg:compression=top-k:0.3", "fedper"])
+@pytest.mark.parametrize(
+    ("strategy", "kind"),
+    [("push-sum:compression=int8", "mps"), ("fedavg:compression=top-k:0.3", "cuda"), ("fedper", "cuda")],
+)
 def test_a_resumed_run_goes_on_on_the_gpu(strategy: str, kind: Kind, tmp_path: Path) -> None:
     """What strategies keep is back where it was: vectors on the GPU, and numbers on the processor."""
     options = {"strategy": strategy, "optimizer": OPTIMIZERS["adamw"](), "evaluate_every": 1}

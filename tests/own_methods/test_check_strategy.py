@@ -107,7 +107,7 @@ def test_an_own_init_keeps_its_arguments_when_options_are_tried():
 
 
 def test_ignored_options_are_named():
-    assert list(failures(OnePass)) == ["local_epochs=2", "local_steps=1"]
+    assert list(failures(OnePass, workers=4, rounds=2)) == ["local_epochs=2", "local_steps=1"]
 
 
 def test_an_asynchronous_strategy_is_replayed_and_says_why_it_is_not_resumed():
@@ -130,7 +130,7 @@ def test_a_run_without_an_exchange_is_named():
                 if batch.step == 100:
                     node.weights = await node.all_reduce(node.weights)
 
-    assert "shorter period" in check_strategy(Rare, **SMALL).having("skipped")["communication"].detail
+    assert "shorter period" in check_strategy(Rare, workers=2, **SMALL).having("skipped")["communication"].detail
 
 
 def test_noise_that_never_reaches_the_weights_fails():
@@ -140,7 +140,7 @@ def test_noise_that_never_reaches_the_weights_fails():
             return self.decode(node, replies[0]) if self.privacy.private else mean
 
     pytest.importorskip("dp_accounting")
-    assert list(failures(Noiseless)) == ["privacy=dp:1,0.001"]
+    assert list(failures(Noiseless, workers=4, rounds=2, samples=48)) == ["privacy=dp:1,0.001"]
 
 
 def test_real_processes_find_a_module_after_a_notebook_has_changed_its_folder(tmp_path, monkeypatch):

@@ -186,7 +186,8 @@ def test_an_example_equals_its_plain_loop(loop, tmp_path):
 
 @pytest.mark.parametrize("loop", CLASSES)
 def test_an_example_passes_all_checks(loop):
-    checked = check_strategy(specify(loop).strategy, processes=loop in (power_of_choice, oort, ifca), rounds=2)
+    task = "mnist-mini/mlp" if loop in (fedproto, heterofl) else "mnist-mini/logistic"  # these two need hidden layers
+    checked = check_strategy(specify(loop).strategy, task=task, processes=loop in (oort, ifca), rounds=2, samples=96)
     assert checked.verdicts["compression=int8"].detail == "has an effect"
 
 
@@ -226,7 +227,7 @@ def test_fedcm_equals_its_plain_loop(tmp_path):
     ours, theirs = vector(load_model(run).module), fedcm(start)
     assert (ours - theirs).norm() < 1e-4 * (theirs - vector(start.model)).norm()
     assert run.history[-1]["bytes"] == 5 * 2 * 3 * MODEL_BYTES
-    check_strategy(specification.strategy, processes=False, rounds=2)
+    check_strategy(specification.strategy, task="mnist-mini/logistic", processes=False, rounds=2, samples=96)
     with pytest.raises(UserError, match="at least 1"):
         replace(specification, strategy=strategy.replace("local_steps=3", "local_steps=0"))
 

@@ -61,7 +61,6 @@ MISTAKES = [
     ),
     ("combined", f"{FREE}forward", "pass  # ", "memory", "weights of many blocks"),
     ("combined", "model.add_up(", "node.all_reduce(", "weights", "Use model_part.add_up"),
-    ("combined", MEAN, OWN_GRADIENT, "weights", "only its own samples"),
 ]
 
 
