@@ -13,7 +13,8 @@ from manyhands.cli.compare import Compare, study_of
 from manyhands.cli.main import main
 from manyhands.cli.parser.flags import parse
 from manyhands.report.contents import Contents
-from manyhands.report.views import screen, study_sentences
+from manyhands.report.findings.first_table import first_table
+from manyhands.report.views import study_sentences
 from manyhands.studies.baselines import with_baselines
 
 SMALL = {"task": "mnist-mini/mlp", "samples": 96, "test_samples": 50, "epochs": 1, "evaluate_early": False}
@@ -120,10 +121,10 @@ def test_zero_gets_a_baseline_without_our_kernels(tmp_path, capsys, native_kerne
     assert main(words) == 0
     study, trained = Study.read(tmp_path), created(tmp_path)
     assert kernels_by_strategy(study) == {"all-reduce": ["native", "native"], "zero": ["torch", "torch"]}
-    lines = screen(study.contents, 30)
-    letters = {line.split()[0]: line.split()[4] for line in lines if line.startswith(("zero  ", "all-reduce  "))}
+    table = first_table(study.contents.answers[0], with_workers=False)  # the terminal shows the one on sharding
+    letters = {row[0].split()[0]: row[table.header.index("Baseline")] for row in table.rows if row[0] != "single"}
     assert letters == {"all-reduce": "A", "zero": "B"}
-    assert "A: native kernels. B: PyTorch kernels." in " ".join(" ".join(lines).split())
+    assert "A: native kernels. B: PyTorch kernels." in " ".join(table.footnotes)
 
     assert main(["report", str(tmp_path), "--tables", "--quiet"]) == 0
     with (tmp_path / "tables" / "performance_comparison.csv").open(encoding="utf-8-sig") as file:
