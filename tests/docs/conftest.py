@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from manyhands.advice.predict import calibrate
 from manyhands.advice.searching.budget import Budget
 from manyhands.kernels import choice
 from manyhands.strategies import STRATEGIES
@@ -15,6 +14,7 @@ from manyhands.strategies.pipeline_schedules import PIPELINE_SCHEDULES
 from manyhands.tasks.partition import PARTITIONS
 from manyhands.utils.config.values import Family, Value
 from manyhands.utils.user_code.own_code import is_of_package
+from shortcuts import bench_briefly, calibrate_briefly, let_cores_sleep
 
 sys.path.insert(0, str(Path(__file__).parent))
 
@@ -71,7 +71,8 @@ def as_a_reader(monkeypatch: pytest.MonkeyPatch, short_runs_stand_for_long_ones:
 
 @pytest.fixture
 def short_runs_stand_for_long_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A shortened training gets the kernels of the whole one. A calibration has no option that shortens it."""
+    """A shortened training gets the kernels of the whole one. No option shortens the measurements."""
     monkeypatch.setattr(choice, "FEWEST_LARGE_STEPS", 0)
-    monkeypatch.setattr(calibrate, "ROUNDS", 1)
-    monkeypatch.setattr(calibrate, "REPEATS", 3)
+    calibrate_briefly(monkeypatch)
+    bench_briefly(monkeypatch)
+    let_cores_sleep(monkeypatch)

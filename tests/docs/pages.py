@@ -2,7 +2,7 @@
 
 Of the fenced blocks of a page, in order and in one new folder:
 
-- ``bash``: commands, which run as they are written;
+- ``bash``: commands, which run as they are written, except the few in `shortening.UNREAD`;
 - ``shell``: commands, which run with a shorter training (see `shortening`), if the page is one of the `GUIDES`;
 - ``python``: a file, saved under the name in its first line (``# mine.py``); without one it is run;
 - ``output``: what the block before printed, as far as processors agree (see `agree`). If its last line is ``…``, it
@@ -25,7 +25,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).parents[1]))  # when this file runs as a program
 import given
-from shortening import shortened
+from shortening import UNREAD, shortened
 from terminals import ROOT, Terminals
 
 HOW_TOS = sorted(ROOT.glob("docs/how-to/*.md"))
@@ -111,7 +111,8 @@ def _run_commands(page: Path, block: Block, terminals: Terminals) -> str:
         for command in [*given.commands_before(page.stem, written), written]:
             given.write_files(command, terminals.folder)
             local = given.on_this_machine(command)
-            printed += terminals.run(shortened(local) if block.language == "shell" else local)
+            is_shortened = block.language == "shell" or UNREAD.search(local)
+            printed += terminals.run(shortened(local) if is_shortened else local)
     return printed
 
 

@@ -10,6 +10,7 @@ SHORTER = {
     r"bench batch-size": "--samples 512 --repeats 1",
     r"bench scaling": "--samples 512 --test-samples 64 --repeats 1",
     r"bench large-batch": "--samples 1024 --epochs 2 --seed 0",
+    r"compare --task addition/gpt": "--samples 256 --test-samples 8",
     r"reviews.csv/": "--samples 64 --test-samples 4 --epochs 1",
     r"train .*(--cluster sites|targets=|photos/|speeches)": "--epochs 1",
     r"--task (gridworld|gym:)": "--epochs 1 --seed 0",
@@ -21,6 +22,8 @@ SHORTER = {
     r"examples/own_loop.py": "--epochs 1",
 }
 """The first pattern that a command has gives its options. They replace those of the same name."""
+UNREAD = re.compile("compare --task addition/gpt")
+"""the commands that are also shortened in a block of ``bash``, because the page shows no output that depends on them"""
 
 
 def shortened(command: str) -> str:
