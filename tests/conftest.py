@@ -33,6 +33,7 @@ from manyhands.utils.user_code import own_files
 from manyhands.utils.user_code.loaded_source import is_edited
 
 os.environ["MANYHANDS_STATUS"] = "0"  # whether a script prints a status line depends on the machine's speed
+os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # on Linux too, Ray then listens only on loopback
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # two test processes would wait for each other's threads
 torch.set_num_threads(int(os.environ["OMP_NUM_THREADS"]))  # this process has imported torch already
 sys.path.insert(0, str(Path(__file__).parent))
