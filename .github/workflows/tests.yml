@@ -70,4 +70,4 @@ jobs:
       - name: Check the types
         run: mypy src/manyhands tests/utils/config/typed_words.py
       - name: Run all tests
-        run: pytest -n auto -m "slow or not slow" --require-libraries
+        run: pytest -n auto --dist loadfile -m "slow or not slow" --require-libraries
