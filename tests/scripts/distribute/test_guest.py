@@ -164,6 +164,18 @@ def test_two_new_runs_cannot_share_a_folder(tmp_path):
         distribute(*parts(), out=tmp_path)
 
 
+def gathers(lengths):
+    with distribute(*parts()):
+        return [ScriptJob.current.gather("a test", "x" * pair[dist.get_rank()]) for pair in lengths]
+
+
+@on_two_hosts
+def test_ranks_gather_short_and_long_values(tmp_path):
+    lengths = [(0, 100), (1, 5000), (9000, 5000)]
+    for rank in on_hosts(tmp_path, gathers, lengths):
+        assert rank.result == [["x" * length for length in pair] for pair in lengths]
+
+
 def search(strategy):
     """Three trials are left without a word, as in a notebook. Returns the weights of the first and the last."""
     weights = []

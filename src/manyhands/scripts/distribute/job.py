@@ -41,6 +41,8 @@ from manyhands.utils.pytorch.device import synchronize
 from manyhands.utils.terminal.notices import notify
 
 TERMINATED = Ending("stopped by SIGTERM", interrupted=True)
+USUAL_SIZE = 2048
+"""bytes of each rank that `ScriptJob.gather` exchanges at once; only larger values need a second round"""
 
 
 class MismatchedCalls(UserError):
@@ -263,10 +265,7 @@ class ScriptJob:
             raise UserError(f"{call} needs the process group: {advice}")
         self._wait_for_all(call, may_take_long)
         own = _packed((call, self._position.steps, self._progress(), value))
-        sizes = [int(size) for size in self._all_gather(_number(len(own)))]
-        contents = self._all_gather(torch.nn.functional.pad(own, (0, max(sizes) - len(own))))
-        told = [_unpacked(content[:size]) for content, size in zip(contents, sizes, strict=True)]
-        calls, steps, progress, values = zip(*told, strict=True)
+        calls, steps, progress, values = zip(*map(_unpacked, self._all_gather_bytes(own)), strict=True)
         for rank in range(self.place.world):
             if (calls[rank], steps[rank]) != (calls[0], steps[0]):
                 first, other = (f"rank {one} is in {calls[one]} after {steps[one]:,} steps" for one in (0, rank))
@@ -348,6 +347,17 @@ class ScriptJob:
                 if self._peers.gone or self._peers.why_ended(0):
                     self._raise_loss(f"rank {self.place.rank} waits in {call}")
                 time.sleep(NAP / 10)
+
+    def _all_gather_bytes(self, own: Tensor) -> list[Tensor]:
+        """Return the uint8 [n] of each rank, each with its own length."""
+        size = _number(len(own)).view(torch.uint8)
+        firsts = self._all_gather(torch.cat([size, _resized(own, USUAL_SIZE)]))
+        sizes = [int(first[: len(size)].view(torch.int64)) for first in firsts]
+        if max(sizes) <= USUAL_SIZE:
+            contents = [first[len(size) :] for first in firsts]
+        else:
+            contents = self._all_gather(_resized(own, max(sizes)))
+        return [content[:length] for content, length in zip(contents, sizes, strict=True)]
 
     def _all_gather(self, own: Tensor) -> list[Tensor]:
         everybody = [torch.empty_like(own) for _ in range(self.place.world)]
@@ -567,6 +577,11 @@ def _destroy_group() -> None:
 def _number(value: int) -> Tensor:
     """A number as Gloo can send it, int64 [1]."""
     return torch.tensor([value], dtype=torch.int64, device="cpu")
+
+
+def _resized(content: Tensor, length: int) -> Tensor:
+    """Cut off, or filled up with zeros."""
+    return torch.nn.functional.pad(content, (0, length - len(content)))
 
 
 def _packed(value: Any) -> Tensor:
