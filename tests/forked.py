@@ -28,6 +28,7 @@ ENVIRONMENT = dict(os.environ)
 NOT_IMPORTED = {"__main__", "gpu", "integrations", "keras", "live", "nvflare", "ray", "ray_machines", "trackers"}
 """the names of our modules and packages that import large libraries"""
 PASSED_ON = ("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2")
+CORE = "FORKED_CORE"
 _folders: list[str] = []
 """of the servers that this process has started"""
 
@@ -47,6 +48,16 @@ def python(*imported: str) -> tuple[str, ...]:
 def python_without_manyhands() -> tuple[str, ...]:
     """The same with a server that has imported only torch."""
     return start_server([sys.executable], ["torch._dynamo"])  # optimizers import it, which takes as long as torch
+
+
+def on_one_core() -> dict[str, str]:
+    """Variables that keep programs, and those that they start, on the core that this process is using.
+
+    The ranks of a tiny training mostly wake each other. Across two cores, they need half as much time again.
+    """
+    import psutil
+
+    return {CORE: str(psutil.Process().cpu_num())} if sys.platform == "linux" else {}
 
 
 def program_of(process):
@@ -204,6 +215,8 @@ def _answer(connection: socket.socket, folder: str) -> None:
     os.chdir(request["folder"])
     os.environ.clear()
     os.environ.update(request["environment"])
+    if CORE in os.environ:
+        os.sched_setaffinity(0, [int(os.environ[CORE])])
     sys.executable = os.environ.get("PYTHON_EXEC", os.path.join(folder, "python"))
     _begin_anew()
     _end(_status_of(request["arguments"]))

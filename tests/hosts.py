@@ -63,7 +63,7 @@ def running_on_hosts(folder, function, *arguments, disks="ab", per_host=1, impor
     with ExitStack() as ending:
         shared = {"MASTER_PORT": free_port(), "WORLD_SIZE": world, "LOCAL_WORLD_SIZE": per_host}
         if len(disks) > 1:  # they stand for machines, which could not share their memory
-            shared["MANYHANDS_TRANSPORT"] = "gloo"
+            shared |= {"MANYHANDS_TRANSPORT": "gloo"} | forked.on_one_core()
         ranks = []
         for rank in range(world):
             host, local_rank = divmod(rank, per_host)

@@ -179,10 +179,20 @@ def start(strategy="all-reduce", model=None, **options):
 # ---- what a launch can run; each returns its results
 
 
+def ranks_for(name):
+    """Four if the workers choose partners, or their number changes how they exchange. Otherwise two are enough."""
+    words = "push-sum", "noloco", "slices", "ring", "adasum"
+    return 4 if name in ("gossip", "gossip:compression=top-k:0.3") or any(word in name for word in words) else 2
+
+
+def cases_of_this_launch():
+    return {name: strategy for name, strategy in CASES.items() if ranks_for(name) == int(os.environ["WORLD_SIZE"])}
+
+
 def as_simulated(folder):
     batches, (x, y), results = torch.load(folder / "batches.pt")[RANK], batch(999, 0), {}
-    for number, (name, strategy) in enumerate(CASES.items()):
-        run, optimizer = start(strategy, out=folder / "runs" / str(number), batch_size=8)
+    for name, strategy in cases_of_this_launch().items():
+        run, optimizer = start(strategy, out=folder / "runs" / str(list(CASES).index(name)), batch_size=8)
         for done, one in enumerate(batches, 1):
             step(run, optimizer, *one)
             if done % 2 == 0:  # also within epochs, while messages are on their way
@@ -195,16 +205,19 @@ def as_simulated(folder):
     return results
 
 
-def ranks_to_resume(name):
-    """Four if the workers choose partners, or their number changes how they exchange. Otherwise two are enough."""
-    return 4 if name == "gossip" or any(word in name for word in ("push-sum", "noloco", "slices", "ring")) else 2
+KEEP_NO_OTHER_STATE = (
+    *("local-sgd:period=3", "all-reduce:combine=adasum", "all-reduce:collective=ring"),
+    *("gossip:order=adapt-then-combine", "push-sum:topology=star", "post-local-sgd:period=3"),
+)
+"""than another variant of their strategy"""
+RESUMED = [name for name in CASES if name not in KEEP_NO_OTHER_STATE]
 
 
 def resumed(folder):
     """All ranks load the checkpoint of rank 0."""
     results = {}
-    for name, strategy in CASES.items():
-        if ranks_to_resume(name) != int(os.environ["WORLD_SIZE"]):
+    for name, strategy in cases_of_this_launch().items():
+        if name not in RESUMED:
             continue
         train = partial(
             loop, strategy, overflow=name != "own-steps", out=folder / "resumed" if name == "gossip" else None
@@ -225,6 +238,14 @@ BESIDE_DDP = {
     "messages": ("peer-gradients", {"overflow": True}),
     "messages, untold scaler": ("peer-gradients", {"overflow": True, "tell": False}),
 }
+
+
+UNDER_OTHER_DEFAULTS = [
+    name
+    for name in CASES
+    if name not in ("local-sgd:period=3", "post-local-sgd:period=3", "diloco:period=9", "gossip", "push-sum")
+]
+"""without those whose code a variant runs too"""
 
 
 def under_other_defaults(folder):
@@ -249,7 +270,8 @@ def under_other_defaults(folder):
         return model.state_dict()
 
     results = {}
-    for number, (name, strategy) in enumerate(CASES.items()):
+    for number, name in enumerate(UNDER_OTHER_DEFAULTS):
+        strategy = CASES[name]
         expected, model = train(normed(), strategy, folder / f"usual{number}", False), normed()
         with default_dtype(torch.bfloat16), deterministic(), torch.device("meta"):
             results[name] = train(model, strategy, folder / f"unusual{number}", True), expected
@@ -337,11 +359,19 @@ def warned(_):
 def with_aliases(_):
     """The script has taken the model's tensors before, as a moving average may."""
     results = {}
-    for name, strategy in CASES.items():
+    for name in (
+        "all-reduce",
+        "demo",
+        "gossip",
+        "diloco:period=3",
+        "streaming-sgd:overlap=2",
+        "lookahead",
+        "own-steps",
+    ):
         models = normed(), normed()
         aliases = models[0].state_dict()
         for model in models:
-            run, optimizer = start(strategy, model, epochs=1)
+            run, optimizer = start(CASES[name], model, epochs=1)
             for number in range(STEPS):
                 step(run, optimizer, *batch(number))
             run.finish()

@@ -10,7 +10,7 @@ from shared_folders import shared_folder
 
 from .advised_ranks import ADVICE
 from .test_machines import launch, selected
-from .test_ranks import ENVIRONMENT
+from .test_ranks import variables_of_ranks
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.unix]
 @pytest.fixture(scope="module")
 def ranks(request, tmp_path_factory):
     paths = filter(None, [str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")])
-    variables = ENVIRONMENT | {"MASTER_ADDR": "127.0.0.1", "PYTHONPATH": os.pathsep.join(paths)}
+    variables = variables_of_ranks() | {"MASTER_ADDR": "127.0.0.1", "PYTHONPATH": os.pathsep.join(paths)}
     folder, cases = shared_folder(tmp_path_factory, "advice"), selected(request, "ranks")
     return launch(folder, cases, lambda _: variables, ("-m", "scripts.distribute.advised_ranks"))
 

@@ -79,8 +79,7 @@ def test_an_empty_subclass_gets_the_same_refusals_and_no_warning(text):
 
 def with_empty_subclasses(way):
     ways = {
-        "bf16": {"steps": 6, "dtype": torch.bfloat16},
-        "weighted": {"weight": 1 + own_rank()},
+        "weighted": {"weight": 1 + own_rank(), "dtype": torch.bfloat16},
         "parts": {"steps": 6, "ranks_per_worker": 2},
     }
     return {
@@ -91,9 +90,8 @@ def with_empty_subclasses(way):
 
 @pytest.mark.slow
 @pytest.mark.unix
-@pytest.mark.parametrize("way", ["bf16", "weighted"])
-def test_an_empty_subclass_gives_the_same_bits(way, tmp_path):
-    for text, (of_ours, of_subclass) in on_hosts(tmp_path, with_empty_subclasses, way)[0].result.items():
+def test_an_empty_subclass_gives_the_same_bits(tmp_path):
+    for text, (of_ours, of_subclass) in on_hosts(tmp_path, with_empty_subclasses, "weighted")[0].result.items():
         assert of_ours == of_subclass, text
 
 

@@ -18,7 +18,7 @@ from waiting import all_succeed
 from . import elastic
 from .elastic import LAYOUTS, STEPS, STRATEGIES, flat, network, optimizer_and_scheduler
 from .loops import batch
-from .test_ranks import ENVIRONMENT
+from .test_ranks import variables_of_ranks
 
 
 def launched(test):
@@ -34,10 +34,10 @@ def folder(tmp_path_factory):
 @pytest.fixture(scope="module")
 def hosts(folder):
     """The results of each host."""
-    command = [*forked.python(), elastic.__file__, str(folder)]
+    command, variables = [*forked.python(), elastic.__file__, str(folder)], os.environ | variables_of_ranks()
 
     def start(host):
-        return subprocess.Popen([*command, host], env=os.environ | ENVIRONMENT)
+        return subprocess.Popen([*command, host], env=variables)
 
     once(folder, "launch", lambda: all_succeed(list(map(start, "0123"))))
     return [torch.load(folder / f"{host}.pt") for host in range(4)]

@@ -17,26 +17,35 @@ from ports import free_port
 from shared_folders import once, shared_folder
 from waiting import all_succeed
 
-from .test_ranks import ENVIRONMENT
+from .test_ranks import variables_of_ranks
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
 SCRIPT = os.path.join(os.path.dirname(__file__), "machines.py")
 INSIDE = ("ddp", "fsdp")
 DILOCO = "diloco:period=3"
-OF_GRADIENTS, OF_WEIGHTS = ("all-reduce", "peer-gradients"), (DILOCO, "gossip")
 HABITS = {
-    "accumulates": (*OF_GRADIENTS, *OF_WEIGHTS),
-    **dict.fromkeys(["drops_steps", "overflows"], (*OF_GRADIENTS, DILOCO)),
-    **dict.fromkeys(["has_a_closure", "has_leftovers"], ("all-reduce", DILOCO)),
-    "rolls_back": OF_WEIGHTS,
-    "skips_batches": ("all-reduce",),
-    **dict.fromkeys(["loads_one_layer", "copies_earlier_weights", "loads_one_shard", "evaluates"], (DILOCO,)),
-    **dict.fromkeys(["guards_the_scaler", "guards_one_scaler"], (DILOCO,)),
+    "accumulates": {"ddp": ["peer-gradients", DILOCO], "fsdp": ["all-reduce", "gossip"]},
+    "drops_steps": {"ddp": ["all-reduce", DILOCO], "fsdp": ["peer-gradients", DILOCO]},
+    "overflows": {"ddp": ["peer-gradients", DILOCO], "fsdp": ["all-reduce", DILOCO]},
+    "has_a_closure": {"ddp": [DILOCO], "fsdp": ["all-reduce"]},
+    "has_leftovers": {"ddp": ["all-reduce"], "fsdp": [DILOCO]},
+    "rolls_back": {"ddp": ["gossip"], "fsdp": [DILOCO]},
+    "skips_batches": {"ddp": ["all-reduce"], "fsdp": ["all-reduce"]},
+    "loads_one_layer": {"ddp": [DILOCO], "fsdp": [DILOCO]},
+    "copies_earlier_weights": {"ddp": [DILOCO], "fsdp": [DILOCO]},
+    "loads_one_shard": {"fsdp": [DILOCO]},
+    "evaluates": {"fsdp": [DILOCO]},
+    "guards_the_scaler": {"ddp": [DILOCO], "fsdp": [DILOCO]},
+    "guards_one_scaler": {"ddp": [DILOCO], "fsdp": [DILOCO]},
 }
-RESUMED = (
-    *(DILOCO, "all-reduce", "gossip:compression=top-k:0.3", "push-sum"),
-    *("streaming-diloco:period=3", "streaming-sgd:overlap=2", "streaming-sgd:overlap=2,reduce=slices", "lookahead"),
-)
+"""the strategies, by what is inside of a worker. test_irregular.py has more of them, with workers of one rank"""
+RESUMED = {
+    "ddp": [DILOCO, "all-reduce", "demo", "push-sum", "streaming-sgd:overlap=2", "lookahead"],
+    "fsdp": [
+        *(DILOCO, "all-reduce", "gossip:compression=top-k:0.3"),
+        *("streaming-diloco:period=3", "streaming-sgd:overlap=2,reduce=slices"),
+    ],
+}
 REFUSALS = {
     "three": "start a multiple of 3",
     "unequal": "rank 0 has ranks_per_worker=1, but rank 2 has ranks_per_worker=2",
@@ -87,7 +96,8 @@ def folder(tmp_path_factory):
 @pytest.fixture(scope="module")
 def ranks(request, folder):
     cases = dict.fromkeys(selected(request, "ranks"))
-    return launch(folder, cases, lambda rank: ENVIRONMENT | {"MASTER_ADDR": "127.0.0.1"})
+    variables = variables_of_ranks() | {"MASTER_ADDR": "127.0.0.1"}
+    return launch(folder, cases, lambda _: variables)
 
 
 def assert_pairs_close(ranks, case, tolerance):
@@ -107,7 +117,12 @@ def test_diloco_equals_a_loop_by_hand_around_torchs_own_wrapper(case, ranks, fol
 
 @pytest.mark.parametrize(
     "case",
-    [f"habit {inside} {habit} {strategy}" for inside in INSIDE for habit in HABITS for strategy in HABITS[habit]],
+    [
+        f"habit {inside} {habit} {strategy}"
+        for habit, workers in HABITS.items()
+        for inside, strategies in workers.items()
+        for strategy in strategies
+    ],
 )
 def test_an_irregular_loop_gives_what_it_gives_by_hand(case, ranks):
     assert_pairs_close(ranks, case, 1e-6)
@@ -118,9 +133,7 @@ def test_compressed_gossip_leaves_loaded_weights_as_they_are(case, ranks):
     assert_pairs_close(ranks, case, 1e-6)
 
 
-@pytest.mark.parametrize(
-    "case", ["resumed ddp demo", *(f"resumed {inside} {strategy}" for inside in INSIDE for strategy in RESUMED)]
-)
+@pytest.mark.parametrize("case", [f"resumed {inside} {strategy}" for inside in INSIDE for strategy in RESUMED[inside]])
 def test_a_resumed_script_ends_with_the_same_bits(case, ranks):
     assert_pairs_close(ranks, case, 0)
     assert_close(ranks[3][case], ranks[0][case], atol=0, rtol=0)

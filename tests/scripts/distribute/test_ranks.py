@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -23,13 +24,16 @@ from . import loops
 from .loops import BESIDE_DDP, CASES, EPOCHS, STEPS
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
-ENVIRONMENT = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": loopback_interface()}
+
+
+def variables_of_ranks():
+    return {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": loopback_interface()} | forked.on_one_core()
 
 
 def launch(ranks, *arguments, script=loops.__file__):
     options = f"--nproc-per-node={ranks}", "--master-addr=127.0.0.1", f"--master-port={free_port()}"
     command = [*forked.python(), "-m", "torch.distributed.run", *options, script, *arguments]
-    return subprocess.run(command, env=os.environ | ENVIRONMENT, capture_output=True, text=True)
+    return subprocess.run(command, env=os.environ | variables_of_ranks(), capture_output=True, text=True)
 
 
 def torchrun(ranks, folder, *names, script=loops.__file__):
@@ -43,34 +47,39 @@ def torchrun(ranks, folder, *names, script=loops.__file__):
     return [torch.load(folder / f"{rank}.pt") for rank in range(ranks)]
 
 
-@pytest.fixture(scope="module")
-def task():
-    train = tuple(map(torch.cat, zip(*map(loops.batch, range(4 * STEPS)), strict=True)))
-    return Task(model=loops.normed(), train=train, test=loops.batch(999), optimizer=loops.sgd), train
+def training_set(workers):
+    return tuple(map(torch.cat, zip(*map(loops.batch, range(workers * STEPS)), strict=True)))
+
+
+def task_for(workers):
+    return Task(model=loops.normed(), train=training_set(workers), test=loops.batch(999), optimizer=loops.sgd)
 
 
 def exchanged_bytes(row):
     return row["bytes"] - row["overhead_bytes"]
 
 
-def simulated(strategy):
-    return Specification(strategy=strategy, workers=4, epochs=EPOCHS, batch_size=8, kernels="torch", device="cpu")
+def simulated(strategy, workers):
+    return Specification(strategy=strategy, workers=workers, epochs=EPOCHS, batch_size=8, kernels="torch", device="cpu")
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory):
-    return shared_folder(tmp_path_factory, "four")
+def as_simulated(tmp_path_factory):
+    """Gives the folder and the results of so many ranks, which have no process group of their own."""
 
+    def save_batches(folder, workers):
+        shares = lab.prepare(simulated(CASES["all-reduce"], workers), task_for(workers)).split.train
+        samplers, (x, y) = [Sampler(shares[rank], 8, 0, rank) for rank in range(workers)], training_set(workers)
+        drawn = [[sampler.next_batch() for _ in range(EPOCHS * STEPS)] for sampler in samplers]
+        torch.save([[(x[one], y[one]) for one in own] for own in drawn], folder / "batches.pt")
 
-@pytest.fixture(scope="module")
-def four(folder, task):
-    """They have the batches of the simulated workers, and no process group of their own."""
-    shares, (x, y) = lab.prepare(simulated(CASES["all-reduce"]), task[0]).split.train, task[1]
-    samplers = [Sampler(shares[rank], 8, 0, rank) for rank in range(4)]
-    drawn = [[sampler.next_batch() for _ in range(EPOCHS * STEPS)] for sampler in samplers]
-    batches = [[(x[one], y[one]) for one in own] for own in drawn]
-    once(folder, "batches", lambda: torch.save(batches, folder / "batches.pt"))
-    return torchrun(4, folder, "as_simulated")
+    @cache
+    def train(workers):
+        folder = shared_folder(tmp_path_factory, f"simulated-by-{workers}")
+        once(folder, "batches", lambda: save_batches(folder, workers))
+        return folder, torchrun(workers, folder, "as_simulated")
+
+    return train
 
 
 @pytest.fixture(scope="module")
@@ -98,14 +107,15 @@ def test_the_cases_have_every_strategy_that_is_taken():
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_a_strategy_equals_its_simulation(name, four, folder, task, tmp_path):
-    simulation = RunFolder(lab.train(simulated(CASES[name]), task=task[0], out=tmp_path, quiet=True))
+def test_a_strategy_equals_its_simulation(name, as_simulated, tmp_path):
+    folder, ranks = as_simulated(workers := loops.ranks_for(name))
+    simulation = RunFolder(lab.train(simulated(CASES[name], workers), task=task_for(workers), out=tmp_path, quiet=True))
     expected = {key: value for key, value in simulation.read_model().items() if value.is_floating_point()}
-    for rank in four:
+    for rank in ranks:
         assert_close({key: rank["as_simulated"][name][key] for key in expected}, expected, atol=1e-6, rtol=0)
 
     run = RunView.read(folder / "runs" / str(list(CASES).index(name)))
-    assert (run.status, run.problems, sorted(run.spans)) == ("finished", (), [0, 1, 2, 3])
+    assert (run.status, run.problems, sorted(run.spans)) == ("finished", (), list(range(workers)))
     for ours, theirs in zip(run.history[1::2], simulation.read_history()[1:], strict=True):
         # A simulation waits for a travelling mean after each epoch, and a script does not.
         is_ahead = name.startswith(("eager", "streaming")) and ours["epoch"] < EPOCHS
@@ -116,9 +126,9 @@ def test_a_strategy_equals_its_simulation(name, four, folder, task, tmp_path):
     assert sum(losses) / 2 == pytest.approx(simulation.read_last_row()["train_loss"], abs=1e-5)
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", loops.RESUMED)
 def test_a_resumed_script_ends_with_the_same_bits(name, resumed):
-    for rank in resumed[loops.ranks_to_resume(name)]:
+    for rank in resumed[loops.ranks_for(name)]:
         assert_close(*rank["resumed"][name], atol=0, rtol=0)
 
 
@@ -139,7 +149,7 @@ def test_averaged_gradients_equal_ddp(name, two):
     assert_close(*two[0]["beside_ddp"][name], atol=1e-12 if name == "float64" else 1e-6, rtol=0)
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", loops.UNDER_OTHER_DEFAULTS)
 def test_the_defaults_of_the_script_change_no_bit(name, two):
     for rank in two:
         assert_close(*rank["under_other_defaults"][name], atol=0, rtol=0)
@@ -223,7 +233,8 @@ def test_ranks_with_different_numbers_of_steps_end(tmp_path):
 )
 def test_a_rank_that_is_gone_ends_the_other(name, words, tmp_path):
     """With the variables of srun, which does not end the other as torchrun would."""
-    shared = ENVIRONMENT | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "SLURM_STEP_NUM_TASKS": "2"}
+    shared = variables_of_ranks() | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+    shared["SLURM_STEP_NUM_TASKS"] = "2"
     command = [*forked.python(), loops.__file__, str(tmp_path), name]
     ranks = [
         subprocess.Popen(command, env=os.environ | shared | {"SLURM_PROCID": rank}, stderr=subprocess.PIPE, text=True)

@@ -19,7 +19,7 @@ from ports import free_port
 
 from . import sequences
 from .sequences import RANKS, STRATEGIES, PlainLoop
-from .test_ranks import ENVIRONMENT
+from .test_ranks import variables_of_ranks
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
 LONG_SEARCH = int(os.environ.get("SEQUENCES", 0))
@@ -32,9 +32,8 @@ class Ranks:
         self._new_folder, self._processes = new_folder, []
 
     def _start(self):
-        shared = (
-            os.environ | ENVIRONMENT | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
-        )
+        shared = os.environ | variables_of_ranks()
+        shared |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
         command, pipes = [*forked.python(), sequences.__file__], {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         self._processes = [
             subprocess.Popen(command, env=shared | {"RANK": str(rank)}, cwd=self._new_folder(), text=True, **pipes)

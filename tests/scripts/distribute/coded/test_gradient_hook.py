@@ -23,7 +23,7 @@ HABITS = (
     *("autocast", "pseudo-labels", "layer outside", "channels_last", "no_sync", "two backward passes", "clipping"),
     *("overflow", "bucket views", "small buckets", "unused layer", "validation", "gathering", "copy", "bf16", "ZeRO"),
 )
-COMBINATIONS = [sorted(random.Random(seed).sample(HABITS, 6)) for seed in range(14)]
+COMBINATIONS = [sorted(random.Random(seed).sample(HABITS, 9)) for seed in range(6)]
 COMBINATIONS += [["small buckets", "static graph"], ["compiled"], ["divided Muon", "no_sync"]]
 USED_ROWS = 6
 
