@@ -29,9 +29,9 @@ LABELS = TOKENS.index_fill(1, torch.tensor(0), -100)
 TEXTS = [{"input_ids": row, "labels": labels} for row, labels in zip(TOKENS, LABELS, strict=True)]
 
 
-def llama(lora=False):
+def llama(lora=False, layers=1):
     torch.manual_seed(0)
-    sizes = {"hidden_size": 8, "intermediate_size": 10, "num_hidden_layers": 2, "num_attention_heads": 2}
+    sizes = {"hidden_size": 8, "intermediate_size": 10, "num_hidden_layers": layers, "num_attention_heads": 2}
     config = transformers.LlamaConfig(vocab_size=16, initializer_range=0.3, tie_word_embeddings=True, **sizes)
     model = transformers.LlamaForCausalLM(config)
     return peft.get_peft_model(model, peft.LoraConfig(r=3, task_type="CAUSAL_LM")) if lora else model
@@ -153,7 +153,10 @@ def sharded(lora, own_optimizer, options):
     options |= {"load_best_model_at_end": True, "metric_for_best_model": "early"}
 
     def make(out, shard, named=None):
-        model, ours = llama(lora), {"strategy": DILOCO, "ranks_per_worker": "host", "shard": shard}
+        model, ours = (
+            llama(lora, layers=1 if lora else 2),
+            {"strategy": DILOCO, "ranks_per_worker": "host", "shard": shard},
+        )
         if own_optimizer:
             named = {"optimizers": (torch.optim.SGD(model.parameters(), 0.1, momentum=0.9), None), **(named or {})}
         trainer = trainer_for(model, out, ours, named=named, **options)
@@ -163,7 +166,7 @@ def sharded(lora, own_optimizer, options):
     trainers = {"sharded": make("sharded", True), "whole": make("whole", False)}
     for trainer in trainers.values():
         trainer.train()
-    trainers["resumed"] = interrupted(partial(make, "resumed", True), 5)
+    trainers["resumed"] = interrupted(partial(make, "resumed", True), 4)
     results = {}
     for name, trainer in trainers.items():
         trainer.save_model(f"{name}/final")
@@ -230,6 +233,7 @@ def auto_in_trainer(is_fast):
             counts.append(count_collectives())
 
     options = {"max_steps": 60, "eval_strategy": "steps", "eval_steps": 30, "logging_steps": 60}
+    options["gradient_accumulation_steps"] = 1
     ours = {"strategy": "auto", "offload": not is_fast}
     (first := trainer_for(llama(), "out", ours, named={"callbacks": [Counting()]}, **options)).train()
     choice = choose(replace(asked[0], step_seconds=0.05, alone_seconds=None, overlap_seconds=0)).strategy

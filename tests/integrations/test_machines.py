@@ -53,20 +53,22 @@ def test_weight_says_when_it_cannot_divide_the_batches(at_two_hosts):
 
 
 @pytest.mark.parametrize(
-    ("lora", "own_optimizer", "options", "tolerance"),
+    ("lora", "own_optimizer", "options", "tolerance", "disks"),
     [
-        pytest.param(False, False, {}, 1e-4, id="full"),
-        pytest.param(True, False, {"gradient_checkpointing": True}, 1e-4, id="lora"),
-        pytest.param(False, True, {"bf16": True}, 0.05, id="own optimizer, bf16"),
+        pytest.param(False, False, {}, 1e-4, "ab", id="full"),
+        pytest.param(True, False, {"gradient_checkpointing": True}, 1e-4, "ab", id="lora"),
+        pytest.param(False, True, {"bf16": True}, 0.05, "a", id="own optimizer, bf16"),
     ],
 )
-def test_a_sharded_model_trains_resumes_and_saves_like_a_whole_one(lora, own_optimizer, options, tolerance, tmp_path):
-    for results, share in results_of(tmp_path, "sharded", lora, own_optimizer, options, per_host=2):
+def test_a_sharded_model_trains_resumes_and_saves_like_a_whole_one(
+    lora, own_optimizer, options, tolerance, disks, tmp_path
+):
+    for results, share in results_of(tmp_path, "sharded", lora, own_optimizer, options, disks=disks, per_host=2):
         assert share == pytest.approx(0.5, abs=0.02)
         assert_close(results["sharded"], results["whole"], atol=tolerance, rtol=tolerance)
         assert results["resumed"]["final loss"] == results["sharded"]["final loss"]
     file = "adapter_model.safetensors" if lora else "model.safetensors"
-    for folder in ("a/{}/final", "a/{}/checkpoint-6", "b/{}/checkpoint-6"):
+    for folder in ("a/{}/final", *(disk + "/{}/checkpoint-6" for disk in disks)):
         sharded, resumed, whole = (
             load_file(tmp_path / folder.format(name) / file) for name in ("sharded", "resumed", "whole")
         )

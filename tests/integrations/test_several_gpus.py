@@ -3,6 +3,7 @@
 import os
 
 import pytest
+import torch
 from safetensors.torch import load_file
 from torch.testing import assert_close
 
@@ -26,6 +27,7 @@ def train_sharded(has_gpu):
     ours = {"strategy": DILOCO, "shard": True}
     trainer = interrupted(lambda **named: trainer_for(llama(), "out", ours, **options | named), 2)
     trainer.save_model("final")
+    torch.distributed.barrier()  # on an emulated GPU, a rank that only sends its shards does not wait for their arrival
     logs = [[row[key] for key in ("loss", "grad_norm", "eval_loss") if key in row] for row in trainer.state.log_history]
     return logs, str(trainer.model.device), list(the_gpu().faults) if has_gpu else []
 

@@ -18,8 +18,9 @@ import jobs
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from proc import TWO_WORKERS, alive, descendants
+from proc import TWO_WORKERS, alive, descendants, family, forked_manyhands
 
+import forked
 from manyhands import lab
 from manyhands.clusters.emulated_hosts import medium
 from manyhands.clusters.emulated_hosts.cgroups import PREFIX
@@ -322,24 +323,25 @@ class TestRemoval:
     @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, 9])
     @pytest.mark.slow
     def test_in_the_middle_of_a_run(self, number: signal.Signals, tmp_path: Path) -> None:
-        command = [sys.executable, "-m", "manyhands", "train", *self.FLAGS, "--out", str(tmp_path / "run")]
+        program = [sys.executable, "-m", "manyhands"] if number == signal.SIGTERM else forked_manyhands()
+        command = [*program, "train", *self.FLAGS, "--out", str(tmp_path / "run")]
         own = os.stat("/proc/self/ns/net").st_ino
         launcher = subprocess.Popen(command, stderr=subprocess.PIPE, text=True, start_new_session=True)
         run = RunFolder(tmp_path / "run")
         assert until(lambda: len(run.read_history()) > 2), launcher.communicate()
-        pids = descendants(launcher.pid)
+        pids, launcher_pid = family(launcher), forked.program_of(launcher).pid
         inside = {inode for pid, inode in namespaces().items() if pid in pids} - {own}
         assert len(inside) == 2
-        assert groups_of(launcher.pid)
+        assert groups_of(launcher_pid)
         if number == signal.SIGKILL:
             launcher.kill()  # it alone, which cannot say good-bye
         else:
-            os.killpg(launcher.pid, number)
+            os.killpg(launcher.pid, number)  # of a fresh one, this reaches the workers too
         _, complaint = launcher.communicate()
         if number == signal.SIGINT:
             assert complaint.startswith("manyhands: interrupted; continue with:")
         assert until(lambda: not any(map(alive, pids)))
-        assert until(lambda: not groups_of(launcher.pid))
+        assert until(lambda: not groups_of(launcher_pid))
         assert inside.isdisjoint(namespaces().values())
 
     @pytest.mark.slow

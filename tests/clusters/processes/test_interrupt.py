@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from proc import TWO_WORKERS, alive, descendants
+from proc import TWO_WORKERS, alive, descendants, family, forked_manyhands
 
 import forked
 from manyhands import Processes, lab
@@ -29,9 +29,11 @@ FLAGS = [
 ]
 
 
-def start(folder: Path) -> subprocess.Popen[str]:
+def start(folder: Path, *, is_fresh: bool = True) -> subprocess.Popen[str]:
+    """Only a fresh command has all its processes in its group."""
+    program = [sys.executable, "-m", "manyhands"] if is_fresh else forked_manyhands()
     return subprocess.Popen(
-        [sys.executable, "-m", "manyhands", "train", *FLAGS, "--out", str(folder)],
+        [*program, "train", *FLAGS, "--out", str(folder)],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
@@ -166,10 +168,10 @@ def test_a_run_reaches_its_next_checkpoint_in_a_shutdown(cluster: str, order: st
 @pytest.mark.parametrize("name", ["SIGINT", "SIGTERM", "SIGKILL"])
 def test_an_interrupted_run_can_be_resumed_and_leaves_no_process(name: str, tmp_path: Path) -> None:
     number, folder = signal.Signals[name], tmp_path / "run"
-    command = start(folder)
+    command = start(folder, is_fresh=number == signal.SIGINT)
     run = RunFolder(folder)
     assert until(lambda: len(run.read_history()) > 2), command.communicate()
-    pids = descendants(command.pid)
+    pids = family(command)
     assert len(pids) >= 2
     if number != signal.SIGKILL:
         if number == signal.SIGTERM:

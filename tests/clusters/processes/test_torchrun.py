@@ -3,7 +3,6 @@
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -48,7 +47,7 @@ def assert_trained(folder: Path, scratch: Path) -> None:
 
 
 def test_torchrun_on_one_host(tmp_path: Path) -> None:
-    torchrun = [sys.executable, *TORCHRUN, "--standalone", "--nproc-per-node", "2"]
+    torchrun = [*forked.python(), *TORCHRUN, "--standalone", "--nproc-per-node", "2"]
     command = [*torchrun, *TRAIN, "--epochs", "1", "--out", tmp_path / "run"]
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
@@ -115,7 +114,8 @@ def test_ranks_with_different_revisions_of_the_model_do_not_train(tmp_path: Path
 PATIENT_UNTIL = """
 import os, sys
 from manyhands.cli.main import main
-from manyhands.clusters.processes import heartbeat, rendezvous, peers
+from manyhands.clusters.processes import heartbeat, peers
+from manyhands.clusters.processes.start import rendezvous
 
 verdict = heartbeat.Monitor.verdict
 heartbeat.Monitor.verdict = lambda monitor: verdict(monitor) if os.path.exists({file!r}) else ""
