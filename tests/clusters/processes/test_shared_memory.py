@@ -1,6 +1,7 @@
 """Exchanges through shared memory: their results, their fallbacks, and what happens if a rank fails."""
 
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -10,12 +11,14 @@ import time
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import psutil
 import pytest
 import torch
 import torch.distributed as dist
+from proc import forked_manyhands
 
 import forked
 import manyhands as mh
@@ -56,7 +59,7 @@ def connected(place, free=PLENTY):
 def numbers_of(rank, length, dtype=torch.float32):
     """Of very different sizes, so that the order of a sum shows in its bits."""
     generator = torch.Generator().manual_seed(rank)
-    return (torch.randn(length, generator=generator) * 10 ** torch.randint(4, (length,), generator=generator)).to(dtype)
+    return torch.empty(length).uniform_(-10, 10, generator=generator).pow_(3).to(dtype)
 
 
 def exchange_all(place, free):
@@ -124,6 +127,20 @@ def send_to_first(place, free, can_reserve):
 @pytest.mark.parametrize(("free", "can_reserve"), [(PLENTY, True), (LITTLE, True), (PLENTY, False)])
 def test_messages_keep_their_order_also_if_some_need_gloo(pool, free, can_reserve):
     assert pool.call(send_to_first, free, can_reserve)[0]
+
+
+def ring_late(place):
+    """Rank 0 stalls in its last message to rank 2, for so long that rank 1 can leave."""
+    with connected(place) as (links, _):
+        if place.rank == 0:
+            bells = links.wire.mailbox.segment.bells
+            ring = bells[2].release
+            bells[2] = SimpleNamespace(release=lambda: (time.sleep(5 * shared_memory.LONGEST_SLEEP), ring()))
+    return True
+
+
+def test_a_rank_may_leave_while_another_one_stalls_in_its_last_message(pool):
+    assert all(pool.call(ring_late))
 
 
 TROUBLES = {
@@ -339,16 +356,6 @@ def test_the_summary_and_the_report_name_the_transport(pool, tmp_path, transport
     assert name in (tmp_path / "run/report.html").read_text("utf-8")
 
 
-COMMAND = """
-import multiprocessing, sys
-from manyhands.cli.main import main
-
-if __name__ == "__main__":
-    multiprocessing.set_executable(sys.executable)  # so the workers are forked too
-    sys.exit(main())
-"""
-
-
 @pytest.mark.linux
 @pytest.mark.parametrize(("size", "transport"), [("4m", "shared-memory"), ("256k", "gloo")])
 def test_a_container_with_little_shared_memory_trains_the_same_weights(pool, tmp_path, size, transport):
@@ -362,9 +369,11 @@ def test_a_container_with_little_shared_memory_trains_the_same_weights(pool, tmp
     steps += ["mount --rbind /mnt /dev/shm", f"cd {tmp_path}"]
     options = {"task": "mnist-mini/mlp", "strategy": "gossip", "cluster": OPTIONS}
     usual = mh.train(specify(**options), out=tmp_path / "usual", pool=pool, quiet=True)
-    (tmp_path / "command.py").write_text(COMMAND)
-    train = "command.py train --task mnist-mini/mlp --strategy gossip --cluster processes --cluster.threads 1"
+    train = "train --task mnist-mini/mlp --strategy gossip --cluster processes --cluster.threads 1"
     train += " --samples 256 --test-samples 50 --epochs 1 --workers 2 --out small"
-    subprocess.run(["unshare", "--mount", "sh", "-c", " && ".join([*steps, f"{python} {train}"])], check=True)
+    subprocess.run(
+        ["unshare", "--mount", "sh", "-c", " && ".join([*steps, f"{shlex.join(forked_manyhands())} {train}"])],
+        check=True,
+    )
     assert mh.RunView.read(tmp_path / "small").record["transport"] == transport
     assert (tmp_path / "small/model.safetensors").read_bytes() == (usual / "model.safetensors").read_bytes()

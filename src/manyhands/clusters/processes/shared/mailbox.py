@@ -73,7 +73,7 @@ class Mailbox:
         segment = self.segment
         if source is not None:
             segment.wait(segment.incoming[SENT][source], [source])
-        segment.wait(segment.bells[self._rank], segment.others if source is None else [source])
+        segment.wait(segment.bells[self._rank], segment.others)  # an earlier call may have used this sender's ring
         if source is None:  # each message rings the bell once, so one is there. No sender is preferred twice in a row
             in_turn = sorted(segment.others, key=lambda rank: rank <= self._last_source)
             source = self._last_source = next(rank for rank in in_turn if segment.incoming[SENT][rank].acquire(False))
