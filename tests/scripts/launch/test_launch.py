@@ -98,13 +98,13 @@ def start(tmp_path: Path) -> Iterator[Start]:
 @pytest.mark.slow
 @pytest.mark.linux
 def test_two_hosts_meet_at_one_address_and_save_before_they_end(start: Start) -> None:
-    first = start(f"{FIRST} --hosts 2 train.py --quiet --hosts 'a b' -h", is_fresh=True)
+    first = start(f"{FIRST} --hosts 2 train.py --quiet --hosts 'a b' -h")
     first.shows("waiting for 1 more of 2 hosts; here so far: 127.0.0.1")
     second = start(first.join, is_fresh=True)
     for host in (first, second):
         host.shows(re.escape("one of 2 with ['--quiet', '--hosts', 'a b', '-h']"))
         host.shows("use a trusted network")
-    sockets = first.process.net_connections() + second.process.net_connections()
+    sockets = first.launcher.net_connections() + second.process.net_connections()
     assert {end.laddr.ip for end in sockets if end.status == "LISTEN"} == {"127.0.0.1"}
 
     second.process.terminate()
@@ -138,9 +138,9 @@ def a_failure_ends_a_fixed_job(start: Start) -> None:
 
 
 def a_second_ctrl_c_kills_the_script(start: Start) -> None:
-    host = start(f"{FIRST} --hosts 1 --grace 9999 train.py", is_fresh=True)
+    host = start(f"{FIRST} --hosts 1 --grace 9999 train.py")
     host.shows("one of 1")
-    (script,) = host.process.children()
+    (script,) = host.launcher.children()
     host.process.send_signal(signal.SIGINT)
     host.shows("saving")
     host.process.send_signal(signal.SIGINT)
