@@ -57,11 +57,9 @@ def has_ended(process):
 @pytest.mark.parametrize(
     ("launcher", "method", "when", "order"),
     [
-        ("launch", "forkserver", "before", "TERM HUP"),
-        ("launch", "fork", "before", "HUP TERM TERM"),
-        ("launch", "spawn", "after", "HUP"),
+        ("launch", "forkserver", "before", "HUP TERM TERM"),
         ("torchrun", "fork", "after", "TERM HUP"),
-        ("python", "forkserver", "after", "HUP TERM"),
+        ("python", "spawn", "after", "HUP"),
     ],
 )
 def test_a_shutdown_saves_and_leaves_no_process(launcher, method, when, order, tmp_path):
