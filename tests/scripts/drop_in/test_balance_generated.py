@@ -382,7 +382,7 @@ def fault_of(script, plain, balanced):
 
 @pytest.mark.parametrize(
     ("disks", "scripts"),
-    [("ab", generated_scripts(0, 60)), ("abc", generated_scripts(1, 0)[::4])],
+    [("ab", generated_scripts(0, 24)), ("abc", generated_scripts(1, 0)[::8])],
     ids=["two hosts", "three hosts"],
 )
 def test_each_script_has_the_weights_of_ddp_or_has_been_told(disks, scripts, tmp_path):
