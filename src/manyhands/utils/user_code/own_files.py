@@ -112,7 +112,7 @@ def run_file(path: Path, purpose: str) -> ModuleType:
         raise UserError(f"cannot read {path} ({error.strerror}): {purpose}") from None
     note_run(file)
     if file.parent not in _entered:
-        _entered[file.parent] = {package for package, home in _homes().items() if home == file.parent}
+        _entered[file.parent] = {package for package, home in _homes(sys.modules).items() if home == file.parent}
     _enter(file.parent)
     known = sys.modules.get(name)
     is_imported = known is not None and not hasattr(known, _WAS_RUN)
@@ -212,12 +212,14 @@ def _hiding(folder: Path) -> dict[str, Path]:
     """Return the loaded packages of yours that hide files of a folder, each with its own folder."""
     if is_installed(folder):
         return {}
-    return {package: home for package, home in _homes().items() if home != folder and _offers(folder, package)}
+    entries = {entry.stem for entry in folder.glob("*")}  # large libraries load ten thousand modules of other names
+    homes = _homes({name: module for name, module in sys.modules.copy().items() if name.partition(".")[0] in entries})
+    return {package: home for package, home in homes.items() if home != folder and _offers(folder, package)}
 
 
-def _homes() -> dict[str, Path]:
-    """Return the folder of each loaded package of yours."""
-    namespaces = {name: getattr(module, "__dict__", {}) for name, module in list(sys.modules.items())}
+def _homes(modules: dict[str, ModuleType]) -> dict[str, Path]:
+    """Return the folder of each package of yours among these modules."""
+    namespaces = {name: getattr(module, "__dict__", {}) for name, module in list(modules.items())}
     return {name.partition(".")[0]: home for name, space in namespaces.items() if (home := _folder_of(space))}
 
 
