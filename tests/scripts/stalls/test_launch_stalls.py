@@ -5,13 +5,14 @@ import shlex
 import signal
 import sys
 import sysconfig
+from types import SimpleNamespace
 
 import pytest
 
 from launches import FIRST, terminals_in
 from manyhands.scripts.stalls.judge import StallJudge
 from manyhands.scripts.stalls.notice import MAY_BE_HARMLESS, MAY_BE_NETWORK, OUT_OF_STEP, describe_stall
-from manyhands.scripts.stalls.reporter import C10D, locate
+from manyhands.scripts.stalls.reporter import C10D, RankReporter, locate
 from manyhands.scripts.stalls.state import RankState, forget_states, read_states, write_state
 from manyhands.scripts.stalls.watch import current_ranks
 from manyhands.utils.processes.call_stack import StackCall
@@ -220,6 +221,11 @@ def test_a_damaged_file_is_skipped_and_a_restart_forgets_all(tmp_path):
     assert read_states(tmp_path) == [rank(0)]
     forget_states(tmp_path)
     assert read_states(tmp_path) == []
+
+
+def test_a_spawned_rank_is_known_before_its_next_report(tmp_path):
+    RankReporter(SimpleNamespace(folder=tmp_path, rank=0, world=1)).note_rank(1, 2)
+    assert [(state.rank, state.world, state.is_spawner) for state in read_states(tmp_path)] == [(1, 2, False)]
 
 
 # ---- real jobs

@@ -62,8 +62,10 @@ class RankReporter:
         return cls._running
 
     def note_rank(self, rank: int, world: int) -> None:
-        """Note the rank with which the script joins its process group."""
-        self._identity = self._identity._replace(rank=rank, world=world, is_spawner=False)
+        """Note the rank with which the script joins its process group. It may be stopped before its next report."""
+        with self._is_looking:
+            self._identity = self._identity._replace(rank=rank, world=world, is_spawner=False)
+            write_state(self._folder, self._identity._replace(beat=self._last.beat))
 
     def _run(self) -> None:
         while not self._is_over.is_set():
