@@ -21,10 +21,11 @@ import sys, torch, manyhands as mh
 
 samples = torch.randn(64, 4), torch.arange(64) % 2
 model = lambda: torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.ReLU(), torch.nn.Linear(8, 2))
+loaded_by_name = "manyhands.plugins.", "manyhands.kernels"
 for kernels in ("torch", "auto"):
     run = mh.Specification(workers=2, epochs=1, batch_size=8, kernels=kernels)
     mh.train(run, task=mh.Task(model=model, train=samples, test=samples), out=kernels, quiet=True)
-    print(*sorted({name.split(".")[2] for name in sys.modules if name.startswith("manyhands.plugins.")}))
+    print(*sorted({name.split(".")[1] for name in sys.modules if name.startswith(loaded_by_name)}))
 print(*sorted({name.split(".")[1] for name in sys.modules if name.startswith("manyhands.")}))
 """
 
