@@ -1,6 +1,7 @@
 """The scripts in ``benchmarks/`` still fit the package. They take too long to run them here."""
 
 import ast
+import os
 import runpy
 import subprocess
 import sys
@@ -35,7 +36,8 @@ def load(script: Path) -> None:
 @pytest.mark.linux
 def test_every_script_can_be_imported() -> None:
     """In another process, because they change the path of imports and the settings of torch."""
-    done = subprocess.run([*forked.python(), __file__], capture_output=True, text=True)
+    variables = os.environ | {"PYTHONPATH": str(Path(forked.__file__).parent)}
+    done = subprocess.run([*forked.python(), __file__], env=variables, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert {"speed.py", "run_manyhands.py"} <= set(done.stdout.split())
 
