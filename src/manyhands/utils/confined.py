@@ -7,6 +7,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from math import inf
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
@@ -36,9 +37,9 @@ class JobEnd(NamedTuple):
 def run_confined(work: Work, jobs: Sequence[Any], *, at_once: int, most_bytes: float) -> Iterator[JobEnd]:
     """Do each job in a new process without input or output, and yield how each one ends.
 
-    A job is killed if one of its processes holds ``most_bytes`` more than this process, or if its time is up. Only the
-    time counts in which its processes compute or all wait, so other programs cannot use it up. No process of a job
-    outlives it.
+    A job is killed if one of its processes holds ``most_bytes`` more than the first had at its start, or if its time is
+    up. Only the time counts in which its processes compute or all wait, so other programs cannot use it up. No process
+    of a job outlives it.
     """
     waiting, running = deque(jobs), list[_ConfinedJob]()
     try:
@@ -59,7 +60,7 @@ def run_confined(work: Work, jobs: Sequence[Any], *, at_once: int, most_bytes: f
 
 class _ConfinedJob:
     def __init__(self, work: Work, job: Any, most_bytes: float) -> None:
-        self._job, self._most_bytes, self._own_bytes = job, most_bytes, used_memory()
+        self._job, self._most_bytes, self._first_bytes = job, most_bytes, inf
         self._result: Any = None
         self._is_done, self._seconds_left = False, _START
         context: Any = get_context("spawn" if why_no_fork() else "fork")
@@ -79,7 +80,7 @@ class _ConfinedJob:
             problem = ""
         elif status is not None:
             problem = f"its process ends early ({cause_of_end(status)})"
-        elif self._measure() > self._own_bytes + self._most_bytes:
+        elif self._measure() > self._first_bytes + self._most_bytes:
             problem = f"it needs more than {self._most_bytes / 1e9:g} GB of memory"
         elif self._seconds_left < 0:
             problem = "it takes too long, perhaps in a loop that never ends"
@@ -93,6 +94,8 @@ class _ConfinedJob:
                 match self._pipe.recv():
                     case "seconds", seconds:
                         self._seconds_left = seconds
+                    case "bytes", first_bytes:
+                        self._first_bytes = first_bytes
                     case "result", result:
                         self._result = result
                     case "done":
@@ -133,6 +136,7 @@ def _serve(work: Work, job: Any, pipe: Connection) -> None:
         os.setsid()
     adopt_orphans()
     end_with_parent()
+    pipe.send(("bytes", used_memory()))  # less than its parent has: a fork has yet to touch the pages of libraries
     with open(os.devnull, "w+", encoding="utf-8", errors="replace") as nothing:
         for descriptor in range(3):
             os.dup2(nothing.fileno(), descriptor)
