@@ -61,8 +61,7 @@ class Experiment:
     @property
     def learns_its_schema(self) -> bool:
         """Whether the schema of its table has statistics of the records."""
-        encoding = self.task.encoding
-        return bool(encoding and (encoding.inferred or encoding.is_summed_up))
+        return bool(self.task.encoding and self.task.encoding.learns_schema)
 
     def stated_size(self, rank: int) -> StatedSize:
         """The number of training samples from which the steps of a worker with DP-SGD follow."""

@@ -211,6 +211,11 @@ class Encoding:
         """The most training rows that one person has."""
         return 1 if self.people is None else int(np.bincount(self.people).max())
 
+    @property
+    def learns_schema(self) -> bool:
+        """Whether the schema has statistics of the task's own records."""
+        return bool(self.inferred or self.is_summed_up)
+
 
 def _with_categories(column: Column) -> str:
     """The name of a column, and its first categories if it has any."""

@@ -127,7 +127,7 @@ class SiteTask:
 
 def _check_derives_nothing(task: Task) -> None:
     """Raise Objection if the schema or the names of the classes depend on the records, which no noise would hide."""
-    if task.encoding and (task.encoding.inferred or task.encoding.is_summed_up):
+    if task.encoding and task.encoding.learns_schema:
         raise Objection(NEEDS_SCHEMA)
     if isinstance(task.classes, Guess) and are_names(task.classes):
         raise Objection(f"with DP-SGD, it does not tell which classes its data have: {SAME_CLASSES}")
