@@ -1,18 +1,22 @@
 """A day of edits, in files and in a notebook: each repeated study equals a fresh one; few harmless edits train again.
 
-A seed chooses the order of the edits, and when Python is restarted with another ``PYTHONHASHSEED``.
+A seed chooses the order of the edits, and when Python is restarted. The first restart gives a copy from `forked`, and
+the second a new interpreter with other hashes of strings.
 """
 
 import json
 import random
 import re
 import runpy
+import shutil
 import subprocess
 import sys
 from contextlib import ExitStack
 from unittest.mock import patch
 
 import pytest
+
+import forked
 
 pytestmark = pytest.mark.slow
 
@@ -87,7 +91,8 @@ class Rows(torch.utils.data.Dataset):
 """,
     "main": """
 import json, pathlib
-import manyhands.studies.comparison
+import manyhands.clusters.simulated.simulation, manyhands.studies.comparison
+manyhands.clusters.simulated.simulation.write_operations = lambda *_: None
 manyhands.studies.comparison.write_page = lambda contents, path: path  # most of the time of so small a study
 task = mh.Task(model=Net, train=Rows(), test=(x[90:], y[90:]), loss=loss, metrics={"margin": margin})
 common = dict(workers=3, rounds=9, evaluate_every=9, batch_size=30, lr=0.3, partition=Stripes())
@@ -95,7 +100,7 @@ runs = [mh.Specification(strategy=method, **common) for method in ("fedavg", Our
 shown = {}
 for out in json.loads(pathlib.Path("outs.json").read_text()):
     CALLS.clear(), public.generator.manual_seed(0)
-    for repetition in range(2):  # the second finds both as the training has left them
+    for repetition in range(2 if out == "study" else 1):  # the second finds both as the training has left them
         study = mh.compare(runs, task=task, out=out, seeds=CFG["seeds"], jobs=1, quiet=True)
     first = [run for run in study.runs if run.seed == 0]
     shown[out] = [(run.strategy, run.history[-1]["test_loss"], run.history[-1]["test_margin"]) for run in first]
@@ -175,6 +180,8 @@ TRAIN_AGAIN = {"logging flag", "new print", "assertion", "new option", "unused m
 """Only running the code could show that these are harmless"""
 FILES = {"file of the Dataset", "file that is saved again", "notes beside the data", "deleted result"}
 """the edits that give a file and its new text"""
+AT_ONCE = 7
+"""edits between two studies, if none of them may train anything"""
 
 
 class Files:
@@ -185,16 +192,17 @@ class Files:
     def __init__(self, folder):
         self._folder = folder
 
-    def run(self, parts, restarts):
+    def run(self, parts, restarts, is_fresh):
         imports = ""
         for name, text in parts.items():
             (self._folder / f"day_{name}.py").write_text(imports + text)
             imports += f"from day_{name} import *\n"
         if restarts:
-            subprocess.run([sys.executable, "-B", "day_main.py"], check=True)
+            subprocess.run([*([sys.executable] if is_fresh else forked.python()), "day_main.py"], check=True)
+            shutil.rmtree("__pycache__", ignore_errors=True)  # it could hide an edit within the same second
             return
         try:
-            with patch("manyhands.studies.comparison.write_page"):  # to put back what the program replaces
+            with patch("manyhands.studies.comparison.write_page"):  # conftest.py puts back the other replacement
                 runpy.run_path("day_main.py", run_name="__main__")
         finally:
             for name in parts:
@@ -215,12 +223,12 @@ class Notebook:
     def __init__(self, folder):
         self._folder, self._cells, self.kernels = folder, {}, ExitStack()
 
-    def run(self, parts, restarts):
+    def run(self, parts, restarts, is_fresh):
         from jupyter_kernel import started
 
         if restarts or not self._cells:
             self.kernels.close()
-            self._kernel, self._cells = self.kernels.enter_context(started(self._folder)), {}
+            self._kernel, self._cells = self.kernels.enter_context(started(self._folder, is_fresh=is_fresh)), {}
         for name, text in parts.items():
             if name == "main" or self._cells.get(name) != text:
                 assert not self._kernel.run(text).error
@@ -237,44 +245,53 @@ def place(request, tmp_path, monkeypatch):
         yield place
 
 
+def edited(parts, edit, folder):
+    old, new, *_ = REAL.get(edit) or HARMLESS[edit]
+    if edit in FILES:
+        (folder / old).write_text(new)
+        return parts
+    pattern = rf"\b{old}\b" if old.isidentifier() else re.escape(old)
+    assert any(re.search(pattern, text) for text in parts.values()), edit
+    return {name: re.sub(pattern, new, text) for name, text in parts.items()}
+
+
+def steps_of(edits, chance):
+    """Return lists of edits, each of which is followed by a study. An edit that trains again is alone in its list."""
+    alone = [edit for edit in edits if edit in REAL or edit in TRAIN_AGAIN]
+    others = [edit for edit in chance.sample(edits, len(edits)) if edit not in alone]
+    steps = [[edit] for edit in alone] + [others[first : first + AT_ONCE] for first in range(0, len(others), AT_ONCE)]
+    return chance.sample(steps, len(steps))
+
+
 def test_a_day_of_edits(place, tmp_path, monkeypatch):
     chance, parts = random.Random(type(place).__name__), dict(PARTS)
-    edits = chance.sample(place.edits, len(place.edits))
-    restarts = chance.sample([edit for edit in edits if edit in HARMLESS], 2)
+    steps = steps_of(place.edits, chance)
+    with_restart = chance.choice([step for step in steps if len(step) > 1])
 
-    def study(*outs, restarts=False):
+    def study(*outs, restarts=False, is_fresh=False):
         (tmp_path / "outs.json").write_text(json.dumps(outs))
         monkeypatch.setenv("PYTHONHASHSEED", str(chance.randrange(1, 1000)))
-        place.run(parts, restarts)
+        place.run(parts, restarts, is_fresh)
         return json.loads((tmp_path / "shown.json").read_text()), len(list(tmp_path.glob("study/*/run.json")))
 
     (tmp_path / "shifts").mkdir()
     for row in range(90):
         (tmp_path / "shifts" / str(row)).write_text("0.0")
     shown, trained = study("study")
-    retrained = set()
-    for number, edit in enumerate(edits):
-        old, new, *concerned = REAL.get(edit) or HARMLESS[edit]
-        if edit in FILES:
-            (tmp_path / old).write_text(new)
-        else:
-            pattern = rf"\b{old}\b" if old.isidentifier() else re.escape(old)
-            assert any(re.search(pattern, text) for text in parts.values()), edit
-            parts = {name: re.sub(pattern, new, text) for name, text in parts.items()}
+    for number, step in enumerate(steps):
+        for edit in step:
+            parts = edited(parts, edit, tmp_path)
         before, trained_before = [row[1:] for row in shown["study"]], trained
-        if concerned:
+        if edit in REAL:
             shown, trained = study("study", f"fresh-{number}")
-            assert shown["study"] == shown[f"fresh-{number}"], edit
+            assert shown["study"] == shown[f"fresh-{number}"], step
+            assert trained - trained_before == REAL[edit][2], step
         else:
-            shown, trained = study("study", restarts=edit in restarts)
-        if concerned:
-            assert trained - trained_before == sum(concerned), edit
-        elif trained > trained_before:
-            retrained.add(edit)
-        assert ([row[1:] for row in shown["study"]] != before) == bool(concerned), edit
+            shown, trained = study("study", restarts=step is with_restart)
+            assert (trained > trained_before) == (edit in TRAIN_AGAIN), step
+        assert ([row[1:] for row in shown["study"]] != before) == (edit in REAL), step
     assert [row[0] for row in shown["study"]] == ["fedavg", "fed-best"]
-    assert retrained == TRAIN_AGAIN.intersection(edits)
-    assert len(retrained) <= len(HARMLESS) / 8
+    assert len(TRAIN_AGAIN) <= len(HARMLESS) / 8
 
     parts = {name: text.replace('"seeds": [0]', '"seeds": [0, 1]') for name, text in parts.items()}
-    assert study("study")[1] == trained + 2 == study("study", restarts=True)[1]
+    assert study("study")[1] == trained + 2 == study("study", restarts=True, is_fresh=True)[1]
