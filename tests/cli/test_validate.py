@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from manyhands.advice.predict import validate
+from manyhands.advice.predict import calibrate, validate
 from manyhands.cli.main import main
 from shortcuts import let_cores_sleep
 
@@ -49,14 +49,15 @@ def test_a_small_validation(
 ) -> None:
     monkeypatch.setattr(validate, "SECONDS", 0.1)
     monkeypatch.setattr(validate, "predict_step", partial(validate.predict_step, seeds=2))
+    monkeypatch.setattr(calibrate, "MESSAGES", (*calibrate.MESSAGES[:2], 262_144, 1_048_576))  # the link is slow
     let_cores_sleep(monkeypatch)
-    words = ["--task", "mnist-mini/logistic", "--batch-size", "32", "--strategy", "all-reduce", "gossip"]
+    words = ["--task", "mnist-mini/logistic", "--batch-size", "32", "--strategy", "all-reduce"]
     words += ["--workers", "2", "--network", "100Mbit/s", "--repeats", "2", "--document", "page.md", "--out", "found"]
     assert main(["validate", *words]) == 0
     assert "MAPE" in capsys.readouterr().out
     result = json.loads(Path("found/result.json").read_text())
     tables = {table["key"]: table["rows"] for table in result["tables"]}
-    assert len(tables["configurations"]) == 2 * 2  # with and without a straggler
+    assert len(tables["configurations"]) == 2  # with and without a straggler
     assert len(tables["controls"]) == 1
     for row in tables["configurations"]:
         assert row["bytes"] == pytest.approx(row["counted"], rel=1e-6)

@@ -17,6 +17,7 @@ A step ends on a whole nanosecond. So times agree exactly where they are whole, 
 
 from collections.abc import Callable
 from fractions import Fraction
+from functools import partial
 from math import ceil
 from typing import Any
 
@@ -162,7 +163,7 @@ def test_a_step_of_the_native_one_ends_on_a_whole_nanosecond(
 
 
 SAMPLES = Samples(torch.zeros(24, 1), torch.zeros(24, dtype=torch.int64))
-TASK = Task(model=lambda: nn.Linear(1, 1), train=SAMPLES, test=SAMPLES)
+TASK = Task(model=partial(nn.Linear, 1, 1), train=SAMPLES, test=SAMPLES)
 
 
 def meeting(workers: int, numbers: int, collective: Collective, cluster: Simulated) -> float:

@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from manyhands import RunView, Simulated, Specification, StartingPoint, check_strategy, load_model, train
+from manyhands import RunView, Simulated, Specification, StartingPoint, check_strategy, load_model, load_task, train
 from manyhands.clusters.simulated.hardware.profile import DeviceProfile
 from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
@@ -184,9 +184,16 @@ def test_an_example_equals_its_plain_loop(loop, tmp_path):
     assert run.history[-1]["bytes"] == ROUNDS * bytes_per_round
 
 
+def narrow_perceptron():
+    return nn.Sequential(nn.Flatten(), nn.Linear(784, 16), nn.ReLU(), nn.Linear(16, 10))
+
+
 @pytest.mark.parametrize("loop", CLASSES)
-def test_an_example_passes_all_checks(loop):
-    task = "mnist-mini/mlp" if loop in (fedproto, heterofl) else "mnist-mini/logistic"  # these two need hidden layers
+def test_an_example_passes_all_checks(loop, monkeypatch):
+    monkeypatch.setattr("shared_profiling.STATELESS", (__name__,))
+    task = "mnist-mini/logistic"
+    if loop in (fedproto, heterofl):  # these two need a hidden layer
+        task = replace(load_task(task).first(96).first_tests(100), model=narrow_perceptron)
     checked = check_strategy(specify(loop).strategy, task=task, processes=loop in (oort, ifca), rounds=2, samples=96)
     assert checked.verdicts["compression=int8"].detail == "has an effect"
 

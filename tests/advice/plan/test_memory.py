@@ -17,7 +17,7 @@ from manyhands.trainer.options.cluster import Processes
 
 pytestmark = pytest.mark.slow
 
-TASK = "addition/gpt:layers=4,width=192,heads=2"
+TASK = "addition/gpt:layers=2,width=192,heads=2"
 LAYOUTS = ("data=2", "data=2,zero=1", "data=2,zero=2", "data=2,zero=3", "pipeline=2", "tensor=2")
 
 

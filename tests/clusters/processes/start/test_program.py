@@ -1,5 +1,6 @@
 """Real processes train what a program defines, wherever it was typed."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -12,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 DEFINITIONS = """\
 from __future__ import annotations
-import functools, multiprocessing, sys, threading
+import functools, multiprocessing, os, threading
 from dataclasses import dataclass
 import torch
 from safetensors.torch import load_file
@@ -22,7 +23,7 @@ from manyhands.utils.errors import UserError
 from manyhands.updates.compression import COMPRESSIONS, Uncompressed
 
 open("imports", "a").write("x")
-multiprocessing.set_executable(sys.executable)  # in a forked program, the workers are copies too
+multiprocessing.set_executable(os.environ["WORKERS_PYTHON"])
 
 @functools.cache
 def scale():
@@ -59,7 +60,9 @@ COMPARE = 'torch.testing.assert_close(run("real", Processes(threads=1)), run("si
 
 def python(folder: Path, *arguments: str, typed: str = "") -> str:
     interpreter = forked.python() if arguments else [sys.executable]  # a copy cannot read a program from its input
-    done = subprocess.run([*interpreter, *arguments], input=typed, cwd=folder, capture_output=True, text=True)
+    variables = os.environ | {"WORKERS_PYTHON": forked.python()[0]}
+    command = [*interpreter, *arguments]
+    done = subprocess.run(command, input=typed, cwd=folder, env=variables, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert "Traceback" not in done.stderr
     return done.stdout
