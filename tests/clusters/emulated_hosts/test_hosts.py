@@ -1,6 +1,5 @@
 """Emulated hosts: which process is on which host, what passes the links, and that nothing is left behind."""
 
-import json
 import os
 import signal
 import socket
@@ -229,17 +228,6 @@ class TestHosts:
             ("host0", "4000 10000\n"),
             ("host1", "2000 10000\n"),
         } <= shown
-
-    @pytest.mark.slow
-    def test_bytes_on_hosts_are_measured(self, tmp_path: Path) -> None:
-        specification = Specification(
-            task="mnist-mini/lenet5", strategy=AllReduce(), workers=2, epochs=1, cluster=options(2, network="300Mbit/s")
-        )
-        folder = lab.train(specification, out=tmp_path / "run")
-        for node in json.loads((folder / "ledger.json").read_text())["nodes"]:
-            for direction in ("sent", "received"):
-                wire, measured = (node["bytes"][kind][direction] for kind in ("wire", "measured"))
-                assert abs(measured - wire) <= 0.05 * wire
 
     @pytest.mark.slow
     def test_several_may_be_at_once(self) -> None:

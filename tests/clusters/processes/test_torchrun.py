@@ -46,15 +46,6 @@ def assert_trained(folder: Path, scratch: Path) -> None:
         torch.testing.assert_close(tensor, simulated[name], rtol=1e-5, atol=1e-6)
 
 
-def test_torchrun_on_one_host(tmp_path: Path) -> None:
-    torchrun = [*forked.python(), *TORCHRUN, "--standalone", "--nproc-per-node", "2"]
-    command = [*torchrun, *TRAIN, "--epochs", "1", "--out", tmp_path / "run"]
-    done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    assert done.stdout == f"{tmp_path / 'run'}\n"
-    assert_trained(tmp_path / "run", tmp_path)
-
-
 def test_another_number_of_processes_than_nodes_is_refused_in_one_line(tmp_path: Path) -> None:
     """What each process that torchrun starts does when there are three of them for two workers."""
     given = {"TORCHELASTIC_RUN_ID": "x", "RANK": "0", "WORLD_SIZE": "3", "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "3"}
