@@ -69,7 +69,7 @@ class Ours(FedAvg):
         velocity = node.kept("velocity", torch.zeros_like(mean[0])).mul_(self.momentum).add_(mean[0])
         CALLS.append(node.round_number)
         log.debug("round %d", node.round_number)
-        late = 0.25 if node.round_number >= 7 else 1 + (float(next(iter(public))) + len(CALLS)) / 100
+        late = 0.25 if node.round_number >= 2 else 1 + (float(next(iter(public))) + len(CALLS)) / 100
         self.apply(node, velocity, late * float(os.environ["SERVER_RATE"]))
         torch.save(node.weights, "server.pt")
 
@@ -83,7 +83,7 @@ y = x[:, :3].argmax(1)
 
 class Rows(torch.utils.data.Dataset):
     def __len__(self):
-        return 90
+        return 48
 
     def __getitem__(self, row):
         with open(f"shifts/{row}") as file:
@@ -95,7 +95,7 @@ import manyhands.clusters.simulated.simulation, manyhands.studies.comparison
 manyhands.clusters.simulated.simulation.write_operations = lambda *_: None
 manyhands.studies.comparison.write_page = lambda contents, path: path  # most of the time of so small a study
 task = mh.Task(model=Net, train=Rows(), test=(x[90:], y[90:]), loss=loss, metrics={"margin": margin})
-common = dict(workers=3, rounds=9, evaluate_every=9, batch_size=30, lr=0.3, partition=Stripes())
+common = dict(workers=2, rounds=4, evaluate_every=4, batch_size=24, lr=0.3, partition=Stripes())
 runs = [mh.Specification(strategy=method, **common) for method in ("fedavg", Ours())]
 shown = {}
 for out in json.loads(pathlib.Path("outs.json").read_text()):
@@ -118,10 +118,10 @@ REAL = {
     "environment variable": ('"1.0"', '"0.9"', 1),
     "server's momentum": (".add_(mean[0])", ".add_(mean[0], alpha=0.99)", 1),
     "partition": ("// 1 %", "// 2 %", 2),
-    "one label": ("argmax(1)\n", "argmax(1)\ny[77] = (y[77] + 1) % 3\n", 2),
+    "one label": ("argmax(1)\n", "argmax(1)\ny[37] = (y[37] + 1) % 3\n", 2),
     "inputs": ("/ 48", "/ 47", 2),
     "late factor": ("0.25 if", "0.5 if", 1),
-    "late round": (">= 7", ">= 8", 1),
+    "late round": (">= 2", ">= 3", 1),
     "public data": ("range(9)", "range(10)", 1),
     "file of the Dataset": ("shifts/44", "0.5", 2),
 }
@@ -275,7 +275,7 @@ def test_a_day_of_edits(place, tmp_path, monkeypatch):
         return json.loads((tmp_path / "shown.json").read_text()), len(list(tmp_path.glob("study/*/run.json")))
 
     (tmp_path / "shifts").mkdir()
-    for row in range(90):
+    for row in range(48):
         (tmp_path / "shifts" / str(row)).write_text("0.0")
     shown, trained = study("study")
     for number, step in enumerate(steps):
