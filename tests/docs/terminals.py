@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import forked
+from hosts import LIBRARIES
 from ports import free_port
 from waiting import until
 
@@ -21,6 +22,7 @@ MODULES = {"manyhands": "manyhands", "torchrun": "torch.distributed.run", "jupyt
 WAITS_FOR_OTHERS = re.compile(r"^manyhands join|--cluster sites|--node-rank")
 OTHER_HOST = re.compile(r"\b(?!127\.)\d+(\.\d+){3}\b|example\.(org|com)")
 SERVES_A_PAGE = re.compile(r"^manyhands ui|^jupyter lab")
+IMPORTS_TRANSFORMERS = re.compile(r"with_trainer\.py|integrations\.transformers")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,6 +42,15 @@ class Program:
         return self.out.read_text()
 
 
+def _for_workers(python: tuple[str, ...], folder: Path) -> str:
+    """Write the interpreter for the workers of torchrun. They end if torchrun is killed."""
+    with_parent = "setpriv --pdeathsig KILL" if shutil.which("setpriv") else ""
+    file = folder / "python"
+    file.write_text(f'#!/bin/sh\nexec {with_parent} {shlex.join(python)} "$@"\n')
+    file.chmod(0o755)
+    return str(file)
+
+
 class Terminals(contextlib.ExitStack):
     """Terminals in one folder. A command that fails raises AssertionError. Leaving the context ends all programs."""
 
@@ -48,12 +59,8 @@ class Terminals(contextlib.ExitStack):
         self.folder = folder
         self._running: list[Program] = []
         self._scratch = Path(self.enter_context(tempfile.TemporaryDirectory()))
-        python = self._scratch / "python"  # for the workers of torchrun
-        with_parent = "setpriv --pdeathsig KILL" if shutil.which("setpriv") else ""  # they end if torchrun is killed
-        python.write_text(f'#!/bin/sh\nexec {with_parent} {shlex.join(forked.python())} "$@"\n')
-        python.chmod(0o755)
         paths = os.pathsep.join(filter(None, [str(ROOT / "src"), os.environ.get("PYTHONPATH")]))
-        self._environment = os.environ | {"PYTHONPATH": paths, "PYTHON_EXEC": str(python)}
+        self._environment = os.environ | {"PYTHONPATH": paths}
         self._port = free_port()  # another test may have the usual one
 
     def run(self, command: str) -> str:
@@ -95,9 +102,10 @@ class Terminals(contextlib.ExitStack):
         program, *arguments = shlex.split(command)
         assert program == "python", f"the tests do not know {program}: add it to MODULES, or mark its block"
         logs = Path(tempfile.mkdtemp(dir=self._scratch))
+        python = forked.python(*LIBRARIES) if IMPORTS_TRANSFORMERS.search(command) else forked.python("copied_workers")
+        environment = self._environment | {"PYTHON_EXEC": _for_workers(python, logs)}
         with (logs / "out").open("w") as out, (logs / "err").open("w") as err:
-            words = [*forked.python(), *arguments]
-            process = subprocess.Popen(words, cwd=self.folder, env=self._environment, stdout=out, stderr=err)
+            process = subprocess.Popen([*python, *arguments], cwd=self.folder, env=environment, stdout=out, stderr=err)
         self.enter_context(process)
         self.callback(process.kill)
         return Program(command=command, process=process, out=logs / "out", err=logs / "err")

@@ -12,4 +12,5 @@ def test_what_a_page_tells_to_run_prints_what_it_says(page, chosen, tmp_path, re
     if page.stem == "multi-node":
         request.getfixturevalue("emulation")
         monkeypatch.setenv("RAY_ADDRESS", request.getfixturevalue("ray_cluster").address)
+    monkeypatch.setattr("manyhands.cli.doctor.MODELS", ("mnist-mini/logistic",))  # troubleshooting.md measures all
     check_page(page, chosen, tmp_path)
