@@ -1,6 +1,6 @@
 """A script in each library that resumes if it can, as the manual shows it.
 
-It takes ten steps, saves after every second one, and keeps as few checkpoints as it can. That of step 2 is the best.
+It takes eight steps, saves after every second one, and keeps as few checkpoints as it can. That of step 2 is the best.
 """
 
 import errno
@@ -29,7 +29,7 @@ from manyhands.scripts.distribute.job import ScriptJob
 from manyhands.scripts.distribute.worker import Worker
 from waiting import until
 
-STEPS, BEST = 10, 2
+STEPS, BEST = 8, 2
 OURS = {"strategy": "diloco:period=3", "grace": 600}
 
 

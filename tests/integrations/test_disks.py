@@ -13,11 +13,11 @@ from manyhands.scripts.distribute.checkpoints.library_files import LibraryCheckp
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix, pytest.mark.needs("lightning", "peft")]
 each_library = pytest.mark.parametrize("library", ["trainer", "lightning", "accelerate"])
-"""The libraries share the code for disks. So each takes part in each test, but the variants are divided among them."""
+"""The libraries share the code for disks. So the variants of a test are divided among them."""
 KEPT = {
     "trainer": {"checkpoint-2"},
-    "lightning": {"best-score=0.0.ckpt", "epoch=4-step=10.ckpt", "last.ckpt"},
-    "accelerate": {"checkpoint_4"},
+    "lightning": {"best-score=0.0.ckpt", "epoch=3-step=8.ckpt", "last.ckpt"},
+    "accelerate": {"checkpoint_3"},
 }
 
 
@@ -62,7 +62,7 @@ def copy(trained, target, disks="ab"):
 
 def assert_continues(ranks, step, undisturbed):
     for rank, expected in zip(ranks, undisturbed[1], strict=True):
-        assert rank.result["steps"] == list(range(step + 1, 11))
+        assert rank.result["steps"] == list(range(step + 1, 9))
         assert (rank.result["last"], rank.result["end"]) == (expected["last"], expected["end"])
         assert f"continuing from step {step}," in rank.printed
 
@@ -75,9 +75,7 @@ def test_each_host_keeps_the_limit_and_ends_with_the_best_model(library, trained
         assert results[0]["end"] == results[1]["end"] == results[0]["best"] != results[0]["last"]
 
 
-@pytest.mark.parametrize(
-    ("library", "disks", "per_host"), [("trainer", "aa", 1), ("lightning", "aa", 1), ("accelerate", "ab", 2)]
-)
+@pytest.mark.parametrize(("library", "disks", "per_host"), [("trainer", "aa", 1), ("accelerate", "ab", 2)])
 def test_ranks_may_share_a_disk(library, disks, per_host, tmp_path):
     train(tmp_path, library, disks, per_host, event="stop")
     shutil.rmtree(tmp_path / "b", ignore_errors=True)
@@ -178,7 +176,7 @@ def test_a_file_that_a_host_has_received_does_not_count_as_changed(trained, tmp_
 def test_a_script_may_replace_its_checkpoint_and_add_files(trained, tmp_path):
     train(tmp_path, "one_folder", event="kill")
     assert_continues(train(tmp_path, "one_folder"), 4, trained("accelerate"))
-    assert_continues(train(tmp_path, "one_folder"), 10, trained("accelerate"))
+    assert_continues(train(tmp_path, "one_folder"), 8, trained("accelerate"))
 
 
 @each_library

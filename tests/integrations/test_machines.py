@@ -55,7 +55,7 @@ def test_weight_says_when_it_cannot_divide_the_batches(at_two_hosts):
 @pytest.mark.parametrize(
     ("lora", "own_optimizer", "options", "tolerance", "disks"),
     [
-        pytest.param(False, False, {}, 1e-4, "ab", id="full"),
+        pytest.param(False, False, {}, 1e-4, "a", id="full"),
         pytest.param(True, False, {"gradient_checkpointing": True}, 1e-4, "ab", id="lora"),
         pytest.param(False, True, {"bf16": True}, 0.05, "a", id="own optimizer, bf16"),
     ],

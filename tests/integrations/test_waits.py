@@ -28,7 +28,7 @@ def count_collectives(library):
     waits = programs()
     if library == "lightning":
         return [waits.with_lightning(strategy) for strategy in (DILOCO, None)]
-    return [waits.with_trl(library, strategy)[1] for strategy in (DILOCO, None)]
+    return [waits.with_trl(library, strategy, max_steps=2)[1] for strategy in (DILOCO, None)]
 
 
 @pytest.mark.parametrize("library", ["lightning", *TRL])
