@@ -77,11 +77,18 @@ def test_every_path_refuses_what_none_could_follow(name):
             check_features(kind, traits)
 
 
+REFUSED_LIKE_OTHERS = {
+    *("a coin of its own", "a global counter", "a counter in the class", "a counter in a closure"),
+    *("an iterator", "a hook on an activation"),
+}
+"""for the same reason as the plain counter, or the hook on a weight"""
+
+
 def cases():
-    """Every path for a model that some take. For one that all refuse, a run shows that the path asks."""
+    """Every path for a model that some take. A run with one that all refuse shows that a path asks."""
     taken = [name for name in DISTINCT if MODELS[name][1]]
     others = [name for name in MODELS if name not in taken]
-    return [*product(taken, PATHS), *zip(others, cycle(PATHS))]
+    return [*product(taken, PATHS), *(case for case in zip(others, cycle(PATHS)) if case[0] not in REFUSED_LIKE_OTHERS)]
 
 
 @pytest.mark.parametrize(("name", "path"), cases())

@@ -93,9 +93,15 @@ def with_momentum(model):
     return optim.SGD(model.parameters(), 0.03, momentum=0.5)
 
 
+STEP_LIKE_OTHERS = {*WAYS, "fedopt", "fedbn", "alone"}
+"""The `WAYS` are compared with plain loops above. The others have the local steps of fedavg or fedper."""
+
+
 @pytest.mark.usefixtures("one_task")
 @pytest.mark.fast_cases("zero")
-@pytest.mark.parametrize("name", [name for name, kind in STRATEGIES.items() if not kind.algorithm])
+@pytest.mark.parametrize(
+    "name", [name for name, kind in STRATEGIES.items() if not kind.algorithm and name not in STEP_LIKE_OTHERS]
+)
 def test_every_strategy_steps_as_with_the_built_in_optimizer_or_refuses(name, tmp_path):
     task = Task(model=normed, optimizer=with_momentum, **DATA)
     if name in ("zero", "pipeline", "tensor-parallel"):

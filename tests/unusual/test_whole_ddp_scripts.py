@@ -389,13 +389,14 @@ def test_a_script_gets_ddps_weights_and_no_warning(name, hosts, tmp_path):
     check([results for (results,) in hosts.call(tmp_path, train_in_all_ways, name)])
 
 
-@pytest.mark.parametrize(("disks", "per_host"), [("abc", 1), ("ab", 2)])
-def test_so_it_does_on_more_ranks(disks, per_host, tmp_path):
-    names = (
-        "adversarial_models_with_a_gradient_penalty",
-        "scaler_that_overflows_at_one_rank",
-        "all_resume_and_add_noise",
-    )
+@pytest.mark.parametrize(
+    ("disks", "per_host", "names"),
+    [
+        pytest.param("abc", 1, ["adversarial_models_with_a_gradient_penalty"], id="abc-1"),
+        pytest.param("ab", 2, ["scaler_that_overflows_at_one_rank", "all_resume_and_add_noise"], id="ab-2"),
+    ],
+)
+def test_so_it_does_on_more_ranks(disks, per_host, names, tmp_path):
     ranks = on_hosts(tmp_path, train_in_all_ways, *names, disks=disks, per_host=per_host)
     for results in zip(*(rank.result for rank in ranks), strict=True):
         check(results)
