@@ -118,17 +118,23 @@ def test_the_own_partition_gives_each_worker_neighbouring_digits(tmp_path: Path)
 
 
 @pytest.mark.real_data("shakespeare")
-def test_federated_lora_on_shakespeare(example: Example) -> None:
+def test_federated_lora_on_shakespeare(example: Example, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With the first two layers of the model, in a folder that has its name."""
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
+    name = "distilbert/distilgpt2"
     try:
-        before = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")
+        before = AutoModelForCausalLM.from_pretrained(name, n_layer=2)
     except OSError:
-        pytest.skip("distilbert/distilgpt2 cannot be downloaded")
+        pytest.skip(f"{name} cannot be downloaded")
+    for part in (before, AutoTokenizer.from_pretrained(name)):
+        part.save_pretrained(tmp_path / name)
+    # Threads of the kernels would wait for each other while other tests have the cores.
+    monkeypatch.setattr("manyhands.clusters.simulated.executors.executor.available_cores", lambda: 1)
     _, run = example("shakespeare_lora.py", "--speakers", "2", "--rounds", "1", "--context", "16")
     losses = [row["test_loss"] for row in run.read_history()]
     assert losses[-1] < losses[0] - 0.2
-    adapters = 6 * 8 * ((768 + 2304) + (768 + 768) + 2 * (768 + 3072))
+    adapters = 2 * 8 * ((768 + 2304) + (768 + 768) + 2 * (768 + 3072))
     assert [node["bytes_sent"] for node in run.read_json("ledger.json")["nodes"][:2]] == [4 * adapters] * 2
 
     after = AutoModelForCausalLM.from_pretrained(run.path)
