@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 import pytest
 import torch
 
+from shared_profiling import Definitions, SharedProfiling
+
 if TYPE_CHECKING:
     from pool import ProcessPool
 
@@ -25,6 +27,18 @@ def pool() -> Iterator[Callable[[int], "ProcessPool"]]:
 
     with pools() as given:
         yield given
+
+
+@pytest.fixture(scope="session")
+def unpatched_profiling() -> SharedProfiling:
+    return SharedProfiling()
+
+
+@pytest.fixture
+def examined_once(unpatched_profiling: SharedProfiling, monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests that patch nothing that examines a task. To look for patches would take a tenth of a tiny run."""
+    monkeypatch.setattr("manyhands.trainer.preparation.profile_task", unpatched_profiling)
+    monkeypatch.setattr(Definitions, "are_unchanged", lambda _: True)
 
 
 @pytest.fixture(autouse=True)

@@ -119,15 +119,34 @@ MERGED = {
     "streaming-diloco": ["period=4,fragments=2,overlap=2,compression=e3m0", "fragments=1,overlap=0"],
 }
 """the options of `EXTRA` in fewer variants"""
+ONLY_WITH_OPTIONS = (
+    *("ad-psgd", "data-parallel", "decoupled-diloco", "eager-diloco", "elastic-averaging", "fedasync", "fedbuff"),
+    *("fedper", "local-sgd", "noloco", "peer-gradients", "post-local-sgd", "push-sum", "scaffold", "slow-momentum"),
+    *("sparse-loco", "streaming-diloco", "streaming-sgd", *ALIKE_ROUNDS),
+)
+"""their variants also run the code of their defaults"""
+REPEATING = (
+    *("all-reduce:collective=ring", "all-reduce:compression=eden:2", "diloco:compression=int8:reduce=slices"),
+    *("demo:compression=none", "sparse-loco:compression=none", "fedopt:server_optimizer=adagrad"),
+    "streaming-diloco:fragments=1,overlap=0",
+)
+"""other variants run their code too"""
 COVERING = [
-    *(name for name in ON_DATA if name not in ALIKE_ROUNDS),
-    *(f"{name}:{options}" for name, several in (EXTRA | MERGED).items() for options in several),
+    variant
+    for variant in (*ON_DATA, *(f"{name}:{one}" for name, several in (EXTRA | MERGED).items() for one in several))
+    if variant not in (*ONLY_WITH_OPTIONS, *REPEATING)
 ]
 """for costly tests: every strategy with each of its options, in few variants"""
 SYNCHRONOUS = [variant for variant in VARIANTS if not parse_strategy(variant).order_matters]
 LOOSE = {"all-reduce:compression=bf16": 1e-2, "all-reduce:compression=powersgd:2": 1e-3}
 """synchronous variants of which the last bit depends on the backend's order of summing: how far apart they may end"""
 CRAFT = SGD(momentum=0.9, nesterov=True, weight_decay=1e-2, clip_norm=0.5)
+
+
+def repeats_options(variant: str) -> bool:
+    """Whether this is one of `ALIKE_ROUNDS` with options, which it takes as fedavg, scaffold or fedper do."""
+    name, _, options = variant.partition(":")
+    return name in ALIKE_ROUNDS and bool(options)
 
 
 def craft(variant: str) -> SGD:
@@ -169,7 +188,7 @@ def harsh(variant: str, length: int, **options: Any) -> Specification:
 
 def harsh_task(variant: str) -> Task:
     """With norms and dropout. A divided model gets fewer samples, because its steps take many messages."""
-    return task_of(variant, Dropped, 48 if traits_of(parse_strategy(variant)).divided_axis else 120)
+    return task_of(variant, Dropped, 48 if isinstance(parse_strategy(variant), DividedModel) else 120)
 
 
 def empty_subclass(strategy: Strategy) -> Strategy:

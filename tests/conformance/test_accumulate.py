@@ -11,15 +11,19 @@ from toys import Normed, toy
 from manyhands.optim.optimizers import LARS, SGD
 from manyhands.strategies import STRATEGIES, parse_strategy
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_once")]
 
 OPTIMIZER = SGD(momentum=0.9, weight_decay=1e-2)
 
 SENT = {"zero": (1 + 3) / 2}
 """how many times as much a strategy sends: here, gradients after each micro-batch, but weights once in a step"""
+ALIKE = ("alone", "fedbn", "fedopt", "fedper", "slow-momentum", "sparse-loco", "noloco", "eager-diloco", "push-sum")
+"""they take their local steps as fedavg, diloco or gossip do"""
 
 
-@pytest.mark.parametrize("name", [name for name in STRATEGIES if not parse_strategy(name).order_matters])
+@pytest.mark.parametrize(
+    "name", [one for one in STRATEGIES if not parse_strategy(one).order_matters and one not in ALIKE]
+)
 def test_micro_batches_end_where_whole_batches_do(name: str, tmp_path: Path) -> None:
     parts = train(
         specify(name, workers=3, optimizer=OPTIMIZER, batch_size=3, accumulate=3),

@@ -22,7 +22,7 @@ from manyhands.trainer.options.cluster import Processes
 from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import UserError
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_once")]
 
 REFUSED = {
     **dict.fromkeys(["fedper", "fedrep", "moon"], "needs a model with one last layer"),
@@ -117,7 +117,21 @@ def test_a_resumed_run_is_uninterrupted(name: str, simulate: Callable[[str], Run
     assert Run(lab.resume(tmp_path / "broken", task=walking())).files() == simulate(name).files()
 
 
-@pytest.mark.parametrize("name", [name for name in NAMES if name not in ALIKE_ROUNDS or name in SYNCHRONOUS])
+ACT_ALIKE = (
+    *ALIKE_ROUNDS,
+    *ALIKE,
+    "demo",
+    "peer-gradients",
+    "local-sgd",
+    "slow-momentum",
+    "sparse-loco",
+    "noloco",
+    "push-sum",
+)
+"""they act and learn in the same turns as another strategy"""
+
+
+@pytest.mark.parametrize("name", [name for name in NAMES if name not in ACT_ALIKE or name in SYNCHRONOUS])
 def test_acting_has_its_own_account_and_a_dry_run_knows_its_time(name: str, simulate: Callable[[str], Run]) -> None:
     run = simulate(name)
     actors = [node for node in run.ledger["nodes"] if node["seconds"].get("acting")]

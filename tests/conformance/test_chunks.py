@@ -23,7 +23,7 @@ from manyhands.strategies import DiLoCo
 from manyhands.updates import chunks, compression, exchange
 from manyhands.utils.pytorch.spill import Spill
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_once")]
 cloudpickle.register_pickle_by_value(sys.modules[__name__])  # other processes cannot import this file
 SIZE = sum(parameter.numel() for parameter in Plain().parameters())
 EXCHANGES = 4
@@ -126,8 +126,7 @@ def test_the_update_of_a_simulated_worker_waits_for_the_others_in_a_file(tmp_pat
     assert in_memory == [0]
 
 
-@pytest.mark.parametrize("workers", [8, 2, 3, 16])
-@pytest.mark.parametrize("collectives", ["rounds", "messages"])
+@pytest.mark.parametrize(("workers", "collectives"), [(8, "messages"), (2, "rounds"), (3, "messages"), (16, "rounds")])
 def test_slices_send_what_their_formula_says(workers: int, collectives: str, tmp_path: Path) -> None:
     """2 (N − 1) messages for a slice, where gathering would send more than float32 from 8 workers on."""
     specification = diloco("int8:reduce=slices", workers, batch_size=3, cluster=Simulated(collectives=collectives))

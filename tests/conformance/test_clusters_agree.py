@@ -36,6 +36,8 @@ from manyhands.tasks.task import Task
 from manyhands.trainer.options.specification import Specification
 from manyhands.utils.machine import shared_memory
 
+pytestmark = pytest.mark.usefixtures("examined_once")
+
 STEPS = 20
 TRANSPORTS = ("shared-memory", "gloo") if shared_memory.free_bytes() else ("gloo",)
 GetPool = Callable[[int], ProcessPool]
@@ -51,8 +53,8 @@ def shared(name: str) -> Specification:
 
 
 def steps_of(name: str) -> int:
-    """Variants with options have short periods, and need fewer steps."""
-    return STEPS // 2 if ":" in name else STEPS
+    """All-reduce is also compared with a plain loop."""
+    return STEPS if name == "all-reduce" else STEPS // 2
 
 
 def shared_task(name: str) -> Task:
@@ -79,15 +81,26 @@ def simulate(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Run]:
     return cache(lambda name: train(shared(name), shared_task(name), tmp_path_factory.mktemp("simulated")))
 
 
-FAST = ("all-reduce", "gossip", "diloco", "fedavg", "parameter-server", "pipeline")
+FAST = [("all-reduce", TRANSPORTS[0]), ("gossip", "gloo"), ("fedavg", TRANSPORTS[0])]
+SENT_ALIKE = (
+    "fedbn",
+    "feddyn",
+    "fedopt",
+    "fedprox",
+    "all-reduce:compression=sign",
+    "gossip:topology=star",
+    "zero:stage=1",
+)
+"""the beginnings of variants that use the cluster only in the ways of others"""
+ON_BOTH = ("all-reduce", "gossip", "fedavg")
 ASYNCHRONOUS = [variant for variant in COVERING if parse_strategy(variant).order_matters]
-EXACT = [variant for variant in COVERING if variant not in (*ASYNCHRONOUS, *LOOSE)]
+EXACT = [one for one in COVERING if one not in (*ASYNCHRONOUS, *LOOSE) and not one.startswith(SENT_ALIKE)]
 
 
 def with_transports(variants: list[str]) -> list[tuple[str, str]]:
-    """The variants take turns, so a strategy with several has both transports. So has each of `FAST`."""
-    others = sorted(name for name in variants if name not in FAST)
-    return [*product([name for name in variants if name in FAST], TRANSPORTS), *zip(others, cycle(TRANSPORTS))]
+    """The variants take turns, so a strategy with several has both transports. So has each of `ON_BOTH`."""
+    others = sorted(name for name in variants if name not in ON_BOTH)
+    return [*product([name for name in variants if name in ON_BOTH], TRANSPORTS), *zip(others, cycle(TRANSPORTS))]
 
 
 def assert_same_accounts(ours: Run, theirs: Run) -> None:
@@ -148,7 +161,7 @@ def assert_same_clients(ours: Run, theirs: Run) -> None:
             assert row[key] == [value if value is None else pytest.approx(value, abs=2e-5) for value in other[key]]
 
 
-@pytest.mark.fast_cases(*(f"{name}-{transport}" for transport in TRANSPORTS for name in FAST))
+@pytest.mark.fast_cases(*(f"{name}-{transport}" for name, transport in FAST))
 @pytest.mark.parametrize(("name", "transport"), with_transports(EXACT))
 def test_processes_end_with_the_simulated_weights_and_bytes(
     name: str, transport: str, simulate: Callable[[str], Run], run_processes: RunProcesses
@@ -188,13 +201,7 @@ def test_replayed_in_simulation_an_asynchronous_run_ends_with_the_same_weights(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name",
-    [
-        *("ad-psgd", "elastic-averaging", "fedasync", "fedbuff"),
-        *(f"parameter-server:{options}" for options in ("consistency=async", "servers=2,consistency=ssp:1")),
-    ],
-)
+@pytest.mark.parametrize("name", ["ad-psgd", "elastic-averaging", "fedbuff", "parameter-server:consistency=async"])
 def test_one_asynchronous_worker_leaves_nothing_to_chance(name: str, pool: GetPool, tmp_path: Path) -> None:
     """That does not hold for decoupled-diloco, which trains on meanwhile."""
     specification = specify(name, workers=1, optimizer=SGD(momentum=0.9))
@@ -227,7 +234,7 @@ def test_all_reduce_is_distributed_data_parallel(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["all-reduce", "parameter-server", "fedavg", "local-sgd:period=3"])
+@pytest.mark.parametrize("name", ["parameter-server", "local-sgd:period=3"])
 def test_resumed_processes_end_with_the_weights_of_an_uninterrupted_run(
     name: str, pool: GetPool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -248,9 +255,7 @@ def test_resumed_processes_end_with_the_weights_of_an_uninterrupted_run(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", ["fedasync", "elastic-averaging", "parameter-server:consistency=async,compression=top-k:20"]
-)
+@pytest.mark.parametrize("name", ["fedasync", "parameter-server:consistency=async,compression=top-k:20"])
 def test_resumed_asynchronous_processes_start_their_work_anew(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -26,7 +26,7 @@ from manyhands.tasks.task import Task
 from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.results.checkpoint import Checkpoint
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_once")]
 
 
 class Linear(nn.Linear):
@@ -38,14 +38,15 @@ GetPool = Callable[[int], ProcessPool]
 STEPS, GONE, BACK = 30, 10, 20
 """worker 2 is away from step 10 to step 20; ten steps are an epoch"""
 SYNCHRONOUS = [
-    *("single", "all-reduce:compression=top-k:0.3", "data-parallel", "parameter-server", "scaffold"),
-    *("gossip:compression=top-k:0.3", "eager-diloco", "streaming-sgd", "pipeline", "zero"),
+    *("single", "all-reduce:compression=top-k:0.3", "data-parallel", "scaffold"),
+    *("gossip:compression=top-k:0.3", "eager-diloco", "streaming-sgd", "zero"),
 ]
 ASYNCHRONOUS = ["ad-psgd", "decoupled-diloco", "fedbuff", "parameter-server:consistency=ssp:2"]
 """for real processes. They differ in who leads, in who holds the model, or in what is under way at a crash"""
 OTHERS = [name for name in (*ON_DATA, "parameter-server:consistency=async") if name not in SYNCHRONOUS + ASYNCHRONOUS]
 FEDERATED = [name for name in OTHERS if parse_strategy(name).unit == "round"]
-MIDWAY = "crash:1@step:4,rejoin@step:17"
+MIDWAY, MIDWAY_SAMPLES = "crash:1@step:2,rejoin@step:8", 120
+"""in the first and the second epoch of five steps"""
 
 
 def crashing(name: str, crash: str = f"crash:2@step:{GONE},rejoin@step:{BACK}") -> Specification:
@@ -80,9 +81,9 @@ def test_the_others_go_on_without_a_worker(name: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", SYNCHRONOUS)
 def test_processes_go_on_as_the_simulation_does(name: str, pool: GetPool, tmp_path: Path) -> None:
-    specification = crashing(name, MIDWAY)
-    simulated = train(specification, task_of(name), tmp_path / "simulated")
-    real = pool(specification.nodes).train(specification, task_of(name), tmp_path / "real")
+    specification, task = crashing(name, MIDWAY), task_of(name, samples=MIDWAY_SAMPLES)
+    simulated = train(specification, task, tmp_path / "simulated")
+    real = pool(specification.nodes).train(specification, task, tmp_path / "real")
     assert distance(simulated.weights, real.weights) <= 1e-6
     same = ("step", "crashed", "away", "back_to", "state_from")
     ours, theirs = ([{key: one.get(key) for key in same} for one in changes(run)] for run in (simulated, real))
@@ -207,7 +208,7 @@ def test_a_second_wait_is_as_long_as_the_first(tmp_path: Path) -> None:
 
 def test_who_has_a_part_of_the_model_is_waited_for(tmp_path: Path) -> None:
     """The weights are those without the crash; the time is that of the lost steps and of the wait."""
-    specification, task = crashing("pipeline", MIDWAY), task_of("pipeline")
+    specification, task = crashing("pipeline", MIDWAY), task_of("pipeline", samples=MIDWAY_SAMPLES)
     run = train(specification, task, tmp_path / "crashed")
     plain = train(specify("pipeline", workers=3, optimizer=SGD(momentum=0.9), epochs=3), task, tmp_path / "plain")
     assert torch.equal(run.weights, plain.weights)

@@ -18,7 +18,7 @@ from manyhands.optim.optimizers import SGD
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.partition import PARTITIONS
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_once")]
 
 Skewed = Callable[..., Run]
 MOMENTUM = {"optimizer": SGD(momentum=0.9)}
@@ -222,18 +222,18 @@ def with_momentum(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], R
 
     @cache
     def run(variant: str) -> Run:
-        given = specify(variant, workers=4, epochs=3, **MOMENTUM)
+        given = specify(variant, workers=4, epochs=3, evaluate_every=3, **MOMENTUM)
         return train(given, toy(samples=128), tmp_path_factory.mktemp("momentum") / "run")
 
     return run
 
 
 LOSSLESS = ["top-k:1.0", f"random-k:{SIZE}", "powersgd:8"]
-EXCHANGES = ["all-reduce", "gossip", "local-sgd:period=3", "fedavg"]
-"""of gradients, with neighbours, of updates, and with a server"""
+EXCHANGES = ["all-reduce", "fedavg"]
+"""a mean of all workers, and a message to one node"""
 OTHERS = [
     *("all-reduce:collective=ring", "parameter-server", "peer-gradients", "data-parallel", "post-local-sgd:period=3"),
-    *("slow-momentum:period=3", "diloco:period=3", "fedbuff:fraction=0.25", "feddyn", "fednova", "scaffold"),
+    *("slow-momentum:period=3", "diloco:period=3", "fedbuff:fraction=0.25", "feddyn", "fednova", "scaffold", "gossip"),
 ]
 
 

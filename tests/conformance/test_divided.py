@@ -10,7 +10,7 @@ import torch
 from pool import ProcessPool
 from table import CRAFT, Interrupt, Run, distance, specify, train
 from torch import Tensor, nn
-from toys import Deep, DeepDropped, toy
+from toys import Deep, ShallowDropped, toy
 
 from manyhands import lab
 from manyhands.clusters.simulated.dry_run import DryRun
@@ -25,7 +25,7 @@ from manyhands.tasks.task import Task
 from manyhands.trainer.options.cluster import Simulated
 from manyhands.utils.errors import UserError
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_once")]
 
 EVERYWHERE = Mesh(data=2, pipeline=2, tensor=2)
 CASES: dict[str, tuple[str, Mesh]] = {
@@ -51,7 +51,7 @@ OPTIMIZERS = {"sgd": SGD(momentum=0.9, weight_decay=0.01, **SPARING), "adamw": A
 
 @pytest.mark.parametrize(
     ("case", "optimizer"),
-    [*((case, "sgd") for case in CASES), ("shares of the optimizer", "adamw")],
+    [(case, "adamw" if case == "shares of the optimizer" else "sgd") for case in CASES],
 )
 def test_workers_with_parts_are_workers_with_whole_models(case: str, optimizer: str, tmp_path: Path) -> None:
     """Four steps with momentum, weight decay, and a limit for the norm of the gradient."""
@@ -82,22 +82,15 @@ def test_dropout_and_batch_statistics_are_those_of_the_whole_model(variant: str,
 
 def test_a_resumed_run_is_uninterrupted(tmp_path: Path) -> None:
     specification = specify("zero:stage=1", 4, mesh=Mesh(data=2, pipeline=2), optimizer=CRAFT)
-    whole = train(specification, toy(DeepDropped, 64), tmp_path / "whole")
+    whole = train(specification, toy(ShallowDropped, 64), tmp_path / "whole")
     with pytest.raises(KeyboardInterrupt):
-        train(specification, toy(DeepDropped, 64), tmp_path / "broken", observer=Interrupt(2))
-    assert Run(lab.resume(tmp_path / "broken", task=toy(DeepDropped, 64))).files() == whole.files()
+        train(specification, toy(ShallowDropped, 64), tmp_path / "broken", observer=Interrupt(2))
+    assert Run(lab.resume(tmp_path / "broken", task=toy(ShallowDropped, 64))).files() == whole.files()
 
 
-@pytest.mark.parametrize(
-    ("strategy", "mesh"),
-    [
-        ("all-reduce", Mesh(data=2, pipeline=2)),
-        ("pipeline", Mesh(pipeline=2, tensor=2)),
-        ("zero:stage=1", Mesh(data=2, tensor=2)),
-    ],
-)
-def test_processes_agree(strategy: str, mesh: Mesh, pool: Callable[[int], ProcessPool], tmp_path: Path) -> None:
-    specification = specify(strategy, 4, mesh=mesh, optimizer=CRAFT)
+def test_processes_agree(pool: Callable[[int], ProcessPool], tmp_path: Path) -> None:
+    """``test_layouts`` has the meshes with a pipeline."""
+    specification = specify("zero:stage=1", 4, mesh=Mesh(data=2, tensor=2), optimizer=CRAFT)
     simulated = train(specification, toy(Deep, 48), tmp_path / "simulated")
     real = pool(4).train(specification, toy(Deep, 48), tmp_path / "real")
     assert distance(simulated.weights, real.weights) <= 1e-6
@@ -122,12 +115,11 @@ def text() -> Task:
     return Task(model=small_gpt, train=samples, test=samples, loss=next_character)
 
 
-@pytest.mark.parametrize("mesh", [Mesh(pipeline=2, tensor=2), Mesh(tensor=4), Mesh(data=2, tensor=2)])
+@pytest.mark.parametrize("mesh", [Mesh(pipeline=2, tensor=2), Mesh(tensor=4)])
 def test_a_language_model_whose_workers_share_heads(mesh: Mesh, tmp_path: Path) -> None:
     options = {"optimizer": SGD(momentum=0.9), "epochs": 1, "lr": 0.1}
     parts = train(specify("all-reduce", 4, mesh=mesh, batch_size=8, **options), text(), tmp_path / "parts")
-    copies = 2 if mesh.data == 2 else 1  # which see other batches
-    whole = train(specify("all-reduce", copies, batch_size=32 // copies, **options), text(), tmp_path / "whole")
+    whole = train(specify("all-reduce", 1, batch_size=32, **options), text(), tmp_path / "whole")
     assert distance(whole.weights, parts.weights) <= 1e-6
 
 

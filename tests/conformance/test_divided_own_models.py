@@ -114,13 +114,13 @@ def copies_in(run: Specification) -> int:
 
 
 DIVIDED = {
-    "zero 1": setting("zero:stage=1", batch_size=2, accumulate=3),
-    "zero 2": setting("zero:stage=2", batch_size=1, accumulate=4),
+    "zero 1": setting("zero:stage=1", batch_size=2, accumulate=3, epochs=1),
+    "zero 2": setting("zero:stage=2", batch_size=1, accumulate=4, epochs=1),
     "zero 3": setting("zero:stage=3", 3, batch_size=2, accumulate=2),
     "pipeline": setting("pipeline"),
-    "chunks": setting("pipeline:schedule=interleaved,micro_batches=4"),
+    "chunks": setting("pipeline:schedule=interleaved,micro_batches=4", epochs=1),
     "late gradients": setting("pipeline:schedule=zero-bubble,micro_batches=3", 3),
-    "shares of stages": setting("zero:stage=1", 4, mesh=Mesh(data=2, pipeline=2), batch_size=3),
+    "shares of stages": setting("zero:stage=1", 4, mesh=Mesh(data=2, pipeline=2), batch_size=3, epochs=1),
     "adamw": setting("zero:stage=3", optimizer=AdamW(weight_decay=0.1, clip_norm=1.0)),
 }
 
@@ -157,12 +157,12 @@ def test_zero_draws_the_random_numbers_of_all_reduce(tmp_path: Path) -> None:
     assert distance(whole.weights, divided.weights) <= 1e-5
 
 
-@pytest.mark.parametrize("case", ["zero 3", "pipeline"])
-def test_a_resumed_run_is_uninterrupted(case: str, tmp_path: Path) -> None:
-    task = texts(built(lambda: Decoder(0.3)))
-    whole = train(DIVIDED[case], task, tmp_path / "whole")
+@pytest.mark.parametrize("variant", ["zero:stage=3", "pipeline:micro_batches=2"])
+def test_a_resumed_run_is_uninterrupted(variant: str, tmp_path: Path) -> None:
+    task, specification = texts(built(lambda: Decoder(0.3))), setting(variant, batch_size=6)
+    whole = train(specification, task, tmp_path / "whole")
     with pytest.raises(KeyboardInterrupt):
-        train(DIVIDED[case], task, tmp_path / "broken", observer=Interrupt(1))
+        train(specification, task, tmp_path / "broken", observer=Interrupt(1))
     assert Run(lab.resume(tmp_path / "broken", task=task)).files() == whole.files()
 
 

@@ -18,16 +18,20 @@ from manyhands.optim.optimizers import OPTIMIZERS
 from manyhands.runs.folder import RunFolder
 
 ON_MPS = [
-    *("fedavg", "push-sum", "adasum", "secure aggregation", "clients with a proximal term", "optimizer lamb"),
-    *(f"fedavg aggregation {name}" for name in ("krum", "geometric-median", "clipped")),
-    *("fedavg compression powersgd", "fedavg privacy dp"),
+    *(("push-sum",), ("adasum",), ("secure aggregation",), ("clients with a proximal term",), ("fedavg privacy dp",)),
+    *(("fedavg aggregation krum", "optimizer lamb"), ("fedavg aggregation clipped", "fedavg compression powersgd")),
+    ("fedavg aggregation geometric-median",),
 ]
 """whatever uses float64, which MPS does not have, and some more"""
 REPEATED = [
     *("all-reduce", "fedavg", "fedopt", "fedprox", "parameter-server", "all-reduce collective native"),
     *("all-reduce compression none", "fedavg compression none", "fedavg privacy none"),
+    *(f"all-reduce compression {name}" for name in ("e3m0", "qsgd", "sign", "block-top-k")),
+    *("push-sum", "adasum", "secure aggregation", "fedavg privacy dp", "fedper", "single", "local-sgd", "alone"),
 ]
-"""other scenarios run all their code"""
+"""other scenarios run all their code, or MPS does, which refuses more"""
+FEW = {"workers": 3, "samples": 72}
+"""for scenarios that need no majority against an attacker"""
 
 
 def together(*patterns: str) -> list[tuple[str, ...]]:
@@ -45,13 +49,15 @@ ON_CUDA += [(name,) for name in SCENARIOS if name not in REPEATED and not any(na
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("examined_once")  # the tests below also examine their task while a GPU is there
 @pytest.mark.parametrize(
     ("kind", "names"),
-    [*(("cuda", names) for names in ON_CUDA), *(("mps", (name,)) for name in ON_MPS)],
+    [*(("cuda", names) for names in ON_CUDA), *(("mps", names) for names in ON_MPS)],
     ids=lambda value: value if isinstance(value, str) else " + ".join(value),
 )
 def test_a_gpu_gives_the_processors_weights(kind: Kind, names: tuple[str, ...], tmp_path: Path) -> None:
-    specification, task = prepare(dict(ChainMap(*(SCENARIOS[name] for name in names))))
+    is_robust = any(name.startswith(("fedavg aggregation", "fault", "buckets")) for name in names)
+    specification, task = prepare(dict(ChainMap(*(SCENARIOS[name] for name in names), {} if is_robust else FEW)))
     expected = train(replace(specification, device="cpu"), task, tmp_path / "cpu")
     with emulated_gpu(kind) as gpu:
         found = train(replace(specification, device=kind), task, tmp_path / "gpu")
@@ -67,7 +73,7 @@ def test_a_gpu_gives_the_processors_weights(kind: Kind, names: tuple[str, ...], 
 def test_a_resumed_run_goes_on_on_the_gpu(strategy: str, kind: Kind, tmp_path: Path) -> None:
     """What strategies keep is back where it was: vectors on the GPU, and numbers on the processor."""
     options = {"strategy": strategy, "optimizer": OPTIMIZERS["adamw"](), "evaluate_every": 1}
-    specification, task = prepare(options)
+    specification, task = prepare(options | FEW)
     expected = train(replace(specification, device="cpu"), task, tmp_path / "cpu")
     with emulated_gpu(kind) as gpu:
         with pytest.raises(KeyboardInterrupt):

@@ -3,25 +3,25 @@
 from pathlib import Path
 
 import pytest
-from table import VARIANTS, specify, task_of, train
+from table import ON_DATA, specify, task_of, train
 
 from manyhands import lab
 from manyhands.strategies import parse_strategy
 from manyhands.trainer.options.cluster import Simulated
 from manyhands.trainer.options.traits import traits_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_once")]
 
 SAMPLES, WORKERS, EPOCHS = 397, 4, 2
 EACH = 100
 """samples of each worker in an epoch: a quarter, rounded up, as with torch's DistributedSampler"""
-ELSEWHERE = ("compression=", "collective=", "topology=")
-"""options about what workers send, which have no say in how many samples they see"""
 WITH_EPOCHS = [
-    variant
-    for variant in VARIANTS
-    if parse_strategy(variant).unit == "epoch" and not any(option in variant for option in ELSEWHERE)
+    *(name for name in ON_DATA if parse_strategy(name).unit == "epoch"),
+    *("parameter-server:consistency=ssp:2", "parameter-server:servers=2,consistency=async,staleness_aware=true"),
+    *("decoupled-diloco:period=3,quorum=0.25", "elastic-averaging:period=3,pull=0.5", "local-sgd:period=3"),
+    *("pipeline:schedule=gpipe,micro_batches=3", "streaming-sgd:period=3,overlap=4,outer_lr=1.2,ramp=5"),
 ]
+"""with the options that have a say in who takes which step"""
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from toys import Stuck, toy
 
 from manyhands.trainer.options.cluster import Simulated
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_once")]
 
 NOBODY_WAITS = [
     "fedasync",

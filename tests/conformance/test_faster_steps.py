@@ -79,7 +79,9 @@ def test_a_compiled_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(
         "torch._inductor.cpu_vec_isa.VecISA.check_build", lambda isa, code: str(isa) in ("avx2", "asimd")
     )
-    run = check_against_eager(specify("gossip", 3, batch_size=7, kernels="compiled"), toy(Normed), tmp_path)
+    monkeypatch.setattr("torch._inductor.config.cpp_cache_precompile_headers", False)  # it pays only for many files
+    task = toy(Normed, 63)  # whole batches, because each other size would be compiled too
+    run = check_against_eager(specify("gossip", 3, batch_size=7, kernels="compiled"), task, tmp_path)
     assert record(run)["kernels"] == {"chosen": "compiled", "why": "asked for"}
 
 

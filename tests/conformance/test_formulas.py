@@ -1,7 +1,7 @@
 """What every strategy says that it sends is what the simulated ledger counts, to the byte."""
 
 import pytest
-from table import VARIANTS, specify, task_of
+from table import VARIANTS, repeats_options, specify, task_of
 from toys import Normed
 
 from manyhands import lab
@@ -12,13 +12,17 @@ from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.options.traits import traits_of
 from manyhands.updates.compression import Uncompressed
 
+pytestmark = pytest.mark.usefixtures("examined_once")
+
 WORKERS, BATCH, SAMPLES = 4, 8, 320
 """of which ten steps make an epoch, so that all that is sent every so many steps fits into it"""
 FEATURES = 6
 WHOLE = [
     variant
     for variant in VARIANTS
-    if isinstance(parse_strategy(variant).compression, Uncompressed) and "period=" not in variant
+    if isinstance(parse_strategy(variant).compression, Uncompressed)
+    and "period=" not in variant
+    and not repeats_options(variant)
 ]
 """variants whose messages are not compressed, and whose periods end when epochs do"""
 EXCHANGED = {"pipeline": 3, "pipeline:schedule=gpipe,micro_batches=3": 3, "pipeline:schedule=interleaved": 7}

@@ -26,7 +26,7 @@ from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.results.checkpoint import Checkpoint
 from manyhands.trainer.runtime import Runtime
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_once")]
 
 HARSH = Simulated(
     jitter=0.3, slow=("0:3",), threads=2, bandwidth="10Mbit/s", speeds=LogNormal(0.7), links=LogNormal(0.5)

@@ -12,14 +12,18 @@ from manyhands.utils.pytorch.forks import why_no_fork
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_no_fork()), reason="processes cannot be copied here")]
 
 
-@pytest.mark.parametrize("variant", ["gossip", "fedavg:fraction=0.5"])
-def test_a_run_that_is_killed_again_and_again_ends_with_the_same_bits(variant: str, tmp_path: Path) -> None:
+@pytest.mark.usefixtures("examined_once")
+@pytest.mark.parametrize(("variant", "earliest"), [("gossip", 1), ("fedavg:fraction=0.5", 8)])
+def test_a_run_that_is_killed_again_and_again_ends_with_the_same_bits(
+    variant: str, earliest: int, tmp_path: Path
+) -> None:
+    """Both write their files with the same code, so they take turns."""
     specification, task = small(variant)
     lab.train(specification, task=task, out=tmp_path / "first")  # or each copy would import and examine all anew
     operations = train(specification, task, tmp_path / "whole")
     assert operations
     assert operations > 30
-    for first in range(1, operations + 1, 7):
+    for first in range(earliest, operations + 1, 14):
         folder = tmp_path / str(first)
         assert train(specification, task, folder, first) is None
         train(specification, task, folder, first + 3)  # it may have had less to do

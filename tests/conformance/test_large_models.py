@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 import torch
-from table import TYPICAL, VARIANTS, Interrupt, Run, craft, specify, task_of, train
+from table import ON_DATA, Interrupt, Run, craft, specify, task_of, train
 from torch import Tensor, nn
 from toys import Dropped, Normed, Plain, Spared, toy
 
@@ -27,7 +27,7 @@ from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.runtime import Runtime
 from manyhands.utils.pytorch import spill
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_once")]
 
 if TYPE_CHECKING:
     from manyhands.nodes.node import Node
@@ -67,10 +67,16 @@ def content(run: Run) -> dict[str, bytes]:
     return {str(file.relative_to(run.folder)): file.read_bytes() for file in files}
 
 
-@pytest.mark.parametrize("variant", [variant for variant in VARIANTS if ":" not in variant or variant in TYPICAL])
+HOLD_ALIKE = ("single", "alone", "fedbn", "fednova", "fedrep", "peer-gradients", "post-local-sgd")
+"""they keep and change only the vectors that fedavg, fedper, all-reduce or local-sgd do"""
+
+
+@pytest.mark.parametrize(
+    "variant", [*(name for name in ON_DATA if name not in HOLD_ALIKE), "parameter-server:consistency=async"]
+)
 def test_saving_memory_changes_nothing(variant: str, both: Both) -> None:
-    specification = specify(variant, workers=4, cluster=UNEVEN, optimizer=craft(variant), evaluate_early=False)
-    plain, frugal = both(specification, task_of(variant, Normed, 64))
+    specification = specify(variant, workers=3, cluster=UNEVEN, optimizer=craft(variant), evaluate_early=False)
+    plain, frugal = both(specification, task_of(variant, Normed, 48))
     assert content(frugal) == content(plain)
     assert RunFolder(frugal.folder).read_run()["spilled"]
 

@@ -20,7 +20,7 @@ from manyhands.nodes.accounts.ledger import Ledger
 from manyhands.tasks.samples.tokens import IGNORED
 from manyhands.trainer.options.cluster import Simulated
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_once")]
 
 BATCH = 16
 """samples in a step of all workers"""

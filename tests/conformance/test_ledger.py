@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pytest
-from table import COVERING, ON_DATA, SYNCHRONOUS, VARIANTS, Run, specify, task_of, train
+from table import ALIKE_ROUNDS, ON_DATA, SYNCHRONOUS, VARIANTS, Run, specify, task_of, train
 from toys import Normed, toy
 
 from manyhands import lab
@@ -21,7 +21,7 @@ from manyhands.trainer.runtime import Runtime
 from manyhands.updates.compression import CompressionUse
 from manyhands.utils import seeds
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_once")]
 
 if TYPE_CHECKING:
     from pool import ProcessPool
@@ -218,7 +218,20 @@ def conserved(run: Run) -> list[int]:
     return sent
 
 
-@pytest.mark.parametrize("variant", [v for v in VARIANTS if "compression=" not in v and "collective=" not in v])
+COUNTED = [
+    *ON_DATA,
+    *(variant for variant in VARIANTS if "period=" in variant and "compression=" not in variant),
+    *(
+        "fedavg:fraction=0.5,local_epochs=2",
+        "fedbuff:buffer=2,fraction=0.5,server_lr=0.5",
+        "parameter-server:servers=3",
+    ),
+    *("gossip:topology=star", "push-sum:topology=directed-ring", "pipeline:schedule=interleaved", "zero:stage=3"),
+]
+"""``test_formulas`` has the other options"""
+
+
+@pytest.mark.parametrize("variant", COUNTED)
 def test_bytes(variant: str, tmp_path: Path) -> None:
     specification, case, run = case_of(variant, tmp_path / "run")
     sent, name = conserved(run), specification.strategy.name
@@ -267,7 +280,8 @@ def test_compressed_messages_are_as_long_as_they_should_be(compression: str, tmp
     assert conserved(run)[:WORKERS] == [case.steps * payload] * WORKERS
 
 
-WAITING = [one for one in COVERING if one in SYNCHRONOUS and one != "single" and "compression=" not in one]
+WAITING = [name for name in ON_DATA if name in SYNCHRONOUS and name not in ("single", *ALIKE_ROUNDS)]
+WAITING += ["all-reduce:collective=ring", "fedavg:fraction=0.5", "parameter-server:servers=3"]
 
 
 @pytest.mark.parametrize("variant", WAITING)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from pool import ProcessPool
-from table import ON_DATA, Run, harsh, harsh_task, task_of, train
+from table import Run, harsh, harsh_task, task_of, train
 from toys import Dropped
 
 from manyhands.optim.schedule import Constant
@@ -16,14 +16,13 @@ from manyhands.strategies import parse_strategy
 from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import UserError
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_once")]
 
 PERIODS = ["local-sgd:period=5", "eager-diloco:period=5", "streaming-diloco:period=5,fragments=2,overlap=2"]
 """that do not divide the 8 steps of the shorter run"""
-GROWING = ["all-reduce", "fedavg"]
+GROWING = ["fedavg"]
 """``test_variants`` lets all others grow"""
-REFUSED = [name for name in ON_DATA if parse_strategy(name).evaluates_while_training]
-REFUSED += ["parameter-server:consistency=async", "parameter-server:consistency=ssp:2", "post-local-sgd"]
+REFUSED = ["decoupled-diloco", "fedbuff", "parameter-server:consistency=ssp:2", "post-local-sgd"]
 
 
 def steady(variant: str, length: int, **options: Any) -> Specification:

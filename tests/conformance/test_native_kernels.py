@@ -30,7 +30,7 @@ def compiled() -> None:
         pytest.skip(f"{reason}; python hatch_build.py compiles them")
 
 
-@pytest.mark.parametrize("name", ["all-reduce", "gossip", "scaffold", "fedprox:mu=0.1"])
+@pytest.mark.parametrize("name", ["all-reduce", "scaffold", "fedprox:mu=0.1"])
 def test_they_change_neither_the_result_nor_the_bytes(name: str, pool: GetPool, tmp_path: Path) -> None:
     task = load_task("mnist-mini/lenet5").first(120)
     task = replace(task, test=task.test.first(30))

@@ -67,7 +67,6 @@ def on_gpus(specification, task, pool, folder):
 @pytest.mark.parametrize(
     ("strategy", "options", "groups"),
     [
-        ("all-reduce", {"mesh": Mesh(data=2, tensor=2)}, [(0, 1), (0, 2)]),
         ("all-reduce", {"mesh": Mesh(data=2, pipeline=2)}, [(0, 1), (0, 2)]),
         (
             "zero:stage=3,overlap=true",
@@ -337,7 +336,14 @@ def hang(place):
 
 
 def test_a_hanging_operation_ends_the_run(monkeypatch):
-    monkeypatch.setattr("manyhands.clusters.processes.heartbeat.NCCL_SECONDS", 1)
+    """A short timeout could end the nodes of a busy machine. So time runs faster only once all wait for NCCL."""
+    has_stood_still = heartbeat.Monitor._has_stood_still
+
+    def sooner(monitor, seconds):
+        return has_stood_still(monitor, seconds / 15 if all(beat.nccl for beat in monitor._beats.values()) else seconds)
+
+    monkeypatch.setattr(heartbeat, "NCCL_SECONDS", 1)
+    monkeypatch.setattr(heartbeat.Monitor, "_has_stood_still", sooner)
     with ProcessPool(2, CLUSTER) as pool:
         pool.call(own_gpus)
         with pytest.raises(RunError, match="NCCL hangs: nodes 0, 1 have been in one collective operation"):

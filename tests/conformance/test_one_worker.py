@@ -5,10 +5,9 @@ from pathlib import Path
 
 import pytest
 from table import (
-    COVERING,
     CRAFT,
     EXTRA,
-    VARIANTS,
+    ON_DATA,
     Run,
     batches,
     cosine,
@@ -33,6 +32,8 @@ from manyhands.tasks.task import Task
 from manyhands.trainer.options.specification import Specification
 from manyhands.trainer.results.checkpoint import Checkpoint
 from manyhands.trainer.runtime import Runtime
+
+pytestmark = pytest.mark.usefixtures("examined_once")
 
 
 def test_every_variant_is_of_a_registered_strategy() -> None:
@@ -67,8 +68,14 @@ def plainly(variant: str) -> str:
     return f"{name}:{options},{OTHERWISE[name]}" if name in OTHERWISE else variant
 
 
-CHOSEN = [variant for variant in VARIANTS if variant in COVERING or ":" not in variant]
-PLAIN = [plainly(variant) for variant in CHOSEN if "compression=" not in variant and not variant.startswith(NEVER)]
+CHOSEN = [
+    *ON_DATA,
+    *(f"all-reduce:collective={name}" for name in ("ring", "tree", "halving-doubling", "star")),
+    *("gossip:topology=one-peer-exponential", "parameter-server:servers=2,consistency=async,staleness_aware=true"),
+    *("pipeline:schedule=zero-bubble", "streaming-sgd:period=2,overlap=2,reduce=slices", "zero:stage=3"),
+]
+"""all strategies, and the options for which it is a special case to have no other worker"""
+PLAIN = [plainly(variant) for variant in CHOSEN if not variant.startswith(NEVER)]
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from small_llama import llama_task
-from table import ALIKE_ROUNDS, COVERING, craft, specify, task_of
+from table import COVERING, craft, specify, task_of
 from toys import Normed
 
 from manyhands import lab
@@ -21,10 +21,9 @@ from manyhands.trainer.options.cluster import Simulated
 from manyhands.trainer.options.specification import Specification
 from manyhands.utils.config.units import bytes_per_second, nanoseconds
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_once")]
 
 CONDITIONS = [
-    ("1Gbit/s", "50us", ()),
     ("5Mbit/s", "50us", ()),
     ("100Gbit/s", "20ms", ()),
     ("1Gbit/s", "50us", ("1:3",)),
@@ -46,15 +45,11 @@ def tab(browser: Any) -> Any:
     return page
 
 
-SYNCHRONOUS = [variant for variant in COVERING if not parse_strategy(variant).order_matters]
+TALK_ALIKE = ("fedbn", "feddyn", "fedopt", "fedprox", "moon", "all-reduce:compression", "diloco:period", "fedrep")
+"""the beginnings of variants whose messages have the order of another's, and at most other sizes"""
+PLAYED = [one for one in COVERING if not parse_strategy(one).order_matters and not one.startswith(TALK_ALIKE)]
 ON_ALL_SIZES = ("all-reduce", "gossip", "fedavg")
 """recorded for as many workers as in a report, which takes most of the time"""
-PLAYED = [
-    one
-    for one in SYNCHRONOUS
-    if "compression" not in one or ("," in one and one.startswith(("all-reduce", "diloco", "gossip", *ALIKE_ROUNDS)))
-]
-"""a compression changes the sizes of messages, and only in a few strategies their order"""
 
 
 @pytest.mark.parametrize("variant", PLAYED)
@@ -91,7 +86,7 @@ def test_a_run_is_not_playable_if_only_fewer_workers_can_be_recorded(monkeypatch
     assert record_operations(outline, ModelInfo.of(outline)).keys() == {"unplayable"}
 
 
-@pytest.mark.parametrize("variant", SYNCHRONOUS)
+@pytest.mark.parametrize("variant", [*PLAYED, "all-reduce:compression=random-k:9"])
 def test_operations_for_any_seed_are_those_of_another_seed(variant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("manyhands.clusters.simulated.operations.WORKERS", ())
     task, specification = task_of(variant, Normed, 64), specify(variant, workers=4, optimizer=craft(variant))

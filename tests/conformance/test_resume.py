@@ -17,7 +17,7 @@ from manyhands.tasks.partition import Iid
 from manyhands.trainer.options.cluster import Simulated
 from manyhands.trainer.options.specification import Specification
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_once")]
 
 
 def with_cosine(variant: str, epochs: int = 4) -> Specification:

@@ -15,8 +15,11 @@ from manyhands.runs.folder import RunFolder
 pytestmark = pytest.mark.slow
 
 WITHOUT_OWN_SCHEDULER = ("fednova", "pipeline", "slow-momentum", "tensor-parallel", "zero")
-SAVED_ALIKE = ("feddyn", "fedopt", "fedprox", "moon", "peer-gradients", "post-local-sgd", "sparse-loco", "demo")
-"""they hold their model as fedavg, all-reduce or diloco do"""
+SAVED_ALIKE = (
+    *("feddyn", "fednova", "fedopt", "fedprox", "fedsgd", "moon", "scaffold", "fedrep", "fedasync"),
+    *("single", "peer-gradients", "demo", "local-sgd", "post-local-sgd", "slow-momentum", "sparse-loco"),
+)
+"""they hold their model as fedavg, fedper, fedbuff, all-reduce or diloco do"""
 
 
 def specified(name, **options):
@@ -60,6 +63,6 @@ def test_with_clients_that_are_not_alike(name, tmp_path):
     assert_scores_as_reported(train(specified(name), UNEQUAL, tmp_path / "run"))
 
 
-@pytest.mark.parametrize("name", ["fedavg", "fedper", "ditto"])
+@pytest.mark.parametrize("name", ["fedper", "ditto"])
 def test_the_best_weights_on_processes(name, pool, tmp_path):
     assert_scores_as_reported(pool(4).train(specified(name, epochs=3, keep="best"), UNEQUAL, tmp_path / "run"))

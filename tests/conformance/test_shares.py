@@ -43,7 +43,7 @@ def decoder_task() -> Task:
     return Task(model=Decoder, train=items, test=items[:4])
 
 
-TASKS = {"chain": partial(llama_task, layers=4), "traced": decoder_task}
+TASKS = {"chain": llama_task, "traced": decoder_task}
 
 
 # ---- frozen weights
@@ -61,8 +61,8 @@ def undivided(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Run]:
 @pytest.mark.parametrize(
     ("strategy", "model"),
     [
-        *(("zero:stage=1", "chain"), ("zero:stage=3,overlap=true", "chain"), ("pipeline", "chain")),
-        *(("zero", "traced"), ("zero:stage=3", "traced"), ("pipeline", "traced")),
+        *(("zero", "chain"), ("zero:stage=3,overlap=true", "chain"), ("pipeline", "chain")),
+        *(("zero:stage=3", "traced"), ("pipeline", "traced")),
     ],
 )
 def test_adapters_learn_the_same_in_a_divided_model(
@@ -170,9 +170,10 @@ def test_a_large_run_evaluates_resumes_and_saves_as_a_simulation(strategy: str, 
 
 @pytest.mark.linux
 def test_zero_trains_resumes_and_saves_under_a_cap_that_all_reduce_exceeds(tmp_path: Path) -> None:
+    """``sharded_memory.py all-reduce --processes 4 --width 512 --cap 700`` shows that the cap is that low."""
     script, cap = Path(__file__).parents[2] / "benchmarks" / "sharded_memory.py", 700
-    options = f"all-reduce zero:stage=3 --processes 4 --width 512 --steps 1 --cap {cap}".split()
-    done = subprocess.run([sys.executable, script, *options], cwd=tmp_path, capture_output=True, text=True, check=True)
-    whole, shared = (json.loads(line)["manyhands"] for line in done.stdout.splitlines())
-    assert "memory" in whole["error"].lower()  # torch's allocator may fail first, or Python's
-    assert shared["resumed"]
+    options = f"--only manyhands zero:stage=3 4 --width 512 --steps 1 --cap {cap}".split()
+    command = ["sh", "-c", f'ulimit -d {cap * 1024} && OMP_NUM_THREADS=1 exec "$@"', "sh", sys.executable, script]
+    done = subprocess.run([*command, *options], cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout)["resumed"]

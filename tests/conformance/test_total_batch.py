@@ -20,6 +20,8 @@ from manyhands.runs.folder import RunFolder
 from manyhands.tasks.samples.augmentation import Augmentation, OwnAugmentation
 from manyhands.utils import seeds
 
+pytestmark = pytest.mark.usefixtures("examined_once")
+
 SAMPLES, TOTAL = 35, 11
 """three steps that neither 2, 3 nor 4 workers divide equally, and one of 2 samples, which leaves some workers none"""
 USUAL = {
@@ -77,8 +79,8 @@ def weights_of(folder, task):
     return nn.utils.parameters_to_vector(load_model(folder, task=task).module.parameters()).detach()
 
 
-def trained(out, task, **options):
-    return weights_of(train(Specification(**USUAL | options), task=task, out=out, quiet=True), task)
+def trained(out, task, pool=None, **options):
+    return weights_of(train(Specification(**USUAL | options), task=task, out=out, pool=pool, quiet=True), task)
 
 
 def assert_same(weights, expected):
@@ -115,20 +117,20 @@ def test_exact_strategies_in_the_simulation(strategy, alone, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["all-reduce", "zero:stage=3", "parameter-server", "pipeline"])
-def test_exact_strategies_on_processes(strategy, tmp_path):
+def test_exact_strategies_on_processes(strategy, pool, tmp_path):
     """The last step has one sample."""
     task = task_with(augmentation=Augmentation(padding=1))
     expected = trained(tmp_path / "alone", task, strategy="single", batch_size=17)
     options = {"strategy": strategy, "workers": 2, "cluster": "processes", "total_batch": 17}
-    assert_same(trained(tmp_path / "run", task, **options), expected)
+    assert_same(trained(tmp_path / "run", task, pool(3), **options), expected)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kernels", ["torch", "auto"])
-def test_steps_with_and_without_overlap_alternate_on_processes(kernels, tmp_path):
+def test_steps_with_and_without_overlap_alternate_on_processes(kernels, pool, tmp_path):
     expected = trained(tmp_path / "alone", task_with(), strategy="single", batch_size=10)
     options = {"workers": 2, "cluster": "processes", "total_batch": 10, "kernels": kernels}
-    assert_same(trained(tmp_path / "run", task_with(), **options), expected)
+    assert_same(trained(tmp_path / "run", task_with(), pool(3), **options), expected)
 
 
 TASKS = {

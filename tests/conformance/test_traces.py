@@ -16,7 +16,7 @@ from toys import Normed, toy
 from manyhands.nodes.accounts import trace
 from manyhands.trainer.options.cluster import Simulated
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_once")]
 
 if TYPE_CHECKING:
     from pool import ProcessPool
@@ -80,7 +80,9 @@ def test_a_real_node_books_every_moment_once(
     assert hours(ledger["seconds"]) == lead["compute"], "the clock of the run stops for evaluations"
 
 
-@pytest.mark.parametrize("variant", REAL)
+@pytest.mark.parametrize(
+    "variant", ["all-reduce:compression=powersgd:2", "gossip", "parameter-server:consistency=async"]
+)
 def test_a_real_trace_is_the_ledger(variant: str, tmp_path: Path, pool: Callable[[int], "ProcessPool"]) -> None:
     """With the real clock, by which nodes can tell who has waited for whom."""
     specification = specify(variant, 2)

@@ -15,18 +15,21 @@ from manyhands.optim.optimizers import SGD
 from manyhands.runs.folder import RunFolder
 from manyhands.trainer.options.specification import Specification
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_once")]
 
 GetPool = Callable[[int], ProcessPool]
 ON_PROCESSES = [
-    *("all-reduce", "data-parallel", "gossip", "streaming-diloco", "streaming-sgd"),
+    *("all-reduce", "data-parallel", "streaming-diloco", "streaming-sgd"),
     *("parameter-server:servers=3", "fedper", "pipeline"),
 ]
 """synchronous ones that differ in who leads, in who holds the model, or in what is under way at an evaluation"""
 ASYNCHRONOUS = ["ad-psgd", "decoupled-diloco", "fedbuff", "parameter-server:servers=2,consistency=ssp:1"]
 """without a server, with workers that loop, with clients, and with several servers"""
-SIMULATED = [name for name in ON_DATA if name not in ALIKE_ROUNDS]
-SIMULATED += [f"parameter-server:{one}" for one in ("servers=3", "consistency=async", "servers=2,consistency=ssp:1")]
+ALIKE = (*ALIKE_ROUNDS, "demo", "peer-gradients", "local-sgd", "post-local-sgd", "slow-momentum", "sparse-loco")
+ALIKE += ("noloco", "push-sum", "scaffold", "fedasync", "tensor-parallel")
+"""they reach an evaluation as fedavg, all-reduce, diloco, gossip, fedbuff or pipeline do"""
+SIMULATED = [name for name in ON_DATA if name not in ALIKE]
+SIMULATED += [f"parameter-server:{one}" for one in ("servers=3", "servers=2,consistency=ssp:1")]
 SAMPLES = 72
 """three steps in an epoch"""
 

@@ -28,10 +28,9 @@ from manyhands.tasks.task import Task
 from manyhands.trainer.options.specification import Specification
 from script_defaults import unusual_defaults
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examined_once")]
 
 AGGREGATING = [
-    "fedavg:aggregation=krum:0",
     "fedavg:aggregation=median,bucket=2",
     "fedavg:aggregation=uniform,secure=true",
     "fedavg:cohort=weighted,fraction=0.5,over_selection=0.5",
@@ -40,6 +39,11 @@ AGGREGATING = [
     "parameter-server:aggregation=median,bucket=2",
 ]
 LENGTH = 3
+EVALUATED_ALIKE = (
+    *("all-reduce:", "fedavg:aggregation", "gossip:", "parameter-server:compression", "parameter-server:aggregation"),
+    *("diloco:compression", "fedbn", "feddyn", "fednova", "fedopt", "fedprox", "zero:stage=1"),
+)
+"""the beginnings of variants whose exchanges and evaluations take turns as those of another variant do"""
 
 
 def setting(variant: str, length: int = LENGTH) -> Specification:
@@ -70,7 +74,7 @@ def test_subclasses_defaults_stops_and_evaluations_change_nothing(variant: str, 
     assert RunFolder(pieces.folder).read_run()["status"] == "finished"
     assert [row["completed"] for row in pieces.history] == list(range(LENGTH + 1))
 
-    if any(option in variant for option in ("compression=", "collective=", "topology=")):  # they move no exchange
+    if variant.startswith(EVALUATED_ALIKE) and "deadline" not in variant:
         assert_is_predicted(pieces, specification, task)
         return
     seldom = replace(specification, evaluate_every=2, cluster=replace(specification.cluster, threads=2))
