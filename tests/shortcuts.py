@@ -1,6 +1,7 @@
 """Shortens work whose numbers a test does not read. Each function takes the test's ``monkeypatch``."""
 
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
@@ -41,6 +42,24 @@ def bench_briefly(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batch_size, "REPEAT_SECONDS", 0.02)
     for name in ("time_alone", "time_overlap"):
         monkeypatch.setattr(runner, name, briefly(name))
+
+
+def _no_page(contents: object, path: Path) -> Path:
+    return path
+
+
+def write_no_page(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The page takes most of the time of a tiny study."""
+    monkeypatch.setattr("manyhands.studies.comparison.write_page", _no_page)
+
+
+def _no_charts(*_: object) -> list[Path]:
+    return []
+
+
+def draw_no_charts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A benchmark writes its page and its tables, but no pictures."""
+    monkeypatch.setattr("manyhands.report.paper.write_charts", _no_charts)
 
 
 FEW_BANDWIDTHS = (1e6 / 8, 2e8 / 8, 1e11 / 8)

@@ -12,7 +12,7 @@ from pypdf import PdfReader
 from manyhands.cli import bench as command
 from manyhands.cli.main import main
 from manyhands.utils.errors import RunError
-from shortcuts import bench_briefly
+from shortcuts import bench_briefly, draw_no_charts
 
 KINDS = ("communication", "batch-size", "scaling", "large-batch")
 SMALL = ["--task", "mnist-mini/logistic", "--samples", "400"]
@@ -32,6 +32,11 @@ def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def short_measurements(monkeypatch: pytest.MonkeyPatch) -> None:
     bench_briefly(monkeypatch)
+
+
+@pytest.fixture
+def unseen_charts(monkeypatch: pytest.MonkeyPatch) -> None:
+    draw_no_charts(monkeypatch)
 
 
 def test_help_names_the_kinds(capsys: pytest.CaptureFixture[str]) -> None:
@@ -91,6 +96,7 @@ def test_each_leaves_tables_pictures_and_a_page(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("unseen_charts")
 def test_runs_inside_are_ordinary_ones(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*LARGE, "--out", "new", "--quiet"]) == 0
     captured = capsys.readouterr()
@@ -105,6 +111,7 @@ def test_runs_inside_are_ordinary_ones(capsys: pytest.CaptureFixture[str]) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("unseen_charts")
 def test_json_is_one_object(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*BATCHES, "--json"]) == 0
     captured = capsys.readouterr()
@@ -158,6 +165,7 @@ def test_bad_input_is_one_line_and_leaves_nothing(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("unseen_charts")
 def test_a_benchmark_that_fails_shows_what_it_had(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -180,6 +188,7 @@ def test_kinds_are_those_of_the_help() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("unseen_charts")
 def test_several_batch_sizes_share_one_table(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     options = "--task mnist-mini/logistic --cluster simulated --workers 2 --parts strong --samples 256"
     options += " --strategy all-reduce data-parallel --batch-size 32 128"
@@ -204,6 +213,7 @@ def test_several_batch_sizes_share_one_table(tmp_path: Path, capsys: pytest.Capt
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("unseen_charts")
 def test_weak_scaling_shows_that_its_epochs_differ_in_size(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*SCALING, "--parts", "weak", "--strategy", "parameter-server", "--out", "new"]) == 0
     printed = capsys.readouterr().out
@@ -215,6 +225,7 @@ def test_weak_scaling_shows_that_its_epochs_differ_in_size(capsys: pytest.Captur
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("unseen_charts")
 def test_one_command_has_speed_and_the_accuracy_of_large_batches_in_a_pdf(capsys: pytest.CaptureFixture[str]) -> None:
     notes = "lab.py.md"  # a stored command that names a .py file is never shown
     Path(notes).write_text("## Abstract\n\nLarge batches are quick.\n")

@@ -16,6 +16,7 @@ from manyhands.cli.parser.flags import parse
 from manyhands.report.numbers import duration
 from manyhands.strategies import STRATEGIES
 from manyhands.trainer.options.specification import Specification, Training
+from shortcuts import write_no_page
 from this_system import NO_SUCH_FILE
 
 TINY = ["compare", "--task", "mnist-mini/logistic", "--batch-size", "100", "--epochs", "1", "--cluster", "simulated"]
@@ -24,6 +25,11 @@ TINY = ["compare", "--task", "mnist-mini/logistic", "--batch-size", "100", "--ep
 @pytest.fixture(autouse=True)
 def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def unread_page(monkeypatch: pytest.MonkeyPatch) -> None:
+    write_no_page(monkeypatch)
 
 
 @pytest.mark.slow
@@ -78,10 +84,11 @@ def test_json_has_a_row_for_each_series(capsys: pytest.CaptureFixture[str]) -> N
 
 CROSSED = [*TINY[:-2], "--strategy", "gossip", "local-sgd", "--workers", "2", "--seed", "0", "1"]
 CROSSED += ["--partition", "iid", "dirichlet:0.5", "--slow", "none", "1:4", "--one-at-a-time", "--target", "0.2"]
+CROSSED += ["--jobs", "1"]
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("early")
+@pytest.mark.usefixtures("early", "unread_page")
 def test_conditions_are_groups_of_the_one_table_and_json_tells_their_times(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*CROSSED, "--out", "study"]) == 0
     captured = capsys.readouterr()
@@ -146,11 +153,13 @@ def test_failed_runs_are_reported_and_the_others_go_on(capsys: pytest.CaptureFix
         (["--optimizer.momentum", "0.5"], {"single": ("sgd", 0.05), "gossip": ("sgd", 0.05)}),
     ],
 )
+@pytest.mark.usefixtures("unread_page")
 def test_each_strategy_takes_its_own_optimizer_unless_one_is_given(
     flags: list[str], used: dict[str, tuple[str, float]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(STRATEGIES["gossip"], "default_optimizer", "adamw")
-    assert main([*TINY, "--strategy", "gossip", "--samples", "200", "--out", "study", "--quiet", *flags]) == 0
+    words = "--strategy gossip --samples 200 --jobs 1 --out study --quiet"
+    assert main([*TINY, *words.split(), *flags]) == 0
     saved = [json.loads(path.read_text())["specification"] for path in sorted(Path("study").glob("*/run.json"))]
     assert {one["strategy"]["name"]: (one["optimizer"]["name"], one["lr"]) for one in saved} == used
     assert not {"optimizer", "lr"} & set(json.loads(Path("study/study.json").read_text())["factors"])
@@ -219,6 +228,7 @@ def test_a_study_in_a_file_is_grouped_by_strategy_over_seeds(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("unread_page")
 def test_flags_change_a_file_and_quiet_prints_the_report_alone(
     study_file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -231,6 +241,7 @@ def test_flags_change_a_file_and_quiet_prints_the_report_alone(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("unread_page")
 def test_a_stopped_study_goes_on(
     study_file: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -288,6 +299,7 @@ def own_mean(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("unread_page")
 def test_an_edited_strategy_is_trained_again_and_never_pooled(
     own_mean: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -352,11 +364,12 @@ def test_bad_studies_give_one_line(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("unread_page")
 def test_a_slow_uplink_between_racks_turns_the_order_round(capsys: pytest.CaptureFixture[str]) -> None:
     """Push-sum waits for fewer messages than all-reduce, but sends more of them to the other rack."""
 
     def fastest_first(*options: str) -> list[str]:
-        assert main([*TINY, "--strategy", "all-reduce", "push-sum", "--json", *options]) == 0
+        assert main([*TINY, "--strategy", "all-reduce", "push-sum", "--jobs", "1", "--json", *options]) == 0
         rows = json.loads(capsys.readouterr().out)["rows"]
         shared = [row for row in rows if row["workers"] > 1]
         return [row["strategy"] for row in sorted(shared, key=lambda row: row["seconds"]["mean"])]
@@ -414,7 +427,7 @@ def test_a_study_takes_all_options_of_a_training() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("early")
+@pytest.mark.usefixtures("early", "unread_page")
 def test_the_answer_comes_first_and_its_numbers_are_those_of_the_history(capsys: pytest.CaptureFixture[str]) -> None:
     """The first steps are evaluated one by one, so the time to the target is that of one of them."""
     assert main([*TINY, "--strategy", "gossip", "--target", "0.3", "--out", "study"]) == 0
@@ -488,6 +501,7 @@ def test_an_exception_of_your_strategy_fails_only_its_run(
     file.write_text(FAULTY.replace("Faulty", f"Faulty{jobs}"))
     words = ["compare", "--task", "mnist-mini/logistic", "--strategy", f"{file}:Faulty{jobs}", "fedavg"]
     words += ["--seed", "0", "1", "--workers", "2", "--rounds", "1", "--jobs", jobs, "--out", str(out)]
+    words += ["--samples", "200"]
     assert main(words) == 2
     assert f"KeyError: 'x' ({file}, line 6)" in capsys.readouterr().err.splitlines()[-1]
     statuses = [json.loads(record.read_text())["status"] for record in out.glob("*/run.json")]

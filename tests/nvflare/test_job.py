@@ -2,12 +2,12 @@
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+import forked
 from manyhands import RunView
 from manyhands.cli.main import main
 from manyhands.nvflare.job import JOB, SETTINGS, Settings, SubmittedJob
@@ -51,7 +51,7 @@ def write(file: Path, content: Any) -> None:
 
 def simulate(folder: Path, *sites: str) -> bytes:
     """The simulator listens on the loopback interface only, and NVFlare sends no telemetry."""
-    command = [sys.executable, "-m", "nvflare.private.fed.app.simulator.simulator", "trial", "-w", "workspace"]
+    command = [*forked.python(), "-m", "nvflare.private.fed.app.simulator.simulator", "trial", "-w", "workspace"]
     command += ["-c", ",".join(sites), "-t", str(len(sites))]
     ended = subprocess.run(command, cwd=folder, capture_output=True, timeout=PATIENCE, check=False)
     return ended.stdout + ended.stderr

@@ -285,4 +285,5 @@ def test_numbers_of_workers_that_a_strategy_rules_out_are_skipped():
         def check(self, workers):
             assert workers == 4
 
-    assert {"3 workers", "8 workers"} <= check_strategy(OnlyFour, processes=False).having("skipped").keys()
+    checked = check_strategy(OnlyFour, task="mnist-mini/logistic", processes=False, epochs=2)
+    assert {"3 workers", "8 workers"} <= checked.having("skipped").keys()

@@ -14,6 +14,7 @@ from manyhands.studies.retime import retime
 from manyhands.trainer.options.networks import parse_network
 from manyhands.trainer.options.traits import traits_of
 from own_methods.exercises import Averaging
+from shortcuts import write_no_page
 
 pytestmark = pytest.mark.slow
 BASE = Specification(task="mnist-mini/logistic", strategy="fedavg", samples=128, test_samples=50, workers=4, rounds=3)
@@ -257,7 +258,8 @@ class TwoPasses(FedAvg):
 
 
 @pytest.mark.parametrize("kind", [Sparse, ReadsValues, BusyServer, TwoPasses, OwnLoops])
-def test_times_on_another_network_are_those_of_a_training_there(kind, tmp_path):
+def test_times_on_another_network_are_those_of_a_training_there(kind, tmp_path, monkeypatch):
+    write_no_page(monkeypatch)
     specification = replace(BASE, strategy=kind(), rounds=None, epochs=2, batch_size=8)
     (both,) = compare([specification], networks=["1G", "10Mbit/s"], out=tmp_path / "both", jobs=1).runs
     (slow,) = compare([specification], networks=["10Mbit/s"], out=tmp_path / "slow", jobs=1).runs

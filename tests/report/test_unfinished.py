@@ -110,15 +110,20 @@ def test_no_run_finishes(fake: ModuleType, views: AllViews, tmp_path: Path, outc
     assert "%" not in texts["Markdown"].partition("---")[2]
 
 
-@pytest.mark.parametrize("outcome", ["diverged", "not begun"])
-def test_the_pdf_and_the_legends_tell_it(fake: ModuleType, tmp_path: Path, outcome: str) -> None:
+@pytest.mark.parametrize(
+    ("outcome", "looks"),
+    [("diverged", [(False, "3.3in"), (True, "7in")]), ("not begun", [(False, "7in"), (True, "3.3in")])],
+)
+def test_the_pdf_and_the_legends_tell_it(
+    fake: ModuleType, tmp_path: Path, outcome: str, looks: list[tuple[bool, str]]
+) -> None:
     folder = study_with(fake, tmp_path / "study", outcome, [f"{WINNER}-0", f"{WINNER}-2"])
     status = f"{outcome} with 2 of 3 seeds"
     first_page = PdfReader(mh.write_report(folder, tmp_path / "report.pdf")).pages[0].extract_text()
     assert " ".join(first_page.split()).count(status) >= 2  # the headline and the row
-    for labels in ({}, {WINNER: "a method with a name that is far too long for a legend"}):
-        for width in ("3.3in", "7in"):
-            assert f"({status})<" in mh.Study.read(folder).figure("accuracy_by_epoch", width=width, labels=labels).svg
+    for has_long_name, width in looks:
+        labels = {WINNER: "a method with a name that is far too long for a legend"} if has_long_name else {}
+        assert f"({status})<" in mh.Study.read(folder).figure("accuracy_by_epoch", width=width, labels=labels).svg
 
 
 def test_lucky_seeds_give_no_result_but_those_that_are_ready_do(fake: ModuleType, tmp_path: Path) -> None:

@@ -9,12 +9,18 @@ from torch import nn
 
 import manyhands as mh
 from manyhands.runs.folder import RunFolder
+from shortcuts import write_no_page
 
 pytestmark = pytest.mark.slow
 
 INPUTS = torch.randn(80, 4, generator=torch.Generator().manual_seed(0))
 TARGETS = (INPUTS[:, 0] > 0).long()
 TASK = mh.Task(model=lambda: nn.Linear(4, 2), train=(INPUTS[:60], TARGETS[:60]), test=(INPUTS[60:], TARGETS[60:]))
+
+
+@pytest.fixture(autouse=True)
+def pages_are_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    write_no_page(monkeypatch)
 
 
 def planned(epochs: int, *strategies: str) -> list[mh.Specification]:

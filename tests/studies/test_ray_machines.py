@@ -1,14 +1,17 @@
 """A study on a Ray cluster of two nodes, which are both on this machine."""
 
 import json
+import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+import forked
 from manyhands.cli.main import main
 
-pytest.importorskip("ray")
+ray = pytest.importorskip("ray")
 pytestmark = pytest.mark.slow
 
 STUDY = """
@@ -21,6 +24,21 @@ def specifications():
 """
 
 
+@pytest.fixture
+def quick_commands(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The machines start their commands without the import of torch."""
+    (python,) = forked.python()
+
+    def run(argv: list[str], folder: str) -> str:
+        from manyhands.studies.ray_machines import _run
+
+        with patch.object(sys, "executable", python):
+            return _run._function(argv, folder)
+
+    monkeypatch.setattr("manyhands.studies.ray_machines._run", ray.remote(max_retries=0)(run))
+
+
+@pytest.mark.usefixtures("quick_commands")
 def test_the_machines_share_the_runs(
     ray_cluster: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -48,8 +66,6 @@ def test_a_study_file_can_be_shared_and_failures_of_machines_are_shown(
 
 
 def test_a_machine_gives_its_gpus_to_the_study(ray_cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    import ray
-
     from manyhands.studies import ray_machines
 
     monkeypatch.setattr(ray_machines, "_run", ray.remote(lambda argv, folder: f"{len(ray.get_gpu_ids())} GPUs"))

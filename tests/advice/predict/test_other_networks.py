@@ -10,6 +10,7 @@ from manyhands.runs.folder import RunFolder
 from manyhands.strategies import parse_strategy
 from manyhands.tasks.partition import Dirichlet
 from manyhands.utils.errors import UserError
+from shortcuts import write_no_page
 
 
 def specify(strategy: str, seed: int = 0, **cluster: str) -> Specification:
@@ -29,10 +30,11 @@ def specify(strategy: str, seed: int = 0, **cluster: str) -> Specification:
 def test_they_are_those_of_a_training_there(tmp_path: Path) -> None:
     strategies = ("all-reduce", "gossip", "elastic-averaging")
     runs = [specify(strategy, seed) for seed in (0, 1) for strategy in strategies]
-    study = compare(runs, networks=["home-dsl", "10G"], target=0.5, out=tmp_path / "study", quiet=True)
+    study = compare(runs, networks=["home-dsl", "10G"], target=0.5, out=tmp_path / "study", jobs=1, quiet=True)
     there = compare(
         [specify(strategy, bandwidth="10Mbit/s", latency="15ms") for strategy in strategies[:2]],
         out=tmp_path / "there",
+        jobs=1,
         quiet=True,
     )
     trained = {run.strategy: [row["seconds"] for row in run.history] for run in there.runs}
@@ -73,7 +75,8 @@ def test_an_unknown_network_stops_before_the_training(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("early")
-def test_a_study_takes_over_its_runs_from_another_network(tmp_path: Path) -> None:
+def test_a_study_takes_over_its_runs_from_another_network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_no_page(monkeypatch)
     runs = [replace(specify(name), until=0.6, epochs=6) for name in ("all-reduce", "fedavg", "elastic-averaging")]
     compare(runs, out=tmp_path / "moved", jobs=1, quiet=True)
     moved, fresh = (

@@ -1,6 +1,7 @@
 """Predictions: short dry runs stand for whole ones, intervals come from the profile, and reasons are given."""
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
@@ -33,7 +34,7 @@ NETWORK = parse_network("100Mbit/s,200us")
 def make_task(samples: int) -> Task:
     inputs = torch.zeros(1, 1, 1, 1).expand(samples, 1, 28, 28)
     targets = torch.arange(samples) % 10
-    return Task(model=lambda: build("logistic", (1, 28, 28), 10), train=(inputs, targets), test=(inputs, targets))
+    return Task(model=partial(build, "logistic", (1, 28, 28), 10), train=(inputs, targets), test=(inputs, targets))
 
 
 def cartpole(steps: int) -> Task:

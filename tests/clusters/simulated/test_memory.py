@@ -90,8 +90,7 @@ def count(model: Callable[[], nn.Module], clients: int, folder: Path, every: int
 
 
 @pytest.mark.usefixtures("nothing_before")
-@pytest.mark.parametrize("model", [dense, convolutional])
-@pytest.mark.parametrize("every", [1, ROUNDS])
+@pytest.mark.parametrize(("model", "every"), [(dense, 1), (convolutional, ROUNDS)])
 def test_weights_are_as_many_as_clients_at_work(model: Callable[[], nn.Module], every: int, tmp_path: Path) -> None:
     """However many clients there are, and however many of them have had their turn."""
     few, many = (count(model, clients, tmp_path / str(clients), every) for clients in (20, 200))

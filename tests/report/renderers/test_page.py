@@ -251,15 +251,19 @@ SEEN = "[...document.querySelectorAll('.plot')].filter((plot) => plot.checkVisib
 HEIGHT = "document.documentElement.scrollHeight"
 
 
-def test_the_answer_fits_one_screen_and_the_rest_opens_on_a_click(open_page: Callable[..., Any], traced: Path) -> None:
+def test_the_answer_fits_one_screen_the_rest_opens_on_a_click_and_paper_has_what_is_open(
+    open_page: Callable[..., Any], traced: Path
+) -> None:
     tab = open_page(traced)
     ends = tab.evaluate(f"{SEEN}.map((plot) => plot.getBoundingClientRect().bottom)")
     assert len(ends) == 4  # loss and accuracy by epoch; then accuracy by time, and what the nodes did
     assert max(ends[:2]) <= 850
     assert tab.evaluate(HEIGHT) < 2800
     assert tab.locator(".section .plot svg").count() == 0
+    assert tab.pdf(format="A4").count(b"/Type /Page\n") <= 2
     tab.locator(".section summary", has_text="Learning").first.press("Enter")
     tab.wait_for_function(f"{SEEN}.length > 5 && {SEEN}.every((plot) => plot.querySelector('svg'))")
+    assert tab.pdf(format="A4").count(b"/Type /Page\n") > 2
 
 
 def test_the_reader_chooses_whose_nodes_are_shown(open_page: Callable[..., Any], traced: Path) -> None:
@@ -284,14 +288,6 @@ def test_nothing_is_cut_on_a_phone(open_page: Callable[..., Any], traced: Path) 
     assert tab.evaluate(outside) == []
     names = tab.locator("#first + .legend li").all_inner_texts()
     assert "gossip" in names
-
-
-def test_paper_has_what_is_open(open_page: Callable[..., Any], traced: Path) -> None:
-    tab = open_page(traced)
-    assert tab.pdf(format="A4").count(b"/Type /Page\n") <= 2
-    tab.locator(".section summary", has_text="Learning").first.click()
-    tab.wait_for_function(f"{SEEN}.length > 5 && {SEEN}.every((plot) => plot.querySelector('svg'))")
-    assert tab.pdf(format="A4").count(b"/Type /Page\n") > 2
 
 
 @pytest.mark.slow

@@ -8,10 +8,17 @@ import pytest
 from manyhands.cli.main import main
 from manyhands.clusters.simulated.hardware.gpus import PAYLOAD
 from manyhands.clusters.simulated.hardware.profile import DeviceProfile
+from shortcuts import draw_no_charts, write_no_page
 
 SMALL = "--samples 256 --test-samples 20 --workers 2 4"
 CNN_BYTES = 4 * 1_663_370
 """as in McMahan et al. 2017"""
+
+
+@pytest.fixture(autouse=True)
+def only_tables_are_read(monkeypatch):
+    draw_no_charts(monkeypatch)
+    write_no_page(monkeypatch)
 
 
 def tables_of(options, out):

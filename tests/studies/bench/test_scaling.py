@@ -273,7 +273,9 @@ def test_one_worker_has_no_kernels_that_a_strategy_lacks(tmp_path: Path, native_
 @pytest.mark.slow
 @pytest.mark.parametrize("cluster", [Simulated(), Processes(threads=1)], ids=["simulated", "processes"])
 def test_a_total_batch_needs_no_equal_parts_and_costs_no_accuracy(cluster: Cluster, tmp_path: Path) -> None:
-    plan = plan_of(cluster, strategies=(AllReduce(),), workers=(2,), repeats=1, is_total=True)
+    plan = plan_of(
+        cluster, strategies=(AllReduce(),), workers=(2,), repeats=1, is_total=True, parts=("strong", "accuracy")
+    )
     found = measure(replace(plan, base=replace(plan.base, batch_size=25)), tmp_path / "new")
     assert [(row["base_batch"], row["batch"]) for row in found["strong"].rows] == [(25, 25), (25, 13)]
     alone, together = (value(row["accuracy"]) for row in found["accuracy"].rows)
