@@ -256,6 +256,7 @@ CASES: dict[str, list[Case]] = {
     ],
 }
 """for each strategy the settings in which it is compared"""
+FAST = ("single", "all-reduce", "parameter-server", "local-sgd", "diloco", "gossip", "fedavg", "fedbuff", "zero")
 
 
 def clouds(model: Callable[[], nn.Module] = network) -> Task:
@@ -317,7 +318,7 @@ def test_every_strategy_has_a_reference() -> None:
     assert CASES.keys() == STRATEGIES.keys()
 
 
-@pytest.mark.fast_cases(*(str(cases[0]) for cases in CASES.values()))
+@pytest.mark.fast_cases(*(str(CASES[name][0]) for name in FAST))
 @pytest.mark.parametrize("case", [case for cases in CASES.values() for case in cases], ids=str)
 def test_a_strategy_ends_with_the_weights_of_its_reference(case: Case, tmp_path: Path) -> None:
     assert difference(case, tmp_path / "run") <= LIMIT
