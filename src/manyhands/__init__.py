@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from manyhands.utils.processes.launcher import PROTECT_LOADERS
 from manyhands.utils.user_code import loaded_source as _loaded_source
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 _loaded_source.install()
 if os.environ.get(PROTECT_LOADERS) == "1":  # a script may start its loaders before it asks for `grace`
     importlib.import_module("manyhands.utils.pytorch.loaders").protect()

@@ -15,7 +15,7 @@ import torch
 from packaging.version import Version
 
 import forked
-from manyhands import RunView, Specification, lab
+from manyhands import RunView, Specification, __version__, lab
 from manyhands.advice.predict.calibrate import write_profile
 from manyhands.cli.main import main
 from manyhands.clusters.simulated.hardware.profile import DeviceProfile
@@ -72,14 +72,15 @@ Enter = Callable[[str], None]
 
 
 def stopped_runs() -> list[Any]:
-    """Each case of the newest release, and those of earlier ones that a migration or a correction concerns.
+    """Each case of the last release of formats 2 and 3, and those of others that a migration or a correction concerns.
 
     Other tests have the runs at sites, those on processes whose results depend on time, and those that begin again.
     """
-    with tarfile.open(ARCHIVES[NEWEST]) as tar:
-        cases = {name.removesuffix("/stopped") for name in tar.getnames() if name.endswith("/stopped")}
-    cases -= {"sites", "ad-psgd+real", "fedasync+real", "own+late_buffer"}
-    found = FAST | OTHER_WEIGHTS | OTHER_HISTORY | MIGRATED | {(NEWEST, case) for case in cases}
+    found = FAST | OTHER_WEIGHTS | OTHER_HISTORY | MIGRATED
+    for release in ("0.6.0", NEWEST):
+        with tarfile.open(ARCHIVES[release]) as tar:
+            cases = {name.removesuffix("/stopped") for name in tar.getnames() if name.endswith("/stopped")}
+        found |= {(release, case) for case in cases - {"sites", "ad-psgd+real", "fedasync+real", "own+late_buffer"}}
     return [pytest.param(*one, marks=[] if one in FAST else [pytest.mark.slow]) for one in sorted(found)]
 
 
@@ -150,9 +151,10 @@ def test_a_stopped_run_goes_on_and_says_so_once(
     lab.resume(run.path, trust=is_own, quiet=True)
     assert (run.read_run()["created"], run.read_history()[:2]) == (created, rows), "it has not begun again"
     assert run.is_finished()
-    (warning,) = [line for line in capsys.readouterr().err.splitlines() if GOES_ON in line]
+    warnings = [line for line in capsys.readouterr().err.splitlines() if GOES_ON in line]
+    assert len(warnings) == (release != __version__)
     if (release, case) in OTHER_WEIGHTS | OTHER_HISTORY:
-        assert "may give other results" in warning
+        assert "may give other results" in warnings[0]
     if (release, case) in OTHER_WEIGHTS or read_specification(run).strategy.evaluates_while_training:
         return
     assert_same_weights(run.path, whole)
@@ -257,7 +259,7 @@ def test_a_run_at_sites_is_replayed(
     enter(release)
     assert main(["train", "--replay", str(run), "--task", f"{OWN_TASKS}:all_sites", "--out", "again", "--quiet"]) == 0
     assert_same_weights(Path("again"), run)
-    assert ("may end with other weights" in capsys.readouterr().err) == (release != "0.6.0")
+    assert ("may end with other weights" in capsys.readouterr().err) == (release not in ("0.6.0", "0.7.0"))
     assert contents(run) == before
 
 
