@@ -146,6 +146,7 @@ def test_how_a_run_ended_is_written_down(tmp_path: Path) -> None:
     assert (run["status"], run["error"]) == ("failed", str(error.value))
 
 
+@pytest.mark.slow
 def test_a_training_that_diverges_in_its_last_step_does_not_pass_as_finished(tmp_path: Path) -> None:
     """One step an epoch: its loss was still a number, but the weights that it leaves are not."""
     with pytest.raises(

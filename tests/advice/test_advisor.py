@@ -392,6 +392,7 @@ def test_bad_input_leaves_nothing(mine: str, tmp_path: Path, options: dict[str, 
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.slow
 def test_it_refuses_a_folder_with_other_files(mine: str, tmp_path: Path) -> None:
     (tmp_path / "report.html").write_text("mine")
     with pytest.raises(UserError, match="is not empty"):

@@ -578,6 +578,7 @@ def test_the_last_good_checkpoint_is_kept(refused: Refused, monkeypatch: pytest.
     assert main(["train", "--resume", "out", "--quiet"]) == 0
 
 
+@pytest.mark.slow
 def test_a_port_in_use(refused: Refused) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))

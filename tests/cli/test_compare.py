@@ -339,6 +339,7 @@ def test_rounds_without_a_file(capsys: pytest.CaptureFixture[str]) -> None:
     assert [(line["strategy"], line["rounds"]) for line in table["series"]] == [("fedavg", None)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("argv", "message"),
     [

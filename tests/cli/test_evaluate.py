@@ -19,6 +19,7 @@ def test_the_numbers_of_the_run_come_out_again(finished: Path, capsys: pytest.Ca
     assert again["loss"] == pytest.approx(written["loss"], rel=1e-6)
 
 
+@pytest.mark.slow
 def test_a_line_for_each_class(finished: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["evaluate", str(finished)]) == 0
     first, *table = capsys.readouterr().out.splitlines()
@@ -35,6 +36,7 @@ def copy(finished: Path, tmp_path: Path) -> Path:
     return Path(shutil.copytree(finished, tmp_path / "copy"))
 
 
+@pytest.mark.slow
 def test_a_model_of_another_task_is_refused(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
     text = (copy / "run.json").read_text()
     (copy / "run.json").write_text(text.replace("mnist-mini/logistic", "mnist-mini/mlp"))
@@ -44,6 +46,7 @@ def test_a_model_of_another_task_is_refused(copy: Path, capsys: pytest.CaptureFi
     assert "model.safetensors does not fit mnist-mini/mlp" in captured.err
 
 
+@pytest.mark.slow
 def test_a_run_without_a_model_is_refused(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (copy / "model.safetensors").unlink()
     assert main(["evaluate", str(copy)]) == 2

@@ -237,6 +237,7 @@ def test_the_choice_of_auto_gets_a_verdict_a_command_and_a_line_in_the_chart(cap
     assert (winners[0], winners[-1]) == ("one host", "DDP on 4 GPUs")
 
 
+@pytest.mark.slow
 def test_the_network_between_sites_decides(capsys):
     content = planned(
         capsys,

@@ -77,6 +77,7 @@ def test_a_mistake_ends_in_one_line_before_anything_is_written(
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_one_folder_keeps_its_page_and_several_have_theirs_here(
     finished: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -26,6 +26,7 @@ def test_it_prints_both_times_and_the_folder(finished: Path, capsys: pytest.Capt
     assert main(["report", "out", str(finished), "--out", "page.html"]) == 0
 
 
+@pytest.mark.slow
 def test_json(finished: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["retime", str(finished), "--network", "300Mbit/s,1ms", "--out", "out", "--json"]) == 0
     content = json.loads(capsys.readouterr().out)

@@ -54,6 +54,7 @@ def test_without_names_it_shows_all(capsys: pytest.CaptureFixture[str]) -> None:
     assert shown[1]["stages"][3][:2] == [["F0", 3, 4], ["B0", 4, 6]]
 
 
+@pytest.mark.slow
 def test_one_of_your_own(capsys: pytest.CaptureFixture[str]) -> None:
     words = ["--stages", "2", "--micro-batches", "2", "--send", "0.5", "--json"]
     assert main(["schedule", "my_schedules.py:OneByOne", "interleaved:3", *words]) == 0

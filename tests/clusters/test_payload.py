@@ -67,6 +67,7 @@ def test_local_classes_and_cached_functions() -> None:
     assert sent(Local()).value == 24
 
 
+@pytest.mark.slow
 def test_what_cannot_be_sent_is_named() -> None:
     lock, model = threading.Lock(), nn.Linear(2, 2)
     model.extras = {"locks": [lock]}  # type: ignore[assignment]
@@ -89,6 +90,7 @@ def test_helpers_of_a_simulation_get_what_pickle_cannot_send() -> None:
     assert torch.equal(function(tensor), torch.full((2,), 2, dtype=torch.bfloat16))
 
 
+@pytest.mark.slow
 def test_a_module_that_another_folder_hides_arrives_itself(tmp_path, monkeypatch):
     for folder in ("mine", "other"):
         (tmp_path / folder).mkdir()

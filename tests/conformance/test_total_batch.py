@@ -93,6 +93,7 @@ def alone(tmp_path_factory):
     return trained(tmp_path_factory.mktemp("alone"), task_with(), strategy="single", batch_size=TOTAL)
 
 
+@pytest.mark.slow
 def test_the_steps_are_those_of_a_plain_loop(tmp_path):
     with seeds.seeded(seeds.of_weights(0)):
         model = network()

@@ -191,6 +191,7 @@ def test_augmentation_depends_on_seed_worker_and_batch_number_alone() -> None:
         assert not torch.equal(given, different[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dropout", "shared"), [(nn.Dropout, True), (Dropout, False)])
 def test_dropout_depends_on_seed_worker_and_batch_number_alone(
     dropout: Callable[[float], nn.Module], shared: bool

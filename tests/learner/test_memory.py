@@ -43,6 +43,7 @@ class Choosy(nn.Module):
         return self.layers(inputs) if (inputs == 1).all() else inputs[:, :2]  # type: ignore[no-any-return]
 
 
+@pytest.mark.slow
 def test_models_may_look_at_the_values_of_their_inputs() -> None:
     samples = torch.ones(8, 10), torch.arange(8) % 2
     task = Task(model=Choosy, train=samples, test=samples)

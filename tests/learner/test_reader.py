@@ -28,6 +28,7 @@ class Signalled:
     owner = os.getpid()
 
 
+@pytest.mark.slow
 def test_a_reader_outlives_a_signal_to_all_processes_of_the_command() -> None:
     reader = BatchReader(Items(Signalled(), PLACES), processes=1, most=2)
     try:

@@ -88,6 +88,7 @@ OPTIONS: list[Optimizer] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", OPTIONS, ids=str)
 def test_optimizers_do_not_wait(optimizer: Optimizer) -> None:
     assert not waits(partial(train, lambda: make_learner(make_task("lenet5")), optimizer))

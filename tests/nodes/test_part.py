@@ -37,6 +37,7 @@ def test_a_batch_has_as_many_parts_as_samples_at_most() -> None:
     assert [len(part) for part in node.model_part.micro_batches(batch)] == [5]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["pipeline", "tensor-parallel", "zero"])
 def test_the_gradient_of_the_whole_model_is_clipped(strategy: str) -> None:
     """Its parameters count once, at how many workers they may be."""

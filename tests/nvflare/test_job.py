@@ -127,6 +127,7 @@ def test_nvflare_gives_the_weights_of_the_simulation(simulated: Path, tmp_path: 
     ]
 
 
+@pytest.mark.slow
 def test_a_job_has_no_code_and_cannot_name_any(simulated: Path, tmp_path: Path) -> None:
     assert main(["nvflare", str(simulated), "--sites", "north", "south", "--out", str(tmp_path / "job")]) == 0
     files = [file for file in (tmp_path / "job").rglob("*") if file.is_file()]

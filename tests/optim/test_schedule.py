@@ -154,6 +154,7 @@ def test_warming_up_starts_where_one_worker_would() -> None:
     assert rates == pytest.approx([0.1, 0.45, 0.8, 0.8])
 
 
+@pytest.mark.slow
 @settings(derandomize=True)
 @given(
     st.floats(0, 1), st.floats(0, 1), st.floats(0, 1), st.sampled_from(["constant", "cosine", "step:0.5", "one-cycle"])

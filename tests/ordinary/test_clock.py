@@ -118,6 +118,7 @@ def test_the_global_step_of_lightning_is_that_of_the_run(tmp_path):
     assert seen == [0, 0.25, 0.5, 0.75]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "options", "advice"),
     [

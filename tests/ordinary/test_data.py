@@ -121,6 +121,7 @@ def test_only_the_items_of_batches_are_read(tmp_path):
     assert 32 <= len(data.reads) < 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("targets", "reads_all"), [(Y[:48].tolist(), False), ((2 - Y[:48]).tolist(), True)])
 @pytest.mark.both_sides
 def test_partitions_use_the_targets_if_items_confirm_them(targets, reads_all):
@@ -294,6 +295,7 @@ def test_one_dataset_for_each_client(form, named, with_tensors, tmp_path):
     assert lab.prepare(specify("fedavg", workers=None), task).specification.workers == 2
 
 
+@pytest.mark.slow
 def test_fewer_samples_are_a_share_of_each_client():
     task = Task(model=mlp, train={name: Rows(rows) for name, rows in SITES.items()}, test=DATA["test"])
     assert StartingPoint(specify("fedavg", samples=12), task).samples == [4, 8]

@@ -75,12 +75,14 @@ class WithGap(Dataset):
         return torch.full((6,), torch.nan if place == 21 else place / 32), place % 3
 
 
+@pytest.mark.slow
 def test_nan_in_a_dataset_ends_a_run_with_sync_batch_norm(tmp_path):
     task = Task(model=SYNCED.model, train=WithGap(), test=DATA["test"])
     with pytest.raises(RunError, match="diverged"):
         trained(specify("all-reduce"), task, tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["fedavg", "zero"])
 def test_other_strategies_say_what_to_use(way):
     with pytest.raises(UserError, match=f"'1' is a SyncBatchNorm, which {way} cannot synchronise: use all-reduce"):
@@ -92,6 +94,7 @@ def test_the_layers_of_a_pretrained_model_that_is_taken_apart_all_train():
     assert all(layer.training for layer in model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fields",
     [

@@ -66,6 +66,7 @@ def test_a_client_without_a_full_batch_gets_a_warning(way, tmp_path):
     assert run.history[-1]["test_loss"] < 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [RandomSampler, torch.utils.data.SequentialSampler])
 def test_a_sampler_of_fewer_samples_draws_only_the_first(kind):
     loader = DataLoader(rows(20), 8, sampler=kind(range(6)))
@@ -77,11 +78,13 @@ def only_odd(count=64):
     return DataLoader(rows(count), 8, sampler=WeightedRandomSampler(torch.arange(count) % 2, count))
 
 
+@pytest.mark.slow
 def test_weights_stay_with_their_samples():
     point = StartingPoint(specify("fedavg", samples=48, validation=0.25), task_of(only_odd()))
     assert [row % 2 for client in range(2) for batch in one_pass(point, client) for row in batch] == [1] * 36
 
 
+@pytest.mark.slow
 def test_a_prediction_draws_as_many_samples():
     assert lab.dry_run(specify("fedavg", drop_last=True), task=task_of(only_odd(60))).samples == 96
 

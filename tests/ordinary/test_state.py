@@ -212,6 +212,7 @@ def _growing(self, x):
     return x
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "message"),
     [

@@ -192,6 +192,7 @@ def test_two_passes_count_twice_on_the_simulated_clock():
 BYTES = {"train": (X.byte(), Y), "test": (X.byte(), Y)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "options", "message"),
     [
@@ -300,6 +301,7 @@ def test_an_own_loop_that_counts_samples_twice_gets_a_warning(tmp_path, capsys):
     assert capsys.readouterr().err.count("count the samples of a batch again") == 1
 
 
+@pytest.mark.slow
 def test_a_hook_with_other_parameters_is_refused():
     class Short(FedAvg):
         def local_loss(self, model, batch):

@@ -70,6 +70,7 @@ def test_the_notebook_says_if_the_project_was_not_uploaded() -> None:
         run_notebook("manyhands.zip")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="the script ends groups of processes")
 @pytest.mark.usefixtures("elsewhere")
 def test_the_table_shows_that_a_run_fell_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

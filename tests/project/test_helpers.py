@@ -25,6 +25,7 @@ sys.exit(3)
 """
 
 
+@pytest.mark.slow
 def test_only_equal_tasks_share_an_examination(monkeypatch: pytest.MonkeyPatch) -> None:
     shared = SharedProfiling()
     built_in = load_task("mnist-mini/logistic")

@@ -91,6 +91,7 @@ def test_a_broken_library_is_not_called_missing(code: str, tmp_path: Path, monke
         optional("not_there", "x needs it", install="the-library")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("git"), reason="no git on this machine")
 def test_the_revision_is_never_that_of_the_users_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def git(*words: str) -> str:

@@ -56,6 +56,7 @@ def write_bench(folder: Path, page: Path | None = None) -> tuple[list[Figure], d
     return write_sheet(bench_sheet(folder), page or folder / "report.html"), texts_of(Contents.read([folder]))
 
 
+@pytest.mark.slow
 def test_page_and_pictures(tmp_path: Path) -> None:
     folder = write(tmp_path / "bench", record())
     figures, tables = write_bench(folder)

@@ -152,6 +152,7 @@ def paper(fake, run, tmp_path):
 LABELS = {"fedavg": "FedAvg", "mnist/mlp": "MNIST", "dirichlet:0.1": "Dir(0.1)", "accuracy": "Top-1", "last_5": "End"}
 
 
+@pytest.mark.slow
 def test_a_table_by_task_and_partition(paper):
     table = paper.table(["accuracy"], by=["task", "partition"], labels={"mnist/mlp": "MNIST", "iid": "IID"})
     header, _, single, *_ = str(table).splitlines()[2:]

@@ -248,6 +248,7 @@ def test_impossible_buckets_are_refused(strategy: str, problem: str) -> None:
         parse_strategy(strategy).check(8)
 
 
+@pytest.mark.slow
 def test_a_private_variate_does_not_show_how_many_clients_have_replied(tmp_path: Path) -> None:
     """Each client takes part with a probability, so rounds have different numbers."""
     shares = []

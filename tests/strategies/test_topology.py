@@ -237,6 +237,7 @@ def test_one_peer_exponential_averages_exactly_with_a_power_of_two_workers(power
     assert DirectedExponential().spectral_gap(size) == pytest.approx(2 / (1 + log2(size)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", ALWAYS[:8], ids=str)
 def test_circulant_graphs_need_no_matrix(topology: Topology, monkeypatch: pytest.MonkeyPatch) -> None:
     """This makes the gap of 10,000 workers fast to compute."""

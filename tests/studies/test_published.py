@@ -37,6 +37,7 @@ def test_every_file_is_a_study_or_what_studies_share() -> None:
             assert Specification.from_json(one.to_json()) == one
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "dataset"), NIID_BENCH.items())
 def test_niid_bench_has_the_settings_of_its_paper(name: str, dataset: str) -> None:
     runs = load(name).specifications
@@ -65,6 +66,7 @@ def test_niid_bench_pads_by_reflection() -> None:
     assert task.augmentation == Augmentation(padding=4, flip=True, reflect=True)
 
 
+@pytest.mark.slow
 def test_the_table_of_mcmahan_et_al_is_whole() -> None:
     study = load("mcmahan_2nn")
     assert study.target == 0.97
@@ -82,6 +84,7 @@ def test_the_table_of_mcmahan_et_al_is_whole() -> None:
         assert replace(one.strategy, fraction=1.0) == FedAvg()
 
 
+@pytest.mark.slow
 def test_scaffold_tunes_every_cell_on_validation_images() -> None:
     study = load("scaffold_emnist")
     assert study.tuning

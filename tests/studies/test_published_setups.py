@@ -63,6 +63,7 @@ def test_the_robust_task_is_the_authors_and_stored_runs_keep_theirs() -> None:
     assert size(ROBUST.long_tail().model()) == size(load_task("mnist/lenet5").model())
 
 
+@pytest.mark.slow
 def test_pfllib_gives_each_pair_of_classes_to_four_clients() -> None:
     targets = torch.arange(70_000) % 10
     clients = PFLLIB.client_indices(targets)

@@ -316,6 +316,7 @@ def test_the_options_of_runs_that_are_left_out_are_named() -> None:
     assert not other_options(planned, planned)
 
 
+@pytest.mark.slow
 def test_what_cannot_be_done_is_found_before_the_first_run(tmp_path: Path) -> None:
     runs = [Specification(workers=2, epochs=1), Specification(workers=41, epochs=1)]
     with pytest.raises(UserError, match="--workers 41 is more than the 40 training samples"):
@@ -461,6 +462,7 @@ def test_a_finished_run_without_its_history_is_trained_again(tmp_path: Path) -> 
     assert (run.path / "model.safetensors").exists()
 
 
+@pytest.mark.slow
 def test_a_study_that_cannot_begin_leaves_what_another_has_begun(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

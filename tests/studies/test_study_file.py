@@ -36,16 +36,19 @@ def written(tmp_path: Path) -> Written:
     return write
 
 
+@pytest.mark.slow
 def test_a_study_is_what_its_file_defines(written: Written, tmp_path: Path) -> None:
     runs = tuple(Specification(strategy=strategy, seed=seed) for seed in (0, 1) for strategy in (Gossip(), FedAvg()))
     assert load_study(written(GOOD)) == StudyPlan(name="Two ways", specifications=runs, target=0.9)
     assert load_study(written(GOOD.replace("TARGET", "OTHER"))).target is None
 
 
+@pytest.mark.slow
 def test_a_run_that_is_there_twice_is_made_once(written: Written) -> None:
     assert len(load_study(written(GOOD.replace("(0, 1)", "(0, 0, 1)"))).specifications) == 4
 
 
+@pytest.mark.slow
 def test_modules_next_to_the_file_can_be_imported(written: Written, tmp_path: Path) -> None:
     (tmp_path / "common_to_these_tests.py").write_text("EPOCHS = 7\n")
     text = GOOD.replace("seed=seed", "seed=seed, epochs=EPOCHS")
@@ -54,12 +57,14 @@ def test_modules_next_to_the_file_can_be_imported(written: Written, tmp_path: Pa
     assert sys.path[0] == str(tmp_path)  # as of a script, so that other processes find it too
 
 
+@pytest.mark.slow
 def test_dataclasses_can_have_string_annotations(written: Written) -> None:
     text = "from __future__ import annotations\nfrom dataclasses import KW_ONLY, dataclass\n"
     text += "@dataclass\nclass Cell:\n    a: int\n    _: KW_ONLY\n    b: int = 2\n"
     assert load_study(written(text + GOOD.replace("seed=seed", "seed=Cell(seed).a"))).name == "Two ways"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "line", "message"),
     [
@@ -87,12 +92,14 @@ def test_errors_name_the_file_and_the_line(text: str, line: int, message: str, w
     assert message in said
 
 
+@pytest.mark.slow
 def test_errors_in_an_imported_file_name_that_file(written: Written, tmp_path: Path) -> None:
     (tmp_path / "faulty_in_these_tests.py").write_text("\n1 / 0\n")
     with pytest.raises(UserError, match=r"faulty_in_these_tests.py, line 2: ZeroDivisionError"):
         load_study(written("import faulty_in_these_tests\n"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "message"),
     [

@@ -39,6 +39,7 @@ def step(loss):
     return losses, head.weight.grad, changes.cumsum(0).max().item() / (targets.numel() * VOCABULARY)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", [whole, divided])
 def test_parts_halve_the_memory_and_change_no_bit(loss, monkeypatch):
     *at_once, peak_at_once = step(loss)

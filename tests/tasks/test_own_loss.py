@@ -148,6 +148,7 @@ def test_what_is_no_task(options: dict[str, Any], message: str) -> None:
         task(**options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "specified", "message"),
     [
@@ -192,6 +193,7 @@ def test_what_does_not_suit_the_task(
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shapes", [((-1, 1), (-1,)), ((-1,), (-1, 1))])
 def test_outputs_and_targets_of_different_shapes(shapes: tuple[Any, Any]) -> None:
     """[b, 1] − [b] is [b, b]: without an error, the model would learn the mean of all targets."""
@@ -237,6 +239,7 @@ def test_a_loss_computes_in_float32_where_the_model_does_not(tmp_path: Path) -> 
     assert types == {torch.float32}
 
 
+@pytest.mark.slow
 def test_a_share_is_at_most_one(tmp_path: Path) -> None:
     classes = (INPUTS, (INPUTS[:, 0] > 0).long())
     with pytest.raises(UserError, match="--until must be above 0 and at most 1"):

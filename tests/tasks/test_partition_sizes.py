@@ -86,6 +86,7 @@ def test_quantity_keeps_the_least() -> None:
     assert sizes_of("quantity:1e9", 1_000, 20).tolist() == [50] * 20
 
 
+@pytest.mark.slow
 def test_sizes_go_by_the_workers_numbers() -> None:
     assert sizes_of("linear", 550, 10).tolist() == [10 * number for number in range(1, 11)]
     assert sizes_of("square", 300, 4).tolist() == [10, 40, 90, 160]

@@ -34,6 +34,7 @@ def test_the_functions_of_each_kind_exist(function: str) -> None:
     assert callable(resolve_name(function))
 
 
+@pytest.mark.slow
 def test_a_task_imports_only_its_own_plugin() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True)
     with_own_task, with_built_in = (line.split() for line in done.stdout.splitlines())

@@ -165,6 +165,7 @@ def own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "of_my_own.py"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [load_task, outline_task])
 @pytest.mark.parametrize("name", ["of_my_own.py:make", "of_my_own.py:made"])
 def test_your_own_task(make: Callable[[str], Task], name: str, own: Path) -> None:
@@ -191,6 +192,7 @@ def test_mistakes_in_your_own_task(name: str, message: str, own: Path) -> None:
         load_task(name)
 
 
+@pytest.mark.slow
 def test_your_own_task_defines_its_augmentation(own: Path) -> None:
     with pytest.raises(UserError, match=r"--augment needs images .* remove it, or give the task a function"):
         load_task("of_my_own.py:make", augment=True)

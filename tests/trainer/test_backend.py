@@ -71,6 +71,7 @@ def test_the_command_line_and_the_report_take_it(own, tmp_path, capsys):
     assert "asyncio" in write_report([tmp_path / "run"], tmp_path / "report.html").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "options", "why"),
     [

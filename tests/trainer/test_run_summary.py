@@ -136,6 +136,7 @@ def test_the_scaling_is_what_the_model_gets(data, changes, divided, line):
     torch.testing.assert_close(task.example(2)[0].float(), (expected - 0.5) / 2 if "mean" in changes else expected)
 
 
+@pytest.mark.slow
 def test_bytes_in_a_dict_are_not_divided():
     items = [{"label": label, "pixels": pixels} for pixels, label in zip(*BYTES, strict=True)]
     task = make_task(items, step=lambda model, batch: own_step(model, (batch["pixels"], batch["label"])))
@@ -212,6 +213,7 @@ def test_a_lightning_module():
     assert lines["optimizer"] == "the task's Adam, lr 0.01; its scheduler steps after each epoch"
 
 
+@pytest.mark.slow
 def test_a_regression_with_a_sum():
     lines = said(make_task((INPUTS, INPUTS[:, :3]), loss=nn.MSELoss(reduction="sum")))
     assert lines["data"] == "40 training and 40 test samples"
@@ -226,6 +228,7 @@ def test_workers_that_act_have_no_samples():
     assert lines["metric"].startswith("return, higher is better")
 
 
+@pytest.mark.slow
 def test_long_lines_are_wrapped_and_names_stay_text(capsys):
     record = record_of(make_task())
     record["kernels"]["why"] = "auto: " + "a long reason \x1b[2J\n" * 8

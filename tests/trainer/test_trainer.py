@@ -58,6 +58,7 @@ def test_a_callback_hears_of_each_phase_in_order(cluster, tmp_path):
     assert events.seen == [("start", "running", False), ("train", "cpu"), 0, 1, 2]
 
 
+@pytest.mark.slow
 def test_a_callback_hears_that_a_run_resumes_and_nothing_of_a_finished_one(tmp_path):
     with pytest.raises(KeyboardInterrupt):
         lab.train(specify(), task=TASK, out=tmp_path, observer=Events(stop_after=2))

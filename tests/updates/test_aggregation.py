@@ -165,6 +165,7 @@ def test_the_median_agrees_with_numpy(seed: int, count: int) -> None:
     assert combine("median", vectors).numpy() == pytest.approx(np.median(torch.stack(vectors).numpy(), 0), rel=1e-5)
 
 
+@pytest.mark.slow
 @repeatable
 @given(seed=seeds, count=st.integers(1, 12), fraction=st.sampled_from([0.0, 0.1, 0.2, 0.3, 0.49]))
 def test_the_trimmed_mean_agrees_with_scipy(seed: int, count: int, fraction: float) -> None:

@@ -55,6 +55,7 @@ def test_e3m0_sends_the_nearest_power_of_two(seed: int, size: int, bucket: int) 
         assert torch.allclose((arrived - wanted).abs(), nearest, rtol=1e-5, atol=1e-7 * float(powers.max()))
 
 
+@pytest.mark.slow
 @everywhere_the_same
 @given(seeds, sizes, st.sampled_from([1, 7, 200]), st.sampled_from([16, 512]))
 def test_the_error_of_qsgd_is_below_a_level_and_signs_are_right(seed: int, size: int, levels: int, bucket: int) -> None:

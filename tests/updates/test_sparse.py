@@ -77,6 +77,7 @@ def test_the_mean_of_top_k_gathers_all_messages() -> None:
     assert torch.allclose(mean, torch.stack([through("top-k:9", each) for each in vectors]).mean(0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [1e-5, 0.01, 0.12, 0.5])
 @pytest.mark.parametrize("equal", [False, True])
 @pytest.mark.parametrize("damaged", [False, True])

@@ -113,6 +113,7 @@ def test_sentences_state_what_was_measured() -> None:
     assert "+25.0%" in alone
 
 
+@pytest.mark.slow
 def test_a_machine_that_was_not_quiet_is_named() -> None:
     first, *others = OUTCOMES
     disturbed = replace(first, measurements=[replace(first.measurements[0], disturbance=0.8), first.measurements[1]])

@@ -38,6 +38,7 @@ def test_the_help_is_one_screen_with_valid_examples(command: str, capsys: Any, m
         assert main(shlex.split(example)) == 0, capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_other_options_show_with_help_all_or_with_their_owner(capsys: pytest.CaptureFixture[str]) -> None:
     def shown(words: str) -> set[str]:
         assert main(words.split()) == 0

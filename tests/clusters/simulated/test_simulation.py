@@ -162,6 +162,7 @@ def test_of_many_that_are_stuck_a_few_are_named(tmp_path: Path) -> None:
         simulate(Leaving(), tmp_path / "run", workers=20)
 
 
+@pytest.mark.slow
 def test_a_strategy_that_fails_is_a_defect_and_keeps_its_traceback(tmp_path: Path) -> None:
     class Faulty(Scripted):
         async def worker(self, node: Node) -> None:

@@ -43,6 +43,7 @@ def test_blocks_and_the_whole(name: str, trained: bool) -> None:
     assert one.flops == measure_cost(model, inputs[:1].detach()).forward_flops
 
 
+@pytest.mark.slow
 def test_equal_blocks_are_tried_once(monkeypatch: pytest.MonkeyPatch) -> None:
     calls = []
     forward = nn.LayerNorm.forward

@@ -53,6 +53,7 @@ def test_a_model_with_another_number_of_classes() -> None:
     assert len(lab.prepare(Specification(), task(nn.Linear(6, 5))).task.classes) == 5, "the data need not have all"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "samples", "batch", "single"),
     [("single", 33, 8, True), ("single", 32, 8, False), ("all-reduce", 33, 8, True), ("all-reduce", 37, 8, False),
@@ -75,6 +76,7 @@ def test_batch_norm_and_a_last_batch_of_one_sample(
     assert (tmp_path / "run").exists() == (not single)
 
 
+@pytest.mark.slow
 def test_the_command_ends_with_one_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

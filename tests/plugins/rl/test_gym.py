@@ -39,6 +39,7 @@ def test_copies_give_the_same_as_the_built_in_environment() -> None:
     assert ends > 10
 
 
+@pytest.mark.slow
 def test_numbered_observations_become_one_hot() -> None:
     copies = GymEnvironment("FrozenLake-v1").copies([1, 2])
     assert copies.observations.tolist() == [[1.0] + [0.0] * 15] * 2
@@ -48,6 +49,7 @@ def test_numbered_observations_become_one_hot() -> None:
     assert copies.state() == {}
 
 
+@pytest.mark.slow
 def test_pictures_of_an_episode() -> None:
     pytest.importorskip("pygame")
     pictures = list(

@@ -118,6 +118,7 @@ def test_an_error_in_an_environment_is_one_line(tmp_path: Path) -> None:
         lab.train(Specification(epochs=1), task=acting_task(Breaks(), steps=400), out=tmp_path / "run")
 
 
+@pytest.mark.slow
 def test_arguments_that_make_no_task() -> None:
     with pytest.raises(UserError, match=r"write CartPole\(\)"):
         acting_task(CartPole)  # type: ignore[arg-type]

@@ -141,6 +141,7 @@ LISTED, MIXED = np.repeat(np.arange(12), 30), np.tile(np.arange(8), 12)
 MANY = np.repeat(np.arange(40), np.arange(40) + 5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "columns",
     [
@@ -159,6 +160,7 @@ def test_a_few_names_stay_at_the_site_as_inputs_and_as_the_target(columns):
         open_table("a.csv/logistic", {"targets": name}).summary()
 
 
+@pytest.mark.slow
 def test_a_key_needs_no_other_column_to_protect_its_people():
     visits(MANY, Fall=[f"F-{number:03}" for number in MANY], Leiden=np.where(MANY == 30, "Secret", "heart"))
     assert "Secret" not in json.dumps(open_table("a.csv/logistic").summary())
@@ -183,6 +185,7 @@ def test_an_amount_that_tells_people_apart_stays_an_input():
     assert people_in_both() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["age", "Alter"])
 def test_an_age_with_its_band_names_no_people(name, capsys):
     age = np.random.default_rng(0).integers(40, 70, 300)

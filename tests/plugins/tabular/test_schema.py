@@ -77,6 +77,7 @@ def test_all_formats_give_the_same_samples(file):
     assert load_task(f"{file}/mlp:test={file}").train.digest == task_of(VISITS).train.digest
 
 
+@pytest.mark.slow
 def test_numbers_that_pandas_has_saved_as_categories_stay_categories():
     with_column("pain", [1, 2, 4]).astype({"pain": "category"}).to_parquet("b.parquet")
     assert load_task("b.parquet/mlp").schema.inputs[-1].categories == ("1", "2", "4")
@@ -87,11 +88,13 @@ def test_an_identifier_that_pandas_has_saved_as_a_category_is_skipped():
     assert load_task("b.parquet/mlp").schema.skipped == {"order": "identifier"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cells", [["1/1000", "1/2000", "1/4000", "1/8000"], ["01-2040", "02-2310", "04-1150"]])
 def test_titres_and_part_numbers_are_no_months(cells):
     assert set(task_of(with_column("x", cells)).schema.inputs[-1].categories) == set(cells)
 
 
+@pytest.mark.slow
 def test_merged_cells_and_durations_in_a_workbook():
     table = VISITS.sort_values("ward").set_index(["ward", "label"]).assign(stay=ROWS % 7 * 21600)
     with pd.ExcelWriter("b.xlsx", engine="openpyxl") as writer:
@@ -206,6 +209,7 @@ def test_a_code_with_decimals_is_the_one_without_zeros():
     assert (task.classes, task.train.targets[:3].tolist()) == (("0420", "420"), [0, 1, 1])
 
 
+@pytest.mark.slow
 def test_codes_keep_their_zeros(capsys):
     task = task_of(
         with_column("x", ["007", "7", "12"]).assign(label=np.resize(["0420", "420", "0010"], 40)), "categories=x"
@@ -217,6 +221,7 @@ def test_codes_keep_their_zeros(capsys):
     assert "'10' in 'label' counts as '0010'" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("above", "below", "options"),
     [
@@ -234,6 +239,7 @@ def test_rows_around_the_names_are_no_samples(above, below, options, tmp_path):
     assert load_task(f"b.csv/mlp:test=b.csv,{options}").train.digest == task_of(VISITS).train.digest
 
 
+@pytest.mark.slow
 def test_one_message_has_all_columns_that_need_a_decision():
     table = with_column("seen", ["01/02/2024"]).assign(crp=[*ROWS[1:] / 2, "<0.5"], size=["tall", *ROWS[1:]])
     with pytest.raises(UserError, match=r"3 columns .* dates=dmy .* line 41: '<0.5' in 'crp' .* line 2: 'tall'"):
@@ -246,6 +252,7 @@ def test_measurements_with_signs_are_not_taken_for_identifiers(form):
         task_of(with_column("x", list(map(form.format, ROWS / 4))))
 
 
+@pytest.mark.slow
 def test_rows_without_a_label_are_skipped_unless_that_is_a_class(capsys):
     table = with_column("label", ["EU", "NA", "none", ""])
     assert (task_of(table).classes, len(task_of(table).train)) == (("EU", "none"), 20)
@@ -253,6 +260,7 @@ def test_rows_without_a_label_are_skipped_unless_that_is_a_class(capsys):
     assert task_of(table, "classes=EU+NA+none").train.targets.tolist() == [0, 1, 2] * 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("last", "rows"),
     [(["", 390, 1170], 40), (["Average", 9.75, 29.25], 40), (["", 380, 1100], 41), (["Max", 3, 4], 41)],
@@ -268,6 +276,7 @@ def test_quotes_that_swallow_rows_are_named(tmp_path, capsys):
     assert "line 2: a quote in 'note' makes one cell of 3 lines" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_test_is_aligned_by_names_and_meanings(capsys):
     task_of(VISITS[["age", "ward"]].assign(**{"ill, now": ["no", "yes"] * 20}), "targets=ill, now")
     pd.DataFrame({"Ill, now": [0, 1], "WARD": ["West", "north"], "age": [1, 2]}).to_csv("b.csv")
@@ -279,6 +288,7 @@ def test_the_test_is_aligned_by_names_and_meanings(capsys):
     assert "line 3: 'north' in 'WARD' is not one of east, süd, west" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_an_edited_schema_is_followed(tmp_path):
     schema = task_of(VISITS).schema
     content = json.loads(schema.to_text())
@@ -320,6 +330,7 @@ def test_a_wrong_format_of_a_schema_is_named(stated, words):
         Schema.from_json({"format": stated})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("table", [VISITS, with_column("x", ROWS)])
 def test_dataframes_are_aligned_by_name(table):
     other = table[table.columns[::-1]]
@@ -331,6 +342,7 @@ def test_dataframes_are_aligned_by_name(table):
         Task(model=nn.LazyLinear(2), train=table, test=table.rename(columns={"age": "weight"}))
 
 
+@pytest.mark.slow
 def test_a_dataframe_of_numbers_stays_as_it_is_if_the_model_takes_it():
     class Filling(nn.Linear):
         def forward(self, x):
@@ -346,6 +358,7 @@ def test_a_dataframe_of_numbers_stays_as_it_is_if_the_model_takes_it():
     assert inputs(nn.Linear(1, 2), pd.array([1, None, 5])) == "[1.0, 3.0, 5.0]"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["hf:gone.parquet/mlp", "hf:a/gone.xlsx/cnn", "hf:gone.csv.gz/gpt", "hf:here/cnn"])
 def test_files_are_not_looked_up_at_the_hub(name, tmp_path, monkeypatch):
     monkeypatch.setattr("datasets.load_dataset", lambda *_, **__: pytest.fail("it was looked up"))
@@ -354,6 +367,7 @@ def test_files_are_not_looked_up_at_the_hub(name, tmp_path, monkeypatch):
         load_task(name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("trained", "tested"), [("{}%", "{}"), ("{}", "{}%"), ("{}", "{}")])
 def test_another_unit_than_in_the_training_is_named(trained, tested, capsys):
     for file, form in (("a.csv", trained), ("b.csv", tested)):

@@ -67,6 +67,7 @@ def test_traces(tmp_path: Path) -> None:
         assert list(map(list, zip(trace.clients, trace.starts, trace.ends, strict=True))) == sorted(rows), seed
 
 
+@pytest.mark.slow
 def test_groups(tmp_path: Path) -> None:
     for seed in SEEDS:
         random = Random(seed)

@@ -52,6 +52,7 @@ def test_rare_values_make_no_difference_to_a_summary(summary):
     assert "sex: category; F (26), secret (4)" in summary_lines(summary(table("secret", 77), "least=4"))
 
 
+@pytest.mark.slow
 def test_one_error_has_all_differences(summary):
     other = NORTH.rename(columns={"time": "weight"}).assign(sex=[1, 2] * 15)
     with pytest.raises(
@@ -95,6 +96,7 @@ def test_the_server_cannot_make_a_skipped_column_the_target(tmp_path):
         open_table(f"{file}/mlp:skip=sex+smokes", {"targets": "Smokes"}).summary()
 
 
+@pytest.mark.slow
 def test_other_spellings_and_units_at_a_site_are_named(summary, capsys):
     merge({"north": summary(NORTH), "south": summary(SOUTH)})
     assert "south" not in capsys.readouterr().err

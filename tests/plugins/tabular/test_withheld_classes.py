@@ -7,6 +7,7 @@ import pytest
 from manyhands import load_task
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["classes=attack+normal+rare", "least=3"])
 def test_the_advice_keeps_the_class(option: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for day, rare in (("monday", 0), ("friday", 4)):

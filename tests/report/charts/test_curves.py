@@ -148,6 +148,7 @@ def test_dense_early_evaluations_do_not_displace_the_later_ones(fake: ModuleType
     assert len(places) < 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bands", "words"), [("std", "standard deviation"), ("range", "lowest to"), ("interval", "95 %")]
 )

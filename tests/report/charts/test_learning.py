@@ -87,6 +87,7 @@ def test_a_curve_is_the_mean_over_the_seeds(series: list[Series]) -> None:
     assert line["y"][5] == pytest.approx(expected, rel=1e-4)
 
 
+@pytest.mark.slow
 def test_each_clock_has_its_chart_and_silent_series_no_bytes(series: list[Series]) -> None:
     figures = {figure.key: figure for figure in learning_figures(series)}
     assert list(figures) == [

@@ -60,6 +60,7 @@ def test_the_picture_has_all_schedules_on_one_axis(draw: Callable[[Figure], str]
     assert "weight gradient" not in svg
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "start"), [("a.html", b"<!doctype html>"), ("a.svg", b"<svg"), ("a.pdf", b"%PDF")])
 def test_files(name: str, start: bytes, tmp_path: Path) -> None:
     file = write_schedules(drawn(GPipe()), tmp_path / name, "manyhands schedule gpipe")
@@ -70,6 +71,7 @@ def test_files(name: str, start: bytes, tmp_path: Path) -> None:
         assert "<code>manyhands schedule gpipe</code>" in page
 
 
+@pytest.mark.slow
 def test_more_than_a_picture_can_show(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="--out can draw 4,000 moves, not 8,000: choose fewer"):
         write_schedules(drawn(GPipe(), parts=2000), tmp_path / "a.svg", "")

@@ -59,6 +59,7 @@ def test_a_rate_that_follows_the_workers_is_named_and_not_swept(fake: ModuleType
     assert any("The learning rate changes too." in one.caption for one in part.figures)
 
 
+@pytest.mark.slow
 def test_baselines_that_match_different_strategies_are_no_sweep(fake: ModuleType, tmp_path: Path) -> None:
     for batch in (16, 64):
         fake.write_run(tmp_path / f"single-{batch}", "single", batch_size=batch)

@@ -269,6 +269,7 @@ def test_the_target_is_chosen_on_the_data_that_judge_it(fake: ModuleType, tmp_pa
     assert [(row.target, bool(row.time)) for row in rows_of(tmp_path)] == [(0.9, True)] * 2
 
 
+@pytest.mark.slow
 def test_own_models_do_not_set_the_target_of_the_others(fake: ModuleType, tmp_path: Path, rows_of: RowsOf) -> None:
     for name in ("all-reduce", "parameter-server"):
         file = fake.write_run(tmp_path / name, name) / "run.json"

@@ -166,6 +166,7 @@ def test_under_several_conditions_the_undisturbed_one_is_ranked(
     assert all(len(group) == len(found.rows) for reason, group in found.apart if reason != "one worker")
 
 
+@pytest.mark.slow
 def test_programs_get_the_same(rows: list[Row]) -> None:
     (found,) = find_answers(rows)
     content = found.to_json()

@@ -17,6 +17,7 @@ def commands(folder: Path) -> list[list[str]]:
     return [words_of(one.text) for one in Contents.read([folder]).answers[0].missing_baselines]
 
 
+@pytest.mark.slow
 def test_it_has_the_users_batch_size_and_the_threads_of_one_worker(
     fake: ModuleType, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -199,6 +199,7 @@ def test_evaluations_that_are_far_apart_give_only_the_speedup_per_epoch(run: Wri
     )
 
 
+@pytest.mark.slow
 def test_no_winner_is_named_that_the_seeds_cannot_tell_from_the_next(run: Write, said: Said) -> None:
     for seed, (gossip, local) in enumerate(((4, 3.8), (3, 3.6), (4.4, 4.6))):
         run("single", 12, seed=seed)

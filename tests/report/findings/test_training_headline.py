@@ -66,6 +66,7 @@ def test_the_headline_and_the_first_table_have_the_five_numbers(run, said, tmp_p
     ]
 
 
+@pytest.mark.slow
 def test_it_says_what_the_speedup_costs_and_who_avoids_that(run, said):
     run("single", 12)
     run("fedavg", 3, 0.8)

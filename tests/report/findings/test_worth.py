@@ -100,6 +100,7 @@ def test_the_terminal_shows_the_losses_and_tells_the_runs_apart(script, tmp_path
     assert "The whole cost of two/manyhands-run" in shown
 
 
+@pytest.mark.slow
 def test_a_report_without_one_worker_says_how_to_get_a_speedup(script, tmp_path):
     script("two", 2, {30: 1.5})
     script("four", 4, {20: 1.5})

@@ -136,5 +136,6 @@ def test_the_speedup_per_epoch_has_that_name(read: Study) -> None:
     assert texts(read.figure("speedup_per_epoch")) == texts(read.figure("throughput"))
 
 
+@pytest.mark.slow
 def test_a_report_takes_one_folder_as_text(read: Study, tmp_path: Path) -> None:
     assert write_report(str(read.runs[0].folder), str(tmp_path / "one.html")).exists()

@@ -26,6 +26,7 @@ def keys(files: list[list[Figure]], *names: str) -> list[str]:
     return [figure.key for figure in choose(files, names)]
 
 
+@pytest.mark.slow
 def test_each_figure_has_a_name_and_a_key(files: list[list[Figure]]) -> None:
     assert keys(files, "coursework") == list(COURSEWORK)
     assert keys(files, "loss_by_epoch") == ["loss_by_epoch"]  # and not that of the training loss
@@ -99,6 +100,7 @@ def test_texts_have_eight_points_and_both_axes_a_title(files: list[list[Figure]]
     assert {">Test accuracy<", ">epoch<"} <= set(re.findall(r">[\w ]+<", svg))
 
 
+@pytest.mark.slow
 def test_a_figure_asks_for_the_font_of_its_layout(files: list[list[Figure]]) -> None:
     (figure,) = choose(files, ["accuracy_by_epoch"])
     (fonts,) = set(re.findall(r'font-family="([^"]+)"', draw(figure, read_width("7in"))))
@@ -112,6 +114,7 @@ def test_lines_differ_without_colour(files: list[list[Figure]]) -> None:
     assert {row["series"]: row["dash"] for row in spec["datasets"]["names"]} == drawn
 
 
+@pytest.mark.slow
 def test_all_names_have_room_in_a_narrow_figure(fake: ModuleType, tmp_path: Path) -> None:
     names = [f"a-strategy-with-a-name · {option}" for option in ("ring", "exponential", "complete")]
     for place, name in enumerate(names):

@@ -17,6 +17,7 @@ from noting import Noting
 BASE = Specification(cluster=Processes(threads=1))
 
 
+@pytest.mark.slow
 def test_the_usual_sizes_are_those_that_fit() -> None:
     assert batch_size.prepare(BASE, (), toy(samples=240), None)[1] == [8, 32, 128]
 

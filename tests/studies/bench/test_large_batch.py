@@ -61,6 +61,7 @@ def test_each_combination_has_a_mean_over_seeds(tmp_path: Path) -> None:
     assert all((tmp_path / "new/runs" / name / "history.jsonl").exists() for name in folders)
 
 
+@pytest.mark.slow
 def test_a_diverged_run_is_counted_and_in_no_mean(tmp_path: Path) -> None:
     base = Specification(epochs=1, batch_size=8, lr=9e18, optimizer=SGD(weight_decay=9e18))
     runs = large_batch.plan_runs(base, (8,), ("none",), 0.0, (0,))

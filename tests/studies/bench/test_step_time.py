@@ -59,6 +59,7 @@ def test_steps_are_timed_with_the_kernels_of_the_run():
         assert pool.call(kernels, lab.prepare(run)) == ["channels-last"]
 
 
+@pytest.mark.slow
 def test_steps_train_a_little_and_return() -> None:
     steps = TimedSteps.alone(Runtime(_experiment(1)))
     before = steps.learner.initial_weights.clone()

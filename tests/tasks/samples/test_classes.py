@@ -124,12 +124,14 @@ def test_a_class_does_not_get_the_name_of_another_silently(classes: tuple[str, .
 SHORT = Specification(strategy="single", epochs=3, lr=0.5, batch_size=2)
 
 
+@pytest.mark.slow
 def test_joined_datasets_may_name_more_classes_than_they_use(tmp_path: Path) -> None:
     two = Folder(*COLOURS, change=lambda target: min(target, 1))
     task = Task(model=lambda: nn.Linear(3, 2), train=ConcatDataset([two, two]), test=two)
     assert lab.train(SHORT, task=task, out=tmp_path / "run").history[-1]["test_accuracy"] == 1
 
 
+@pytest.mark.slow
 def test_the_saved_model_keeps_the_order_of_its_classes(tmp_path: Path) -> None:
     task = Task(model=model, train=Folder("red", "blue", "green"), test=ALL)
     run = lab.train(SHORT, task=task, out=tmp_path / "run")
@@ -147,6 +149,7 @@ def test_a_site_takes_the_classes_of_its_server() -> None:
     assert is_right(task, task.test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("train", [ConcatDataset([ALL, NO_BLUE]), {"a": ALL, "b": ALL}], ids=["joined", "clients"])
 def test_a_stored_run_keeps_its_class_numbers(train: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data = {"train": train, "test": NO_GREEN}
@@ -192,6 +195,7 @@ def ordinal(outputs: Tensor, targets: Tensor) -> Tensor:
     return F.binary_cross_entropy_with_logits(outputs, (targets[:, None] > torch.arange(3)).float())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_step", [False, True])
 @pytest.mark.parametrize("loss", [one_against_all, smoothed, F.multi_margin_loss, contrastive, ordinal])
 def test_any_loss_for_classes_gives_an_accuracy(loss: Callable[..., Tensor], in_step: bool, tmp_path: Path) -> None:

@@ -89,10 +89,12 @@ def subset_of_stream(stream, count, **options):
     return task.without_streams(count, 2).subset(count).train
 
 
+@pytest.mark.slow
 def test_a_sorted_stream_is_read_to_its_end():
     assert subset_of_stream(Stream(lambda: SORTED), 40).targets.bincount().tolist() == [10] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -106,6 +108,7 @@ def test_so_is_one_whose_labels_only_its_batches_show(options):
     assert subset.labels(read=True).tolist() == [0, 0, 1, 1, 2, 2, 3, 3]
 
 
+@pytest.mark.slow
 def test_a_stream_that_drifts_is_read_further():
     amounts = torch.linspace(0, 1, 400)[:, None].expand(-1, 4)
     assert subset_of_stream(Stream(lambda: amounts), 40, loss=nn.MSELoss()).targets.max() > 0.8
@@ -117,6 +120,7 @@ def test_a_shuffled_stream_is_read_no_further_than_needed():
     assert stream.items_read == 40
 
 
+@pytest.mark.slow
 def test_an_endless_stream_is_refused_only_if_it_is_sorted(monkeypatch):
     monkeypatch.setattr(subsets, "_FURTHEST", 300)
     assert len(subset_of_stream(Stream(lambda: repeat(0)), 40)) == 40
@@ -133,6 +137,7 @@ def test_each_client_keeps_its_share_and_its_classes():
     assert np.bincount(4 * subset.groups + subset.train.labels()).tolist() == [10] * 4 + [5] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 40, 399])
 @pytest.mark.parametrize("labels", [SHUFFLED, torch.arange(400) % 4])
 def test_mixed_data_keep_their_first_samples(labels, count):

@@ -106,6 +106,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_a_poor_result_is_told(case: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     task, lr, words = CASES[case]

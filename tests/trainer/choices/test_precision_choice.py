@@ -229,6 +229,7 @@ def test_auto_leaves_torchs_random_state_as_it_was(able: None) -> None:
     assert torch.equal(before, torch.random.get_rng_state())
 
 
+@pytest.mark.slow
 def test_auto_chooses_for_real() -> None:
     """On this machine, whatever it is: a choice and its reason."""
     inputs, targets = torch.randn(16, 3, 32, 32), torch.arange(16) % 10

@@ -80,6 +80,7 @@ def assert_is_refused(run: Path, reason: str, task: mh.Task = TASK, **options: A
     assert files(run) == before
 
 
+@pytest.mark.slow
 def test_only_the_new_rounds_are_trained_again_and_again(tmp_path: Path) -> None:
     assert grow(tmp_path, 2, 4, warm_up=2) == [3, 4]
     train(tmp_path / "seven", 7, warm_up=2)
@@ -112,17 +113,20 @@ def test_what_knew_of_the_end_is_repeated(options: dict[str, Any], evaluated: li
     assert grow(tmp_path, 3, 6, **options) == evaluated
 
 
+@pytest.mark.slow
 def test_a_run_without_an_earlier_checkpoint_repeats_its_only_epoch(tmp_path: Path) -> None:
     task = replace(TASK, test=(INPUTS.repeat(13, 1), TARGETS.repeat(13)))  # too many to evaluate the untrained model
     assert grow(tmp_path, 1, 2, task, strategy="local-sgd:period=2") == [1, 2]
 
 
+@pytest.mark.slow
 def test_rounds_can_follow_epochs(tmp_path: Path) -> None:
     specification = mh.Specification(strategy="fedavg:fraction=0.5", workers=4, batch_size=5, lr=0.3, epochs=1)
     mh.train(specification, task=TASK, out=tmp_path, quiet=True)
     assert train(tmp_path, 3) == [3]
 
 
+@pytest.mark.slow
 def test_a_stopped_run_can_grow(tmp_path: Path) -> None:
     train(tmp_path / "whole", 6)
     with pytest.raises(KeyboardInterrupt):
@@ -149,6 +153,7 @@ def test_a_length_that_changes_the_past_is_refused(options: dict[str, Any], reas
     assert train(tmp_path / "next", 3, pretrained=tmp_path / "run", **options) == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["checkpoints", "checkpoints/000003"])
 def test_a_run_without_its_last_checkpoint_is_refused(lost: str, tmp_path: Path) -> None:
     train(tmp_path, 3)
@@ -156,6 +161,7 @@ def test_a_run_without_its_last_checkpoint_is_refused(lost: str, tmp_path: Path)
     assert_is_refused(tmp_path, "its last checkpoint is missing")
 
 
+@pytest.mark.slow
 def test_a_smaller_length_leaves_the_run_as_it_is(tmp_path: Path) -> None:
     train(tmp_path, 3)
     before = files(tmp_path)
@@ -195,10 +201,12 @@ class Fading(FedAvg):
         return tuple(vector * (1 - shares[self.by]()) for vector in await super().client(node, received))
 
 
+@pytest.mark.slow
 def test_your_own_strategy_grows_unless_it_reads_the_length(tmp_path: Path) -> None:
     assert grow(tmp_path, 3, 6, strategy=Fading()) == [4, 5, 6]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by", ["total", "steps", "progress"])
 def test_your_own_strategy_that_reads_the_length_is_refused(by: str, tmp_path: Path) -> None:
     train(tmp_path, 3, strategy=Fading(by=by))
@@ -225,6 +233,7 @@ class Delegating(mh.Strategy):
         await STRATEGIES.parse(self.to).worker(node)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
     [
@@ -241,6 +250,7 @@ def test_built_in_code_in_your_strategy_repeats_what_met_the_end(strategy: Any, 
     assert grow(tmp_path, 3, 6, strategy=strategy) == [3, 4, 5, 6]
 
 
+@pytest.mark.slow
 def test_built_in_code_that_reads_the_length_for_your_strategy_is_refused(tmp_path: Path) -> None:
     train(tmp_path, 3, strategy=Delegating(to="post-local-sgd"))
     assert_is_refused(tmp_path, "delegating reads the length", strategy=Delegating(to="post-local-sgd"))
@@ -276,6 +286,7 @@ def test_the_steps_of_a_lightning_module_decide(tmp_path: Path) -> None:
     assert_is_refused(tmp_path / "annealed", "the steps of its LightningModule", annealed, strategy="all-reduce")
 
 
+@pytest.mark.slow
 def test_an_interrupted_growth_shows_no_old_results_and_loses_none(tmp_path: Path) -> None:
     run, options = tmp_path / "run", {"strategy": "alone"}
     train(tmp_path / "whole", 6, **options)
@@ -361,6 +372,7 @@ class Exploding(FedAvg):
         return tuple(vector * factor for vector in await super().client(node, received))
 
 
+@pytest.mark.slow
 def test_a_run_that_diverges_while_it_grows_points_to_its_shorter_results(tmp_path: Path) -> None:
     run = tmp_path / "run"
     train(run, 2, strategy=Exploding())

@@ -84,6 +84,7 @@ def test_a_file_gives_the_run_of_a_model_with_its_weights(tmp_path: Path) -> Non
         assert run.read_run()["generation"] == RunFolder(same).read_run()["generation"], name
 
 
+@pytest.mark.slow
 def test_tied_weights_need_only_be_stored_once(tmp_path: Path) -> None:
     def tied() -> nn.Module:
         layers = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4), nn.Linear(4, 2))
@@ -136,6 +137,7 @@ def test_a_wrong_file_gets_one_line(case: str, tmp_path: Path) -> None:
 # ---- random numbers
 
 
+@pytest.mark.slow
 def test_each_run_of_a_chain_draws_new_clients_and_keeps_the_partition(tmp_path: Path) -> None:
     runs = [train(tmp_path / "0", partition="dirichlet:1")]
     for number, name in enumerate(("", "model.safetensors"), 1):
@@ -146,6 +148,7 @@ def test_each_run_of_a_chain_draws_new_clients_and_keeps_the_partition(tmp_path:
     assert read(again, "model.safetensors") == read(runs[1], "model.safetensors")
 
 
+@pytest.mark.slow
 def test_a_chain_through_copied_files_draws_new_clients(tmp_path: Path) -> None:
     runs, file = [train(tmp_path / "0")], tmp_path / "copy.safetensors"
     for number, is_copied in enumerate((False, False, True, False, True, True), 1):
@@ -155,6 +158,7 @@ def test_a_chain_through_copied_files_draws_new_clients(tmp_path: Path) -> None:
     assert cohorts(train(tmp_path / "again", pretrained=file)) == cohorts(runs[-1])
 
 
+@pytest.mark.slow
 def test_another_seed_warns_of_another_partition(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     first = train(tmp_path / "first", partition="dirichlet:1", seed=3)
     train(tmp_path / "kept", partition="dirichlet:1", seed=3, pretrained=first)
@@ -166,6 +170,7 @@ def test_another_seed_warns_of_another_partition(tmp_path: Path, capsys: pytest.
     assert RunFolder(second).read_run()["warnings"][-1].endswith("--seed 3")
 
 
+@pytest.mark.slow
 def test_it_draws_new_batches_and_masks(tmp_path: Path) -> None:
     task = replace(TASK, model=lambda: nn.Sequential(nn.Dropout(0.5), nn.Linear(4, 2)))
     options = {"strategy": "single", "workers": 1, "rounds": None, "epochs": 1, "lr": 1e-20}
@@ -177,6 +182,7 @@ def test_it_draws_new_batches_and_masks(tmp_path: Path) -> None:
     assert not points[0].batch(0)[0].equal(points[1].batch(0)[0])
 
 
+@pytest.mark.slow
 def test_other_data_keep_their_random_numbers_until_they_return(tmp_path: Path) -> None:
     first = train(tmp_path / "first")
     other = train(tmp_path / "other", OTHER_DATA, pretrained=first)
@@ -184,6 +190,7 @@ def test_other_data_keep_their_random_numbers_until_they_return(tmp_path: Path) 
     assert cohorts(train(tmp_path / "third", pretrained=other)) != cohorts(first)
 
 
+@pytest.mark.slow
 def test_such_a_run_grows_and_is_retimed_with_its_own_clients(tmp_path: Path) -> None:
     options = {"pretrained": train(tmp_path / "first"), "partition": "dirichlet:1"}
     train(tmp_path / "grown", **options)
@@ -194,6 +201,7 @@ def test_such_a_run_grows_and_is_retimed_with_its_own_clients(tmp_path: Path) ->
     assert read(retimed, "history.jsonl") == read(whole, "history.jsonl")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["", "model.safetensors"])
 def test_a_run_finds_its_weights_after_the_earlier_run_has_grown(name: str, tmp_path: Path) -> None:
     weights = train(tmp_path / "a") / name
@@ -211,6 +219,7 @@ def test_a_run_finds_its_weights_after_the_earlier_run_has_grown(name: str, tmp_
         train(run, pretrained=weights, rounds=5)
 
 
+@pytest.mark.slow
 def test_a_run_of_an_earlier_release_goes_on_as_it_began(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def stop(row: dict[str, Any]) -> None:
         if row["completed"] == 2:

@@ -288,6 +288,7 @@ class FarAway(Cluster):
 """
 
 
+@pytest.mark.slow
 def test_a_cluster_of_your_own_is_a_member_like_the_others(tmp_path: pathlib.Path) -> None:
     (file := tmp_path / "far_cluster.py").write_text(OWN_CLUSTER)
     try:

@@ -169,6 +169,7 @@ def test_your_own_options_take_text_but_keep_what_their_types_do_not_say() -> No
     assert Mine(topology="complete", rho="0.5") == Mine(topology=Complete(), rho=0.5)
 
 
+@pytest.mark.slow
 def test_type_checkers_are_told_of_every_option() -> None:
     declared = re.findall(r"(\w+): .* = \.\.\.,", inspect.getsource(mh.Specification))
     assert declared == [*(field.name for field in fields(mh.Specification)), "network", "profile", "slow"]

@@ -149,6 +149,7 @@ def test_copies_in_main_memory_are_contiguous_and_independent() -> None:
     assert copy.any()
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only GNU OpenMP hangs after a fork")
 def test_a_fork_can_compute_after_its_parent_has_used_threads() -> None:
     protect_forks()

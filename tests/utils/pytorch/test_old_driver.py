@@ -43,6 +43,7 @@ def test_a_run_says_why_it_trains_on_the_cpu():
     assert choose_hardware(experiment).hints == (f"the run trains on the CPU, {ADVICE}",)
 
 
+@pytest.mark.slow
 def test_the_doctor_misses_cuda(monkeypatch, tmp_path):
     monkeypatch.setattr(doctor, "MODELS", ())
     assert f"cuda, {ADVICE}" in doctor.examine(tmp_path)["missing"]

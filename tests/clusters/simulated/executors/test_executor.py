@@ -184,6 +184,7 @@ def test_clients_with_little_work_are_computed_one_after_another(
     assert sorted(rank for part in found for rank in part) == list(range(9))
 
 
+@pytest.mark.slow
 def test_eager_pytorch_needs_no_plug_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("manyhands.trainer.choices.kernel_choice.PROVIDER", "absent:Provider")
     monkeypatch.setattr("manyhands.clusters.simulated.executors.dispatch.FAST_DISPATCHER", "absent:Provider")

@@ -56,11 +56,13 @@ def results(folder: Path) -> list[bytes]:
     return [(folder / name).read_bytes() for name in ("model.safetensors", "history.jsonl", "ledger.json")]
 
 
+@pytest.mark.slow
 def test_the_estimate_counts_all_nodes_that_have_state() -> None:
     assert Footprint.of(runtime()).state == 8 * (3 * WEIGHTS + 4), "AdamW also counts its steps"
     assert Footprint.of(runtime(strategy=FedAvg(fraction=0.5))).state == (4 + 1) * WEIGHTS
 
 
+@pytest.mark.slow
 def test_the_state_of_your_own_optimizer_counts_as_it_is() -> None:
     @dataclass(frozen=True, kw_only=True)
     class Sketched(SGD):
@@ -70,11 +72,13 @@ def test_the_state_of_your_own_optimizer_counts_as_it_is() -> None:
     assert Footprint.of(runtime(optimizer=Sketched())).state == 8 * (WEIGHTS + 4 * (5000 + 100))
 
 
+@pytest.mark.slow
 def test_fewer_threads_compute_if_memory_is_short(tmp_path: Path) -> None:
     need = Footprint.of(runtime())
     assert plan_memory(runtime(f"{need.common + 3.5 * need.thread}B"), tmp_path, threads=16).threads == 3
 
 
+@pytest.mark.slow
 def test_a_budget_beyond_the_machine_is_not_believed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(footprint, "job_memory", lambda: 300_000)
     with pytest.raises(UserError, match=r"but this machine has 300 kB: use a smaller model"):

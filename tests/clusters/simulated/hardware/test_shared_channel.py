@@ -41,6 +41,7 @@ def test_machines_share_the_channel_but_their_devices_do_not():
     assert round_ns(network, [(0, 1, 1000), (2, 3, 1000)]) == 10**6
 
 
+@pytest.mark.slow
 def test_auto_counts_with_the_share_of_a_host():
     own, shared = (conditions_of(outline("all-reduce", Simulated(network=text))) for text in ("1G", "1G,shared"))
     assert shared.bandwidth == pytest.approx(own.bandwidth / WORKERS)

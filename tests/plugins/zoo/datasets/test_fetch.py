@@ -94,6 +94,7 @@ def test_a_file_that_is_gone(tiny_idx: Card, web: str, tmp_path: Path) -> None:
         fetch_files(replace(tiny_idx, mirrors=(web + "nothing/",)), tmp_path / "new")
 
 
+@pytest.mark.slow
 def test_a_silent_address(tiny_idx: Card, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
     monkeypatch.setattr("manyhands.plugins.zoo.datasets.download.TIMEOUT", 0.2)
