@@ -170,10 +170,9 @@ def test_a_large_run_evaluates_resumes_and_saves_as_a_simulation(strategy: str, 
 
 @pytest.mark.linux
 def test_zero_trains_resumes_and_saves_under_a_cap_that_all_reduce_exceeds(tmp_path: Path) -> None:
-    """``sharded_memory.py all-reduce --processes 4 --width 512 --cap 700`` shows that the cap is that low."""
     script, cap = Path(__file__).parents[2] / "benchmarks" / "sharded_memory.py", 700
-    options = f"--only manyhands zero:stage=3 4 --width 512 --steps 1 --cap {cap}".split()
-    command = ["sh", "-c", f'ulimit -d {cap * 1024} && OMP_NUM_THREADS=1 exec "$@"', "sh", sys.executable, script]
-    done = subprocess.run([*command, *options], cwd=tmp_path, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout)["resumed"]
+    options = f"all-reduce zero:stage=3 --processes 4 --width 512 --steps 1 --cap {cap}".split()
+    done = subprocess.run([sys.executable, script, *options], cwd=tmp_path, capture_output=True, text=True, check=True)
+    whole, shared = (json.loads(line)["manyhands"] for line in done.stdout.splitlines())
+    assert "memory" in whole["error"].lower()  # torch's allocator may fail first, or Python's
+    assert shared["resumed"]
