@@ -82,15 +82,7 @@ def simulate(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Run]:
 
 
 FAST = [("all-reduce", TRANSPORTS[0]), ("gossip", "gloo"), ("fedavg", TRANSPORTS[0])]
-SENT_ALIKE = (
-    "fedbn",
-    "feddyn",
-    "fedopt",
-    "fedprox",
-    "all-reduce:compression=sign",
-    "gossip:topology=star",
-    "zero:stage=1",
-)
+SENT_ALIKE = ("all-reduce:compression=sign", "gossip:topology=star", "zero:stage=1")
 """the beginnings of variants that use the cluster only in the ways of others"""
 ON_BOTH = ("all-reduce", "gossip", "fedavg")
 ASYNCHRONOUS = [variant for variant in COVERING if parse_strategy(variant).order_matters]
