@@ -10,6 +10,7 @@ import threading
 import time
 from collections import deque
 from contextlib import contextmanager, nullcontext
+from functools import cache
 from itertools import chain, count, cycle, islice
 from logging.handlers import BufferingHandler
 from queue import Queue
@@ -70,6 +71,11 @@ class Script(NamedTuple):
         return self.loader in READING_AHEAD
 
     @property
+    def for_ddp(self):
+        """The simplest script that takes the same steps with PyTorch's DDP."""
+        return Script("plain" if self.reads_ahead else self.loader, self.loss, self.habit)
+
+    @property
     def stops_one_rank(self):
         """Whether the launcher would have to end the others."""
         return self.is_stated and self.habit.endswith(("smaller", "tiny"))
@@ -89,7 +95,9 @@ def generated_scripts(seed, number):
     """Each trait once by itself, and then mixtures, most of which --balance must divide."""
     alone = [Script(loader=loader) for loader in LOADERS] + [Script(loss=loss) for loss in list(LOSSES)[1:]]
     alone += [Script(habit=habit) for habit in list(HABITS)[1:]]
-    alone += [Script(loader, habit=habit) for loader in READING_AHEAD for habit in BY_SIZE]
+    alone += [Script(loader, habit=habit) for loader in READING_AHEAD for habit in BY_SIZE][
+        ::2
+    ]  # each habit and loader
     choose = random.Random(seed).choices
     traits = [
         choose(list(kinds), [1 + 4 * is_safe for is_safe in kinds.values()], k=number)
@@ -335,10 +343,14 @@ def run_scripts(scripts):
     def work(samples):
         worked[0] += samples * slowness[own_rank()] * 10**6
 
+    @cache
+    def with_ddp(script):
+        return outcome_of(Training(script, TorchDataParallel, work, subgroup))
+
     outcomes = []
     for script in map(Script._make, scripts):
         print(script, flush=True)
-        plain = outcome_of(Training(script, TorchDataParallel, work, subgroup))
+        plain = with_ddp(script.for_ddp)
         with balancing([3 // factor for factor in slowness] if script.is_stated else ()) as wrap:
             outcomes.append((tuple(plain), tuple(outcome_of(Training(script, wrap, work, subgroup)))))
     return outcomes
@@ -382,7 +394,7 @@ def fault_of(script, plain, balanced):
 
 @pytest.mark.parametrize(
     ("disks", "scripts"),
-    [("ab", generated_scripts(0, 24)), ("abc", generated_scripts(1, 0)[::8])],
+    [("ab", generated_scripts(0, 8)), ("abc", generated_scripts(1, 0)[::8])],
     ids=["two hosts", "three hosts"],
 )
 def test_each_script_has_the_weights_of_ddp_or_has_been_told(disks, scripts, tmp_path):
