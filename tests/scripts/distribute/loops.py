@@ -210,7 +210,12 @@ KEEP_NO_OTHER_STATE = (
     *("gossip:order=adapt-then-combine", "push-sum:topology=star", "post-local-sgd:period=3"),
 )
 """than another variant of their strategy"""
-RESUMED = [name for name in CASES if name not in KEEP_NO_OTHER_STATE]
+RESUMED_ELSEWHERE = (
+    *("demo", "gossip:compression=top-k:0.3", "eager-diloco:period=3", "streaming-diloco:period=3"),
+    *("streaming-sgd:overlap=2", "lookahead"),
+)
+"""in irregular.py, which also saves within a step"""
+RESUMED = [name for name in CASES if name not in KEEP_NO_OTHER_STATE + RESUMED_ELSEWHERE]
 
 
 def resumed(folder):

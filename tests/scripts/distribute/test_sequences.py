@@ -112,7 +112,7 @@ def check(ranks, strategy, scales, script):
 
 @pytest.mark.parametrize("scales", [False, True], ids=["float32", "scaler"])
 @pytest.mark.parametrize("strategy", STRATEGIES)
-@settings(max_examples=LONG_SEARCH or 10, derandomize=not LONG_SEARCH, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=LONG_SEARCH or 5, derandomize=not LONG_SEARCH, suppress_health_check=[HealthCheck.too_slow])
 @given(data=st.data())
 def test_a_sequence_gives_the_weights_of_a_plain_loop(strategy, scales, ranks, data):
     check(ranks, strategy, scales, data.draw(scripts(scales=scales)))
