@@ -16,7 +16,7 @@ import forked
 from waiting import until
 
 FIRST = "manyhands launch --address 127.0.0.1 --port 0"
-LAUNCHER = ("torch._dynamo", "manyhands.cli.launch", "manyhands.scripts.launch.host")
+LAUNCHER = ("torch._dynamo", "manyhands.cli.launch", "manyhands.scripts.launch.host", "short_pauses")
 """what launchers and ranks find imported. No more, because a rank patches modules before others import them"""
 PYTHON = """#!/bin/sh
 export PYTHON_EXEC="$0"

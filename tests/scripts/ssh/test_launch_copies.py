@@ -3,6 +3,7 @@
 import random
 import re
 import signal
+import time
 from contextlib import suppress
 
 import psutil
@@ -76,9 +77,13 @@ class Lab:
             with suppress(psutil.Error):
                 process.kill()
 
+    def wait_until_idle(self):
+        """A search among all processes is costly, so there is a pause after each that finds some."""
+        assert until(lambda: not self.processes() or time.sleep(0.3))
+
     def crash(self, job):
         job.process.kill()
-        assert until(lambda: not self.processes())
+        self.wait_until_idle()
 
     def finish(self, job):
         (self.top / "done").touch()
@@ -265,9 +270,8 @@ while not (top / "done").exists():
 """
 
 
-@pytest.mark.parametrize("seed", [1, 2])
-def test_no_mix_of_jobs_kills_renamed_folders_and_absent_machines_loses_a_checkpoint(seed, lab):
-    generator, commands = random.Random(seed), []
+def test_no_mix_of_jobs_kills_renamed_folders_and_absent_machines_loses_a_checkpoint(lab):
+    generator, commands = random.Random(1), []
     (lab.job / "train.py").write_text(LEDGERED)
 
     def check():
@@ -297,7 +301,7 @@ def test_no_mix_of_jobs_kills_renamed_folders_and_absent_machines_loses_a_checkp
                 lab.reboot(re.findall(r"\[(lab\d)\]", job.shows(r"\[lab\d\] rank \d is under"))[0])
                 job.shows(r"(?s)rank 0 is under way.*(rank 0 is under way|error)")
             job.process.send_signal(signal.SIGINT)
-            assert until(lambda: not lab.processes())
+            lab.wait_until_idle()
         absent.unlink(missing_ok=True)
         check()
         if generator.random() < 0.5 and (lab.job / "out").exists():

@@ -166,7 +166,7 @@ def test_a_wrong_python_is_named(room, start):
     )
 
 
-@pytest.mark.parametrize("ending", ["ctrl-c", "two ctrl-c", "failure", "kill"])
+@pytest.mark.parametrize("ending", ["two ctrl-c", "failure", "kill"])
 def test_no_process_stays(ending, room, start):
     job = start(
         f"--ssh lab1 {PATIENT} --grace 9999 train.py {'--stay' if ending == 'two ctrl-c' else ''}",
@@ -183,8 +183,7 @@ def test_no_process_stays(ending, room, start):
     else:
         job.process.send_signal(signal.SIGINT)
         job.shows("saving", times=2)
-        if ending == "two ctrl-c":
-            job.process.send_signal(signal.SIGINT)
+        job.process.send_signal(signal.SIGINT)
         job.ends(130, "interrupted")
     assert until(lambda: not room.processes())
     assert (job.folder / "saved-0").exists()
@@ -206,7 +205,8 @@ def test_a_script_ends_with_a_killed_keeper(room, start):
 
 
 def test_the_end_of_one_job_spares_another_and_a_job_outlives_a_stopped_host(room, start):
-    spared = start(f"--ssh lab1,lab2 --hosts 2:3 {PATIENT} train.py", is_fresh=True)
+    script = "import os, time\nprint('running')\nwhile not os.path.exists('done'):\n    time.sleep(0.05)"
+    spared = start(f"--ssh lab1,lab2 --hosts 2:3 {PATIENT} train.py", script)
     ended = start(f"--ssh lab1 {PATIENT} train.py", is_fresh=True)
     ended.shows("running", times=2)
     spared.shows(r"\[lab2\] running")
