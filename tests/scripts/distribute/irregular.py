@@ -18,7 +18,7 @@ from torch.utils.checkpoint import checkpoint
 from manyhands import UserError, distribute
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
-from loops import CASES, RANK, Awkward, batch
+from loops import CASES, RANK, RESUMED_ELSEWHERE, Awkward, batch
 
 from own_loop_by_hand import ByHand, average
 
@@ -26,10 +26,7 @@ STEPS = 8
 OF_WEIGHTS = ("diloco:period=3", "gossip")
 OF_GRADIENTS = ("all-reduce", "demo", "all-reduce:compression=top-k:0.2")
 STRATEGIES = ("all-reduce", "peer-gradients", *OF_WEIGHTS)
-RESUMED = (
-    *("all-reduce", "demo", "gossip", "gossip:compression=top-k:0.3", "push-sum", "post-local-sgd:period=3"),
-    *("diloco:period=3", "eager-diloco:period=3", "streaming-diloco:period=3", "streaming-sgd:overlap=2", "lookahead"),
-)
+RESUMED = ("all-reduce", *RESUMED_ELSEWHERE)
 
 
 def network(seed=0):

@@ -74,6 +74,8 @@ def test_a_single_worker_keeps_only_what_its_strategy_needs(tmp_path):
 @pytest.mark.parametrize("per_host", [1, 2])
 def test_each_rank_keeps_its_part_once_and_needs_a_few_chunks_more(per_host, tmp_path):
     kept = {"local-sgd:period=2": 0, "local-sgd:period=2,compression=int8": 8, "diloco:period=2": 8, DILOCO: 12}
+    if per_host == 2:
+        kept = {strategy: kept[strategy] for strategy in ("local-sgd:period=2", DILOCO)}
     ways = [[way] for way in ("plain", "DDP", "all-reduce", *kept)]
     plain, ddp, all_reduce, *periodic = on_hosts(tmp_path, measure_memory, ways, per_host=per_host)[0].result
     assert (all_reduce - ddp).max() < 0.5

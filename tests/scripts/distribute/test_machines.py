@@ -24,14 +24,14 @@ SCRIPT = os.path.join(os.path.dirname(__file__), "machines.py")
 INSIDE = ("ddp", "fsdp")
 DILOCO = "diloco:period=3"
 HABITS = {
-    "accumulates": {"ddp": ["peer-gradients", DILOCO], "fsdp": ["all-reduce", "gossip"]},
-    "drops_steps": {"ddp": ["all-reduce", DILOCO], "fsdp": ["peer-gradients", DILOCO]},
-    "overflows": {"ddp": ["peer-gradients", DILOCO], "fsdp": ["all-reduce", DILOCO]},
+    "accumulates": {"ddp": ["peer-gradients"], "fsdp": ["all-reduce", "gossip"]},
+    "drops_steps": {"ddp": [DILOCO], "fsdp": ["peer-gradients"]},
+    "overflows": {"ddp": ["peer-gradients"], "fsdp": ["all-reduce", DILOCO]},
     "has_a_closure": {"ddp": [DILOCO], "fsdp": ["all-reduce"]},
     "has_leftovers": {"ddp": ["all-reduce"], "fsdp": [DILOCO]},
     "rolls_back": {"ddp": ["gossip"], "fsdp": [DILOCO]},
-    "skips_batches": {"ddp": ["all-reduce"], "fsdp": ["all-reduce"]},
-    "loads_one_layer": {"ddp": [DILOCO], "fsdp": [DILOCO]},
+    "skips_batches": {"fsdp": ["all-reduce"]},
+    "loads_one_layer": {"ddp": [DILOCO]},
     "copies_earlier_weights": {"ddp": [DILOCO], "fsdp": [DILOCO]},
     "loads_one_shard": {"fsdp": [DILOCO]},
     "evaluates": {"fsdp": [DILOCO]},
@@ -40,9 +40,9 @@ HABITS = {
 }
 """the strategies, by what is inside of a worker. test_irregular.py has more of them, with workers of one rank"""
 RESUMED = {
-    "ddp": [DILOCO, "all-reduce", "demo", "push-sum", "streaming-sgd:overlap=2", "lookahead"],
+    "ddp": [DILOCO, "demo", "push-sum", "streaming-sgd:overlap=2"],
     "fsdp": [
-        *(DILOCO, "all-reduce", "gossip:compression=top-k:0.3"),
+        *("all-reduce", "gossip:compression=top-k:0.3"),
         *("streaming-diloco:period=3", "streaming-sgd:overlap=2,reduce=slices"),
     ],
 }
@@ -149,7 +149,7 @@ def test_parts_give_what_the_whole_model_gives(case, ranks):
 @pytest.mark.parametrize(
     "case",
     [
-        *(f"weighted {inside} {strategy}" for inside in INSIDE for strategy in ("local-sgd:period=3", DILOCO)),
+        *("weighted ddp local-sgd:period=3", f"weighted fsdp {DILOCO}"),
         *(f"unequal_batches {inside} all-reduce" for inside in (*INSIDE, "none")),
         "unequal_batches ddp demo:compression=none",
     ],

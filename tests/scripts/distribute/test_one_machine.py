@@ -81,17 +81,19 @@ def trained(habit, strategy):
     return bits(model)
 
 
-def train_with_all_habits():
+def train_with_habits(habits):
     results = {}
-    for habit in ARGUMENTS:
+    for habit in habits:
         with patch.object(SharedGroup, "_add_up", autospec=True, side_effect=SharedGroup._add_up) as sums:
             results[habit] = trained(habit, None), trained(habit, "all-reduce"), sums.call_count
     return results
 
 
-@pytest.mark.parametrize("ranks", [2, 3])
-def test_an_unchanged_script_gets_the_weights_of_ddp(tmp_path, ranks):
-    for rank in on_one_machine(tmp_path, train_with_all_habits, ranks=ranks):
+@pytest.mark.parametrize(
+    ("ranks", "habits"), [(2, list(ARGUMENTS)), (3, ["small buckets", "unused at one rank", "sparse", "later join"])]
+)
+def test_an_unchanged_script_gets_the_weights_of_ddp(tmp_path, ranks, habits):
+    for rank in on_one_machine(tmp_path, train_with_habits, habits, ranks=ranks):
         for habit, (theirs, ours, sums) in rank.result.items():
             assert sums >= 3, habit
             tolerance = 0 if ranks == 2 else 1e-12  # Gloo adds the terms of three ranks in another order

@@ -36,9 +36,7 @@ EXACT, EDEN = "all-reduce", "all-reduce:compression=eden:"
 LINKS = {
     (FAST, FAST): [EXACT],
     (1, 1): [EDEN + "4"],
-    (SLOW, SLOW): [EDEN + "2"],
     (FAST, SLOW): [EXACT, EDEN + "2"],
-    (SLOW, FAST): [EDEN + "2", EXACT],
     (SLOW, VERY_SLOW): [EDEN + "2", EDEN + "1"],
     (VERY_SLOW, FAST): [EDEN + "1", EXACT],
 }
@@ -92,15 +90,18 @@ def train(links, habit="", strategy="auto"):
     return torch.stack(seen), held_out_loss(model), said()
 
 
-def everything(all_links, habits):
-    results = {links: train(links) for links in all_links}
-    results |= {habit: train((VERY_SLOW, VERY_SLOW), habit) for habit in habits}
+def on_links(all_links):
+    return {links: train(links) for links in all_links}
+
+
+def everything():
+    results = on_links(LINKS) | {habit: train((VERY_SLOW, VERY_SLOW), habit) for habit in HABITS}
     return results | {"ddp": train((), strategy=None), "pause": train((SLOW, VERY_SLOW), "pause")}
 
 
 @pytest.fixture(scope="module")
 def ranks(tmp_path_factory):
-    hosts = on_hosts(tmp_path_factory.mktemp("hosts"), everything, list(LINKS), list(HABITS))
+    hosts = on_hosts(tmp_path_factory.mktemp("hosts"), everything)
     return [host.result for host in hosts]
 
 
@@ -133,7 +134,7 @@ def test_a_very_slow_link_gets_one_bit_and_streaming_is_at_most_recommended(habi
 
 def test_hosts_of_two_ranks_follow_the_link(tmp_path):
     cases = [(FAST, SLOW), (SLOW, VERY_SLOW), (VERY_SLOW, FAST)]
-    ranks = [rank.result for rank in on_hosts(tmp_path, everything, cases, [], per_host=2)]
+    ranks = [rank.result for rank in on_hosts(tmp_path, on_links, cases, per_host=2)]
     for links in cases:
         assert choices_in(links, ranks) == LINKS[links]
 

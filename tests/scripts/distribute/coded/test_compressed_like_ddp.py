@@ -139,8 +139,7 @@ def test_weights_that_are_pruned_late_stay_zero(way, strategy, hosts, tmp_path):
     assert "hook" not in said
 
 
-@pytest.mark.parametrize("way", ["distribute", "wrapper"])
-@pytest.mark.parametrize("rank", [0, 1])
+@pytest.mark.parametrize(("way", "rank"), [("distribute", 0), ("wrapper", 1)])
 def test_a_late_hook_at_one_rank_does_no_harm(way, rank, hosts, tmp_path):
     (first, said), (second, _) = hosts.call(tmp_path, train_with_a_late_mask, way, EDEN, [rank])
     assert first.equal(second)

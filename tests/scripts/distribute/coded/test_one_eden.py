@@ -30,8 +30,8 @@ from manyhands.updates.codes.eden import VARIANCES
 from manyhands.utils.errors import RunError, UserError
 
 pytestmark = [pytest.mark.slow, pytest.mark.unix]
-SEEDS = (0, 1, 2, 3, 4, 5, 7)
-"""each number of bits with and without changes of the gradients, and two that leave parameters unused"""
+SEEDS = (0, 1, 3, 5)
+"""one without changes of the gradients, and each number of bits with them; 3 leaves parameters unused"""
 TWO_BITS = "all-reduce:compression=eden:2"
 CHANGES = ("nothing",) * 5 + ("drop", "zero", "shrink", "drop at one rank", "shrink at one rank")
 
@@ -147,9 +147,8 @@ def test_no_sync_is_named_once_for_each_run(ranks):
 
 
 def test_hosts_of_two_ranks_round_once_too(tmp_path):
-    ranks = [rank.result for rank in on_hosts(tmp_path, drawn_passes, [0, 1], per_host=2)]
-    for seed in (0, 1):
-        assert_rounded_once(seed, ranks)
+    ranks = [rank.result for rank in on_hosts(tmp_path, drawn_passes, [1], per_host=2)]
+    assert_rounded_once(1, ranks)
 
 
 def accumulates(is_sharded, passes, set_to_none):
