@@ -1,12 +1,10 @@
-"""Shortens the training of a command. The batch size stays as the page has it, and large models get narrower."""
+"""Shortens the training of a command. The model and the batch size stay as the page has them."""
 
 import re
 
 SHORTER = {
     r"--(from|resume|replay|print) ": "",
     r"advise .*--budget": "--budget 6s --epochs 1",  # six runs, by the clock in conftest.py
-    r"calibrate --task": "--batch-size 16 32",
-    r"predict .*--workers 2 8 64": "--workers 2 4",
     r"bench communication": "--repeats 1",
     r"bench batch-size .*resnet": "--samples 64 --repeats 1",
     r"bench batch-size": "--samples 512 --repeats 1",
@@ -24,7 +22,6 @@ SHORTER = {
     r"examples/own_loop.py": "--epochs 1",
 }
 """The first pattern that a command has gives its options. They replace those of the same name."""
-NARROWER = {"/resnet18 ": "/resnet18:width=16,depths=1-1 ", "addition/gpt ": "addition/gpt:width=32 "}
 UNREAD = re.compile("compare --task addition/gpt")
 """the commands that are also shortened in a block of ``bash``, because the page shows no output that depends on them"""
 
@@ -35,6 +32,4 @@ def shortened(command: str) -> str:
         options = options.replace("--epochs", "--rounds")
     for option in re.findall(r"--\S+", options):
         command = re.sub(rf" {option}( \d\S*)+", "", command)
-    if options:
-        command = re.sub("|".join(NARROWER), lambda model: NARROWER[model[0]], command)
     return f"{command} {options}".strip()
