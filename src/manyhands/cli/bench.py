@@ -113,7 +113,7 @@ class BatchSize:
     repeats: Count = 9
     """measurements of each batch size, for the median and the quartiles"""
     threads: Threads = 0
-    """threads that compute; default: one per core"""
+    """threads that compute, or 0 for one per core"""
     precision: Precision = "fp32"
     device: str = "auto"
     """cpu, cuda or mps"""

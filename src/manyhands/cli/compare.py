@@ -173,7 +173,7 @@ class Compare(Training, Compared):
     """check your strategy as the solution of this exercise: central, decentral, averaging, ring, buckets, zero1, zero3,
     pipeline, split, combined or FILE.py. The report gets the answer, the checks and your code"""
     answer: bool = True
-    """with --exercise: let the report answer the exercise's question"""
+    """answer the question of --exercise in the report"""
     hand_in: HandIn = field(default_factory=HandIn, metadata=FLAT)
     output: Output = field(default_factory=Output, metadata=FLAT)
     lists: Lists = field(default_factory=dict, metadata={"lists": LISTED})
