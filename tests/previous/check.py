@@ -14,27 +14,14 @@ from tempfile import TemporaryDirectory
 
 from comparison import differences, verdict
 
-PREVIOUS = "19b69ddb"
+PREVIOUS = "550d50e0"
 """the tag or the commit of the previous release"""
-POOLED = "with --rounds, the run single makes as many passes over the data as the clients"
 CORRECTED = {
-    f"{program} #1: runs/compare/single-x1-seed0: weights, *": POOLED
-    for program in (
-        *(f"examples/{name}.py" for name in ("feddf", "fedproto", "heterofl", "ifca", "oort", "power_of_choice")),
-        *("reference/strategies/federated", "reference/strategies/personalised"),
-    )
-} | {
-    "reference/strategies/model-parallel #1: trainings": "a divided model's baseline has its whole batch",
-    "reference/strategies/model-parallel #1: runs/compare/all-reduce-x4-seed0: seconds": (
-        "simulated workers hide communication only if real workers can"
-    ),
     "how-to/privacy #1: fails with today's package": "a private run on a table needs a public schema",
-    "how-to/privacy #3: fails with today's package": "with DP-SGD, a site's table needs a public schema",
 }
 """by the name of a difference, in which * stands for anything: why today's result is the right one"""
 
 ROOT = Path(__file__).resolve().parents[2]
-KERNELS = "src/manyhands/kernels"
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
     "COLUMNS": "80",
@@ -73,15 +60,13 @@ def main() -> int:
 
 
 def unpack_release(tree: Path) -> None:
-    """Take the release from git, and compile its kernels, unless today's are the same."""
+    """Take the release from git, and compile its kernels."""
     archive = subprocess.run(["git", "archive", PREVIOUS], cwd=ROOT, stdout=subprocess.PIPE)
     if archive.returncode:
         sys.exit(f"this clone lacks the release {PREVIOUS}. If it is shallow, run git fetch --unshallow")
     unfinished = tree.with_name("unfinished")
     unfinished.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-x"], input=archive.stdout, cwd=unfinished, check=True)
-    for file in (ROOT / KERNELS).glob("kernels-*"):
-        shutil.copy(file, unfinished / KERNELS)
     subprocess.run([sys.executable, "hatch_build.py"], cwd=unfinished, check=True)
     unfinished.rename(tree)
 
