@@ -6,7 +6,7 @@ differences for the documentation, and ``python docs/tables.py`` writes them the
 
 import json
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from importlib import import_module
 from inspect import signature
@@ -34,7 +34,6 @@ from manyhands.utils.config.values import Value
 
 REFERENCES = Path(__file__).parents[2] / "references"
 DIFFERENCES = REFERENCES / "differences.json"
-sys.path.insert(0, str(REFERENCES))
 LIMIT = 1e-5
 """largest relative difference between the weights"""
 
@@ -274,6 +273,18 @@ def specify(case: Case) -> Specification:
     return Specification(strategy=parse_strategy(case.strategy), **defaults | case.run)
 
 
+@pytest.fixture(autouse=True)
+def references_have_their_names(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Other tests load files with the same names, such as an exercise's ``pipeline.py``."""
+    names = [file.stem for file in REFERENCES.glob("*.py")]
+    monkeypatch.syspath_prepend(REFERENCES)
+    for name in names:
+        monkeypatch.delitem(sys.modules, name, raising=False)
+    yield
+    for name in names:
+        sys.modules.pop(name, None)
+
+
 def reference_of(name: str) -> Callable[..., Tensor]:
     """The function in ``references`` that has the strategy's name."""
     module = name.replace("-", "_")
@@ -331,6 +342,7 @@ def test_the_documentation_has_the_differences_of_all_settings() -> None:
 
 
 if __name__ == "__main__":
+    sys.path.insert(0, str(REFERENCES))
     measured = json.loads(DIFFERENCES.read_text())
     with TemporaryDirectory() as folder:
         for name in sys.argv[1:] or CASES:
