@@ -6,7 +6,7 @@ differences for the documentation, and ``python docs/tables.py`` writes them the
 
 import json
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from importlib import import_module
 from inspect import signature
@@ -271,18 +271,6 @@ def specify(case: Case) -> Specification:
     defaults = {"workers": 4, "epochs": 3, "batch_size": 8, "lr": 0.1, "seed": 3, "optimizer": SGD()}
     defaults["cluster"] = Simulated(threads=1)
     return Specification(strategy=parse_strategy(case.strategy), **defaults | case.run)
-
-
-@pytest.fixture(autouse=True)
-def references_have_their_names(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Other tests load files with the same names, such as an exercise's ``pipeline.py``."""
-    names = [file.stem for file in REFERENCES.glob("*.py")]
-    monkeypatch.syspath_prepend(REFERENCES)
-    for name in names:
-        monkeypatch.delitem(sys.modules, name, raising=False)
-    yield
-    for name in names:
-        sys.modules.pop(name, None)
 
 
 def reference_of(name: str) -> Callable[..., Tensor]:
