@@ -18,6 +18,7 @@ PREVIOUS = "550d50e0"
 """the tag or the commit of the previous release"""
 CORRECTED = {
     "how-to/privacy #1: fails with today's package": "a private run on a table needs a public schema",
+    "how-to/sites #3: fails with today's package": "the words of a site's table leave only with its consent",
 }
 """by the name of a difference, in which * stands for anything: why today's result is the right one"""
 
