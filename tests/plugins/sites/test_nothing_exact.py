@@ -139,6 +139,17 @@ def test_words_leave_only_with_consent(trial):
     assert "east" in (server.result() / "schema.json").read_text()
 
 
+def test_a_site_warns_once_of_the_words_that_stay(trial, capsys):
+    frame = pd.read_csv("north.csv")
+    frame.assign(doctor=[f"Dr. {'abcdefghijklmnopqrst'[row % 20]}" for row in range(len(frame))]).to_csv(
+        "own.csv", index=False
+    )
+    server = trial.serve("fedavg", "table/logistic:targets=fell")
+    trial.join("own.csv/logistic:categories=ward+fell,person=none")
+    finish(server)
+    assert capsys.readouterr().err.count("the words in 'doctor' may identify people") == 1
+
+
 def test_every_field_of_a_message_has_a_rule():
     for kind, fields in outlet.FIELDS.items():
         assert fields.keys() - {outlet.TENSORS} == kind.__annotations__.keys()

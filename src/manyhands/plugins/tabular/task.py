@@ -322,9 +322,9 @@ class TableFiles:
             if len(values) > len(kept) >= needed:
                 column["values"], self._omits_words, self._least = kept, True, fewest
 
-    def unasked_words(self) -> list[str]:
-        """The columns whose words are in the `summary`, although the site has not named them, as options spell them."""
-        summary, stated = self.summary(), {*several(self._options, "classes")}
+    def unasked_words(self, summary: TableSummary) -> list[str]:
+        """The columns whose words are in a `summary`, although the site has not named them, as options spell them."""
+        stated = {*several(self._options, "classes")}
         return [
             self._files[0].option_for(column["name"])
             for column in (summary["target"], *summary["columns"])

@@ -182,8 +182,7 @@ class Site:
         if self._options.show:
             _tell(disclosure.what_leaves_later(specification, shared_results(self._options, specification)))
             return None
-        if offer.head["summary"]:
-            self._consent.check_words(self._task.unasked_words(survey), survey)
+        self._consent.check_words(self._task.unasked_words(survey, offer.head), survey)
         SiteFolder(self._folder, survey["run"]).note_sent(offer)
         self._outlet.send(connection, offer)
         _tell(f"{self._name} waits for the other sites")

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from manyhands.plugins.sites.at_site.account import Account
 from manyhands.plugins.sites.at_site.consent import Objection
@@ -13,7 +13,7 @@ from manyhands.plugins.sites.checks import SAME_CLASSES
 from manyhands.plugins.sites.experiments import SitesExperiment, of_client, with_names
 from manyhands.plugins.sites.messages import OTHER_SCHEMA, BadMessageError, Job, Offer, Terms
 from manyhands.plugins.sites.options import Shared
-from manyhands.plugins.tabular.summary import merge
+from manyhands.plugins.tabular.summary import TableSummary, merge
 from manyhands.tasks.names import is_table
 from manyhands.tasks.registry import load_task
 from manyhands.tasks.samples.classes import are_names
@@ -51,9 +51,11 @@ class SiteTask:
             return {"summary": None, "schema": table.given.digest}
         return {"summary": dict(table.summary()), "schema": ""}
 
-    def unasked_words(self, terms: Terms) -> list[str]:
-        """The columns whose words are in the `offer`, although the site has not named them."""
-        return self._table(terms["table"]).unasked_words()
+    def unasked_words(self, terms: Terms, offer: Offer) -> list[str]:
+        """The columns whose words are in an `offer`, although the site has not named them."""
+        if not offer["summary"]:
+            return []
+        return self._table(terms["table"]).unasked_words(cast(TableSummary, offer["summary"]))
 
     def _table(self, options: dict[str, str]) -> "TableFiles":
         """The site's files, with the server's options as defaults."""
