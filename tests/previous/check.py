@@ -19,6 +19,11 @@ PREVIOUS = "550d50e0"
 CORRECTED = {
     "how-to/privacy #1: fails with today's package": "a private run on a table needs a public schema",
     "how-to/sites #3: fails with today's package": "the words of a site's table leave only with its consent",
+    "tutorials/real-sites #3: fails with today's package": "the same consent",
+    "reference/strategies/model-parallel #1: trainings": "a divided model's baseline has its whole batch",
+    "reference/strategies/model-parallel #1: runs/compare/all-reduce-x4-seed0: seconds": (
+        "simulated workers hide communication only if real workers can"
+    ),
 }
 """by the name of a difference, in which * stands for anything: why today's result is the right one"""
 

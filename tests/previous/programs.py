@@ -12,7 +12,8 @@ from shortening import shortened
 
 LEFT_OUT = {
     r"--budget|calibrate|machine\.json|bench (communication|batch-size)|--strategy auto": "it measures the machine",
-    r"/hf:|import pipeline|shakespeare_lora|torch_mnist\.py:task": "it downloads a pretrained model or a dataset",
+    r"/hf:|import pipeline|shakespeare_lora": "it downloads a pretrained model",
+    r"fedcm\.py|torch_mnist\.py:task": "it downloads a dataset",
     r"mlflow|wandb|LunarLander": "it needs a library that the extra dev lacks",
     r"executor ray|--cluster processes .*--hosts": "it needs a Ray cluster, or root for emulated hosts",
     r"^jupyter lab": "it runs nothing of manyhands",
@@ -28,7 +29,7 @@ SMALL_SIZES = {
 """options for the examples that `shortened` does not suit"""
 GIVEN = {"reports.md": ["manyhands compare --out runs/compare"]}
 """by page: commands that its reader has run before, if the release's ``given.py`` lacks them"""
-COMMAND_IN_DOCSTRING = re.compile(r"(?:^ *|: )((?:manyhands|python) \S.*?)(?: \[\w+\])?$", re.MULTILINE)
+COMMAND_IN_DOCSTRING = re.compile(r"(?:^ *|: )((?:manyhands|python) \S.*?)(?: \[\w+\]| {2,}.*)?$", re.MULTILINE)
 
 
 @dataclass
