@@ -144,7 +144,7 @@ def machine(_: str) -> Found:
         query = ["nvidia-smi", "--query-gpu=driver_version,memory.total", "--format=csv,noheader"]
         try:
             facts["driver"] = subprocess.run(query, capture_output=True, text=True, check=True).stdout.splitlines()[0]
-        except (OSError, subprocess.SubprocessError):
+        except OSError, subprocess.SubprocessError:
             facts["driver"] = "unknown"
         facts["cudnn"] = torch.backends.cudnn.version()  # type: ignore[no-untyped-call]
         facts["nccl"] = ".".join(map(str, torch.cuda.nccl.version()))  # type: ignore[no-untyped-call]

@@ -49,7 +49,7 @@ def seconds(specification: Specification, limit: float) -> float:
     with TemporaryDirectory() as folder:
         try:
             run = RunView.read(train(specification, out=Path(folder) / "run", observer=observe))
-        except (RunError, TooSlow):  # a RunError says that it diverged
+        except RunError, TooSlow:  # a RunError says that it diverged
             return inf
         time = crossing(run, FIRST.until)
         return inf if time is None or falls_back(run) else time.value or time.high

@@ -172,7 +172,7 @@ class OnGPU(Tensor):
             gpu.wait("tolist")
             return args[0].host.tolist()
         if function is torch.Tensor.new_tensor:  # torch takes no numbers from it for a tensor without any
-            return torch.tensor(args[1], dtype=args[0].dtype, device=gpu.stand_in)
+            return torch.tensor(args[1], dtype=args[0].dtype, device=CPU).to(gpu.stand_in)
         if function is torch.Tensor.to and _stays(args[0], [*args[1:], *kwargs.values()]) and not kwargs.get("copy"):
             return args[0]
         with torch._C.DisableTorchFunctionSubclass():
@@ -378,7 +378,16 @@ class Translate(TorchFunctionMode):
         stays = function is torch.device or getattr(function, "__name__", "") in ("__get__", "__set__")
         if not stays and any(map(gpu.has, _leaves((*args, *kwargs.values())))):
             args, kwargs = _each(_translated, (tuple(args), kwargs))
+        return _keeping_numbers(function, args, kwargs)
+
+
+def _keeping_numbers(function: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    """Call a function. ``torch.tensor`` would drop its numbers for a meta device, which stands in for the GPU."""
+    is_from_numbers = function in (torch.tensor, torch.as_tensor) and args and not isinstance(args[0], Tensor)
+    if not is_from_numbers or not the_gpu().has(kwargs.get("device")):
         return function(*args, **kwargs)
+    made = function(*args, **(kwargs | {"device": CPU}))
+    return made.detach().to(kwargs["device"]).requires_grad_(made.requires_grad)
 
 
 def _translated(value: Any) -> Any:
@@ -399,7 +408,7 @@ def _with_default_device(context: Any, function: Any, types: Any, args: Any = ()
     kwargs = kwargs or {}
     if function in _device._device_constructors() and kwargs.get("device") is None:
         kwargs["device"] = _translated(context.device)
-    return function(*args, **kwargs)
+    return _keeping_numbers(function, args, kwargs)
 
 
 def _move_in_place(tensor: Tensor, values: Tensor) -> None:
@@ -579,7 +588,7 @@ def emulated_gpu(kind: Kind = "cuda", index: int = 0, stand_in: torch.device = M
         patch.setattr(torch.cuda, "set_rng_state", lambda state, device=None: None)
         patch.setattr(torch.cuda, "is_bf16_supported", lambda including_emulation=True: gpu.capability >= (8, 0))
         patch.setattr(torch.cuda, "get_device_capability", lambda device=None: gpu.capability)
-        patch.setattr(torch.backends.mps, "is_available", lambda: kind == "mps")
+        patch.setattr(torch.backends.mps, "is_available", cache(lambda: kind == "mps"))  # dynamo unwraps it
         patch.setattr(torch.accelerator, "synchronize", _synchronize)
         # Optimizers ask the driver of this accelerator for its stream. A CUDA build has one even without a GPU.
         patch.setattr(torch.accelerator, "current_accelerator", lambda check_available=False: None)

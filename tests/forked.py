@@ -86,22 +86,23 @@ def start_server(interpreter, imported, **variables: str) -> tuple[str, ...]:
     """Like `python`, with a server that has imported only these modules, under these variables."""
     import atexit
     import shlex
+    import shutil
     import subprocess
     import tempfile
 
     if sys.platform != "linux":  # Windows cannot copy a process, and the libraries of macOS cannot be used in a copy
         return (sys.executable,)
-    folder = tempfile.TemporaryDirectory()
-    command = [*interpreter, __file__, "serve", folder.name, *imported]
+    folder = tempfile.mkdtemp()  # a TemporaryDirectory would be deleted by each process that multiprocessing forks
+    command = [*interpreter, __file__, "serve", folder, *imported]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.DEVNULL}
-    server = subprocess.Popen(command, cwd=folder.name, env=ENVIRONMENT | variables, **pipes)
+    server = subprocess.Popen(command, cwd=folder, env=ENVIRONMENT | variables, **pipes)
     assert server.wait() == 0  # a copy of it serves
-    atexit.register(folder.cleanup)
+    atexit.register(shutil.rmtree, folder)
     atexit.register(server.stdin.close)  # that ends the copy
-    _folders.append(folder.name)
-    stand_in = os.path.join(folder.name, "python")
+    _folders.append(folder)
+    stand_in = os.path.join(folder, "python")
     with open(stand_in, "w") as file:
-        file.write(f'#!/bin/sh\nexec {shlex.join([sys.executable, "-I", "-S", __file__, "ask", folder.name])} "$@"\n')
+        file.write(f'#!/bin/sh\nexec {shlex.join([sys.executable, "-I", "-S", __file__, "ask", folder])} "$@"\n')
     os.chmod(stand_in, 0o755)
     return (stand_in,)
 
@@ -253,12 +254,10 @@ def _take(files: list[int], numbers: list[int]) -> None:
 
 def _enter_host_of(pid: int) -> None:
     """For programs on emulated hosts."""
-    import ctypes
-
     for kind in ("net", "mnt"):
         if not os.path.samefile(namespace := f"/proc/{pid}/ns/{kind}", f"/proc/self/ns/{kind}"):
             with open(namespace) as file:
-                assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0
+                os.setns(file)
 
 
 def _begin_anew() -> None:

@@ -99,7 +99,7 @@ def signature(function: Any) -> str:
     """``(a,b=,*,c=)``, without ``self``; empty if it cannot be called, or takes anything."""
     try:
         parameters = [one for one in inspect.signature(function).parameters.values() if one.name != "self"]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return ""
     parameters = [one for one in parameters if one.name != "_copied_batch"]  # only dataclasses.replace passes it
     named = [one for one in parameters if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]

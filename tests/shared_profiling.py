@@ -87,7 +87,7 @@ def _written(*parts: object) -> bytes | None:
     written = io.BytesIO()
     try:
         Fingerprinter(written).dump(parts)
-    except (NotShared, pickle.PicklingError, TypeError):
+    except NotShared, pickle.PicklingError, TypeError:
         return None
     return written.getvalue()
 

@@ -50,7 +50,7 @@ def test_noise_on_numbers_is_gaussian_and_not_cut() -> None:
     inputs = torch.rand(3_000, 4, generator=torch.Generator().manual_seed(1))
     added = (change("noise:2", inputs, [np.arange(1_000), np.arange(1_000, 3_000)]) - inputs).double()
     assert not added[:1_000].any()
-    assert stats.kstest(added[1_000:].ravel(), "norm", args=(0, 2)).pvalue > 0.01
+    assert stats.kstest(added[1_000:].ravel(), stats.norm(0, 2).cdf).pvalue > 0.01
 
 
 def test_noise_is_the_workers_own_and_the_streams_alone_decide() -> None:

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 from math import exp, hypot, inf, log
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from manyhands.advice.evidence import ExtraSteps, is_worth
 
@@ -11,7 +11,6 @@ TIE = 1.1
 """the least speedup for which a less simple way is recommended"""
 CLOSE = 1.02
 """of methods whose times differ by less than this factor, the first one counts as the best"""
-Method = TypeVar("Method")
 
 
 class Range(NamedTuple):
@@ -76,7 +75,7 @@ class Timing:
         return speedup.value >= TIE and speedup.low > 1
 
 
-def recommended(timings: Mapping[Method, Timing]) -> Method:
+def recommended[Method](timings: Mapping[Method, Timing]) -> Method:
     """The simplest way that no other beats. The ways are in the order from the simplest to the least simple."""
     best, *others = timings
     for other in others:
@@ -85,7 +84,7 @@ def recommended(timings: Mapping[Method, Timing]) -> Method:
     return best
 
 
-def most_promising(timings: Mapping[Method, Timing]) -> Method | None:
+def most_promising[Method](timings: Mapping[Method, Timing]) -> Method | None:
     """The first method that is `CLOSE` to the fastest. Here, extra steps count even if they are only a guess."""
     seconds = {
         method: timing.plain_seconds * (timing.extra_steps.likely if timing.extra_steps else 1.0)

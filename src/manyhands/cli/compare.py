@@ -4,7 +4,7 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from manyhands.cli.compare_output import show_study
 from manyhands.cli.export import Format, check_formats, export
@@ -57,8 +57,6 @@ from manyhands.utils.config.values import Component
 from manyhands.utils.errors import UserError
 from manyhands.utils.terminal import terminal
 from manyhands.utils.user_code.own_code import split_name
-
-C = TypeVar("C", bound=Component)
 
 DESCRIPTION = """Train with several strategies and compare them in a table and a report.
 Options take several values, which give all combinations.
@@ -322,13 +320,13 @@ def _variants(options: Compare) -> list[Compare]:
     return [changed(options, settings) for settings in combinations(lists)]
 
 
-def _each(members: Sequence[C], axis: str, lists: Lists) -> tuple[C, ...]:
+def _each[C: Component](members: Sequence[C], axis: str, lists: Lists) -> tuple[C, ...]:
     """Each strategy or cluster with each combination of those of its options that it has."""
     own = combinations({name: values for name, values in lists.items() if name.startswith(f"{axis}.")})
     return tuple(dict.fromkeys(_changed(member, axis, settings) for member in members for settings in own))
 
 
-def _changed(member: C, axis: str, settings: dict[str, Any]) -> C:
+def _changed[C: Component](member: C, axis: str, settings: dict[str, Any]) -> C:
     if (network := settings.get("cluster.network")) and isinstance(member, Simulated | Processes):
         meant = network_options(network, simulated=member.clock == "simulated")
         if both := [name for name in meant if name != "network" and f"cluster.{name}" in settings]:

@@ -51,7 +51,6 @@ class DistributedDataParallel. With --balance, its DataLoader gives a slower mac
 Ctrl-C and SIGTERM reach the script as SIGTERM, so that it can save. A second Ctrl-C kills it."""
 NO_HOSTS = "before the script, give --hosts N on the first machine and --join ADDRESS on the others, or --ssh HOSTS"
 TRUST = "Gloo and NCCL neither authenticate nor encrypt their connections: use a trusted network, or a VPN"
-OWN_STORE = "a script that calls init_process_group listens at all addresses: if the firewall asks, deny access"
 
 
 def run(argv: Sequence[str]) -> int:
@@ -276,8 +275,6 @@ def _begin(options: Launch, command: ScriptCommand, supervision: Supervision | N
     if settings.command:
         checks = HostChecks(settings, store, store.admit(settings.strategy, has_gpus=device.gpu_count() > 0))
         checks.enter(_fingerprint(command, settings), tries_network=False)
-    if settings.command and not network.store_has_libuv():
-        options.say(OWN_STORE)
     if not settings.is_alone:
         _invite(options, settings, command, key)
     store.announce(settings.hosts, command.agent.run_id)
@@ -349,15 +346,10 @@ def _fingerprint(command: ScriptCommand, settings: "HostSettings") -> ScriptFing
 
 
 def _print_torchrun(options: Launch, command: ScriptCommand) -> None:
-    from torch.distributed.launcher.api import LaunchConfig
-
     hosts = read_counts(options.hosts)
     settings = _settings(options, command, hosts)
     print(shell.join(["env", *map("=".join, settings.variables().items()), *settings.torchrun()]))
     options.say(f"torchrun's stores have no key, and listen at all addresses of a machine. {TRUST}")
-    if "shutdown_timeout" not in {option.name for option in fields(LaunchConfig)}:
-        warning = "this version of torchrun ignores --grace, and kills the script 30 s after SIGTERM"
-        terminal.warn([f"{warning}: upgrade PyTorch, or remove --print"], always=True)
     if settings.has_store and hosts[-1] > 1:
         others = _command_for_others(options, settings, command, ["--hosts", options.hosts, "--print"])
         options.say(f"each other machine gets its command from: {others}")

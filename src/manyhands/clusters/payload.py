@@ -89,8 +89,6 @@ class _Packer(cloudpickle.Pickler):  # type: ignore[misc]
         return place, dtype, str(storage.device)
 
     def reducer_override(self, value: Any) -> Any:
-        if isinstance(value, cached_property):  # it has a lock in Python 3.11
-            return cached_property, (value.func,), {"attrname": value.attrname}
         if type(value) is torch.nn.Parameter and any(hooks := hooks_on(value)):
             return with_hooks, (torch.nn.Parameter(value.data, value.requires_grad), hooks)
         if isinstance(value, np.memmap) and (mapped := mapping_of(value)):

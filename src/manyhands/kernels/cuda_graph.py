@@ -1,10 +1,8 @@
 """Functions whose work for a GPU is recorded once and then started in a single call."""
 
 import threading
-import warnings
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 
 import torch
 from torch import Tensor
@@ -97,9 +95,6 @@ class Recording:
                     # With thread_local, other threads may use the GPU meanwhile.
                     with torch.cuda.graph(self._graph, stream=stream, capture_error_mode="thread_local"):
                         self._outputs = compute(*self._inputs)
-            except RuntimeError:
-                _end_capture_of_generator(stream)
-                raise
             finally:
                 usual.wait_stream(stream)
         found = list(self.replay(replayed))
@@ -118,17 +113,6 @@ class Recording:
         for own, given in zip(self._inputs[self._changes], inputs[self._changes], strict=True):
             given.copy_(own)
         return self._outputs
-
-
-def _end_capture_of_generator(stream: torch.cuda.Stream) -> None:
-    """Record nothing, successfully. Up to torch 2.11, only that lets the GPU draw random numbers after a failure.
-
-    https://github.com/pytorch/pytorch/issues/171263
-    """
-    with suppress(RuntimeError), warnings.catch_warnings(action="ignore"), torch.cuda.stream(stream):
-        graph = torch.cuda.CUDAGraph()
-        with torch.cuda.graph(graph, stream=stream, capture_error_mode="thread_local"):
-            pass
 
 
 def _altered(tensor: Tensor) -> Tensor:

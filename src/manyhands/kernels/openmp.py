@@ -5,14 +5,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, ClassVar, Self, TypeVar
+from typing import Any, ClassVar, Self
 
 import torch
 
 from manyhands.kernels.addresses import fields
 from manyhands.utils.pytorch.forks import is_fork
-
-T = TypeVar("T")
 
 _LIBRARIES = Path(torch._C.__file__), Path(torch.__file__).parent / "lib" / "libiomp5md.dll"
 """Unix also finds the functions of the libraries that the first one needs; Windows does not"""
@@ -37,7 +35,7 @@ def can_use_threads() -> bool:
     return bool(_function("GOMP_parallel") or _function("__kmpc_fork_call"))
 
 
-def on_threads(count: int, operator: Callable[..., T], /, *arguments: Any, **options: Any) -> T:
+def on_threads[T](count: int, operator: Callable[..., T], /, *arguments: Any, **options: Any) -> T:
     """Call an operator of PyTorch, which may use so many threads. Libraries such as MKL keep theirs."""
     if not can_use_threads():
         return operator(*arguments, **options)

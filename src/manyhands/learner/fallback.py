@@ -48,7 +48,7 @@ def trying() -> Iterator[None]:
     """
     try:
         yield
-    except (Unsupported, torch.OutOfMemoryError):
+    except Unsupported, torch.OutOfMemoryError:
         raise
     except Exception as error:
         cause: BaseException = error

@@ -308,7 +308,7 @@ class _Group(dict[str, Any]):
         return super().__iter__()  # with this, dict(group) calls __getitem__
 
     def get(self, key: str, default: Any = None) -> Any:
-        return self[key] if key in self else default  # noqa: SIM401
+        return self[key] if key in self else default
 
     def items(self) -> Any:
         return dict(self).items()

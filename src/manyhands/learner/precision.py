@@ -45,7 +45,7 @@ class Precision:
     def layout(self, inputs: Tensor) -> Tensor:
         """The inputs in the memory layout of this precision; the weights remain views of a flat vector.
 
-        Up to torch 2.13, MPS cannot differentiate a batch norm of channels-last images, which a stored run may ask for.
+        MPS has failed to differentiate a batch norm of channels-last images, which a stored run may ask for.
         """
         import torch
 

@@ -101,7 +101,7 @@ def _read(places: Indices, seed: int) -> bytes:
 def _as_array(tensor: Tensor) -> Any:
     try:
         return _from_array, (tensor.numpy(), tensor.stride())
-    except (TypeError, RuntimeError):  # such as bfloat16
+    except TypeError, RuntimeError:  # such as bfloat16
         return tensor.__reduce_ex__(5)  # type: ignore[no-untyped-call]
 
 

@@ -389,7 +389,7 @@ def naming_faults(batch: Batch, rank: int) -> Iterator[None]:
     """Turn an error in the user's code into one line that says where it happened."""
     try:
         yield
-    except (UserError, RunError, torch.OutOfMemoryError, torch.distributed.DistError):
+    except UserError, RunError, torch.OutOfMemoryError, torch.distributed.DistError:
         raise
     except Exception as error:
         if not is_own_fault(error):

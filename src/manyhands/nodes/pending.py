@@ -1,15 +1,13 @@
 """A collective operation that has started, and goes on while the node computes."""
 
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from manyhands.updates.exchange import Started
 
-T = TypeVar("T")
-
 
 @dataclass(eq=False)
-class PendingCollective(Generic[T]):
+class PendingCollective[T]:
     """A collective operation that travels while the worker computes, as with ``async_op=True`` in torch.distributed.
 
     All workers must start their operations in the same order, and wait for each before the epoch ends.

@@ -2,12 +2,12 @@
 
 from collections.abc import Callable
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 T = TypeVar("T")
 
 
-class Shortcut(Generic[T]):
+class Shortcut[T]:
     """A property that reads and assigns the attribute at a ``path``, such as ``storage.weights``."""
 
     if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import chain
 from pathlib import Path
-from typing import TypeVar, get_args
+from typing import get_args
 
 from manyhands.report import numbers
 from manyhands.report.builders.advice import ADVICE, advice_sheet, read_advice
@@ -59,8 +59,6 @@ from manyhands.trainer.options.specification import Specification
 from manyhands.utils.errors import UserError
 from manyhands.utils.processes import shell
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, kw_only=True)
 class TableWithFigures:
@@ -86,7 +84,7 @@ def _named_sheet(folder: Path) -> tuple[str, Section]:
     return folder.resolve().name, read_sheet(folder)
 
 
-def _read_all(folders: Iterable[Path], read: Callable[[Path], T], problems: list[str]) -> list[T]:
+def _read_all[T](folders: Iterable[Path], read: Callable[[Path], T], problems: list[str]) -> list[T]:
     """What can be read, each folder once; adds the others to the ``problems``."""
     found = []
     for folder in {folder.resolve(): folder for folder in folders}.values():

@@ -40,7 +40,7 @@ class Cover:
             return self
         try:
             stored = msgspec.convert(read_json(file), _CoverRecord)
-        except (msgspec.ValidationError, UserError):
+        except msgspec.ValidationError, UserError:
             raise UserError(f"{file} is damaged: {FORGET}") from None
         text = self.text
         if stored.text and not text:

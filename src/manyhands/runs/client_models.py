@@ -85,7 +85,7 @@ class ClientModels:
         path = self._path / _file(rank if self._clients[rank]["trained"] else None)
         try:
             return self._shared | read_tensors(path)
-        except (OSError, SafetensorError):
+        except OSError, SafetensorError:
             raise UserError(f"{path} is missing or damaged: train the run again with --from {self._path}") from None
 
 

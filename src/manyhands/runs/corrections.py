@@ -26,7 +26,7 @@ class Correction:
     def may_concern(self, run: Json) -> bool:
         try:
             return self.test(run)
-        except (LookupError, TypeError, AttributeError):  # the record does not tell
+        except LookupError, TypeError, AttributeError:  # the record does not tell
             return True
 
 

@@ -276,7 +276,7 @@ def accounts_so_far(folder: Path, workers: int) -> list[Json]:
             return []
         nodes: dict[str, Any] = read_json(file)["nodes"]
         return [_account(int(rank), workers, numbers["ledger"]) for rank, numbers in nodes.items()]
-    except (OSError, IndexError, ValueError, TypeError, KeyError, AttributeError):
+    except OSError, IndexError, ValueError, TypeError, KeyError, AttributeError:
         return []  # there is none yet, or the next one is just replacing it
 
 

@@ -164,7 +164,7 @@ class RunFolder:
             self._require_lock()
             try:
                 yield
-            except (OSError, UserError):
+            except OSError, UserError:
                 self._require_lock()  # the next owner deletes what this one had begun to write
                 raise
 
@@ -383,7 +383,7 @@ def _read_checkpoint(path: Path) -> tuple[dict[str, Any], Path] | None:
         return (state, tensors) if state.pop("checksum", None) == _checksum(state, tensors) else None
     except NewerFormatError:
         raise
-    except (UserError, SafetensorError, OSError):
+    except UserError, SafetensorError, OSError:
         return None
 
 

@@ -52,7 +52,6 @@ from manyhands.runs.pace import RunPace, read_pace
 from manyhands.utils.config.json_files import Json, read_json
 from manyhands.utils.errors import UserError
 from manyhands.utils.files import locks
-from manyhands.utils.files.files import LocalPath
 from manyhands.utils.measures import ACCURACY, Measure, primary_metric_of
 from manyhands.utils.observations import Observations
 
@@ -333,7 +332,7 @@ class RunView:
         return clock_of(self.record)
 
 
-class RunPath(LocalPath):
+class RunPath(Path):
     """The folder of a run. It is a ``Path``, and a notebook displays it as the run's results."""
 
     @property

@@ -154,6 +154,6 @@ def _is_unchanged(base: Any) -> bool:
         return False
     try:
         stored = type(base).from_pretrained(source, dtype=base.dtype).state_dict()
-    except (OSError, RuntimeError, ValueError):
+    except OSError, RuntimeError, ValueError:
         return False
     return all(name in stored and torch.equal(stored[name], one) for name, one in base.state_dict().items())

@@ -6,7 +6,7 @@ The questions that the trainer, the reports and the advice ask about a strategy 
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, cast
 
 from manyhands.learner.mesh import Mesh, Ranks
 from manyhands.nodes.calls import Call
@@ -28,12 +28,11 @@ if TYPE_CHECKING:
     from manyhands.tasks.sampler import Batch
     from manyhands.tasks.task import Task
 
-T = TypeVar("T")
 Kept = Mapping[int, "dict[str, Tensor]"]
 """what each node has in `Node.kept`, by rank"""
 
 
-def from_options(compute: Callable[[Any], T]) -> T:
+def from_options[T](compute: Callable[[Any], T]) -> T:
     """Like ``property``, for an attribute of a strategy that depends on its options.
 
     If you read the attribute from the class, you get its value for the default options.

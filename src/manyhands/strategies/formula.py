@@ -13,8 +13,6 @@ from collections.abc import Callable, Mapping
 from math import ceil, log2
 from typing import NamedTuple
 
-from manyhands.utils.config import syntax
-
 SYMBOLS = {
     "n": "number of workers",
     "P": "bytes of the weights (4 per parameter and per value of a buffer)",
@@ -54,7 +52,7 @@ class Amount(NamedTuple):
         text = re.sub(r"(?<=[\w)]) ?(?=\()", "*", self.expression)
         text = re.sub(r"log₂ (\w)", r"log2(\1)", text).replace("·", "*").replace("−", "-")
         try:
-            statements = syntax.parse(text).body
+            statements = ast.parse(text).body
         except SyntaxError:
             statements = []
         match statements:

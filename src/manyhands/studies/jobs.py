@@ -120,7 +120,7 @@ class _Helper:
         while True:
             try:
                 kind, content = self._pipe.recv()
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 self.lives = False
                 raise RunError("its process was ended, perhaps for lack of memory") from None
             if kind == "progress":

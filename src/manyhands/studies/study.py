@@ -303,7 +303,7 @@ def _write_record(folder: RunFolder, study: StudyPlan, command: str, runs: "Sequ
     try:
         mark_left_out(folder.path, record["runs"])
         folder.write_json("study.json", stamped(record))
-    except (UserError, RunError):
+    except UserError, RunError:
         if new:
             with suppress(OSError):  # other commands may have begun in it
                 folder.path.rmdir()

@@ -12,7 +12,7 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from pkgutil import resolve_name
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -20,7 +20,6 @@ from torch.optim import Optimizer
 
 from manyhands.utils.errors import UserError
 
-AnyTask = TypeVar("AnyTask")
 _PACKAGES = ("keras.", "tf_keras.", "tensorflow.python.keras.")
 WEIGHT_PATH = re.compile(r"(?<=_torch_params\.)[^']+")
 """finds the path of a Keras weight in the name that torch gives it"""
@@ -107,7 +106,7 @@ def seeding_keras_layers(device: torch.device) -> AbstractContextManager[None]:
     return scope
 
 
-def adapt(task: AnyTask, model: nn.Module) -> tuple[AnyTask, AdaptedModel]:
+def adapt[AnyTask](task: AnyTask, model: nn.Module) -> tuple[AnyTask, AdaptedModel]:
     """The task with all that its Keras ``model`` was compiled with, and one of the modules that it makes."""
     adapted: tuple[AnyTask, AdaptedModel] = resolve_name("manyhands.plugins.keras.task:adapt")(task, model)
     return adapted

@@ -73,7 +73,7 @@ class Metric(Measure):
             return mean
         try:
             value = self.finish(mean)
-        except (ArithmeticError, ValueError):  # also an overflow, such as the perplexity of a model that diverges
+        except ArithmeticError, ValueError:  # also an overflow, such as the perplexity of a model that diverges
             return math.nan
         return float(value)
 

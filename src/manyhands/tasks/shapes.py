@@ -5,7 +5,7 @@ import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from copy import deepcopy
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -16,12 +16,11 @@ from manyhands.tasks.keras_models import is_keras_model, keras_on_cpu
 from manyhands.tasks.wrappers import compiled_again, inner_model
 from manyhands.utils import seeds
 
-M = TypeVar("M", bound=nn.Module)
 MOST_INPUTS = 8
 """of a Keras model that does not declare its inputs. A longer list has samples"""
 
 
-def without_weights(build: Callable[[], M]) -> M:
+def without_weights[M: nn.Module](build: Callable[[], M]) -> M:
     """A module on the device "meta", which has shapes, but no values.
 
     Some modules cannot be built there, such as those that load pretrained weights. They are built first, then emptied.
@@ -54,7 +53,7 @@ def has_weights(module: nn.Module) -> bool:
     return not all(tensor.is_meta for tensor in (*module.parameters(), *module.buffers()))
 
 
-def on_meta(build: Callable[[], M]) -> M | None:
+def on_meta[M: nn.Module](build: Callable[[], M]) -> M | None:
     """What a function makes on the device "meta"; None if it fails there. Existing tensors keep their values."""
     try:
         with torch.device("meta"), _NoRandomNumbers(), keras_on_cpu(), warnings.catch_warnings():
@@ -78,7 +77,7 @@ def emptied(tensor: Tensor) -> Tensor:
     return nn.Parameter(empty, tensor.requires_grad) if isinstance(tensor, nn.Parameter) else empty
 
 
-def copy_of(module: M, change: Callable[[Tensor], Tensor] | None = None) -> M:
+def copy_of[M: nn.Module](module: M, change: Callable[[Tensor], Tensor] | None = None) -> M:
     """A deep copy of a module, in which tied weights stay tied; ``change`` makes the copies of its tensors."""
     if not isinstance(module, nn.Module):
         return module  # the trial says that it is none
@@ -96,7 +95,7 @@ def copy_of(module: M, change: Callable[[Tensor], Tensor] | None = None) -> M:
     return twin
 
 
-def moved(module: M, device: torch.device) -> M:
+def moved[M: nn.Module](module: M, device: torch.device) -> M:
     """The module on a device. If torch makes new parameters for it, these get the hooks of the old ones."""
     before = list(module.parameters())
     for old, new in zip(before, module.to(device).parameters(), strict=False):

@@ -28,7 +28,7 @@ from manyhands.tasks.task import Metric, Task, learning_by
 from manyhands.trainer.backend import WhenLoaded, as_it_is, backend_of
 from manyhands.trainer.checks import checks, equivalence_checks
 from manyhands.trainer.checks.own_strategy import runs_own_code
-from manyhands.trainer.choices.strategy_choice import AnyExperiment, with_chosen_strategy
+from manyhands.trainer.choices.strategy_choice import with_chosen_strategy
 from manyhands.trainer.choices.target_metric import with_metric_for
 from manyhands.trainer.experiment import Experiment
 from manyhands.trainer.loss_parts import check_parts_of_batch
@@ -67,8 +67,8 @@ def prepare(
 
 
 @plain_modes()
-def prepare_as(
-    kind: Callable[..., AnyExperiment],
+def prepare_as[E: Experiment](
+    kind: Callable[..., E],
     specification: Specification,
     task: Task | None,
     data_dir: Path | None,
@@ -76,7 +76,7 @@ def prepare_as(
     trains: bool = True,
     is_dry_run: bool = False,
     when_loaded: WhenLoaded = as_it_is,
-) -> AnyExperiment:
+) -> E:
     """An experiment of some kind, after all checks.
 
     If it never ``trains``, its batches are not checked. The model of a dry run needs no values.
@@ -143,9 +143,7 @@ class Preparations:
         return experiment
 
     @plain_modes()
-    def prepare_as(
-        self, kind: Callable[..., AnyExperiment], run: Specification, *, is_dry_run: bool = False
-    ) -> AnyExperiment:
+    def prepare_as[E: Experiment](self, kind: Callable[..., E], run: Specification, *, is_dry_run: bool = False) -> E:
         """An experiment of some kind, such as that of a dry run, for a task that this machine can train."""
         if isinstance(run.strategy, AutoStrategy):
             return with_chosen_strategy(run, partial(self.prepare_as, kind, is_dry_run=is_dry_run))
@@ -203,9 +201,7 @@ def _profiled(factory: ModelFactory, specification: Specification, *, predicts: 
     return equivalence_checks.with_loss_weights(task) if weighs_losses else task
 
 
-def _checked(
-    kind: Callable[..., AnyExperiment], specification: Specification, task: Task, trains: bool
-) -> AnyExperiment:
+def _checked[E: Experiment](kind: Callable[..., E], specification: Specification, task: Task, trains: bool) -> E:
     """The experiment of a profiled task."""
     task = with_metric_for(specification.until if task.study_target is None else task.study_target, task)
     specification = with_task_defaults(specification, task)

@@ -7,7 +7,7 @@ only limit the memory for intermediate results.
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Literal, Protocol, TypeVar
+from typing import TYPE_CHECKING, Literal, Protocol
 
 from manyhands.utils.pytorch.tensors import to_device
 
@@ -112,10 +112,7 @@ def assemble(size: int, pieces: Iterable[Piece]) -> "Tensor":
     return vector
 
 
-F = TypeVar("F", bound=Callable[..., None])
-
-
-def elementwise(function: F) -> F:
+def elementwise[F: Callable[..., None]](function: F) -> F:
     """Mark a function that treats each position of its vectors on its own, so that it can be given chunks of them.
 
     A method that overrides a marked one needs its own mark.

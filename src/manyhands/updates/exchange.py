@@ -61,7 +61,7 @@ def part_length(size: int, workers: int) -> int:
     return max(min(size // PARTS, LONGEST_PART), workers * PART_PER_WORKER)
 
 
-async def done(result: T) -> T:
+async def done[T](result: T) -> T:
     """The result of an operation that has ended. ``partial(done, result)`` is `Started`."""
     return result
 
@@ -298,7 +298,7 @@ class ChunkedMean:
                 yield within(place, chunk), mean
 
 
-async def _ahead(starts: AsyncIterator[T]) -> AsyncIterator[T]:
+async def _ahead[T](starts: AsyncIterator[T]) -> AsyncIterator[T]:
     """The same operations, each only when `AHEAD` more have started."""
     under_way: deque[T] = deque()
     async for started in starts:

@@ -8,14 +8,14 @@ import torch.distributed as dist
 from manyhands.clusters.processes.store import StoreChannel
 from manyhands.nodes.message import NOTHING
 from manyhands.tasks.sampler import Batch
-from manyhands.utils.machine.network import LOOPBACK, listen, store_has_libuv
+from manyhands.utils.machine.network import LOOPBACK, listen
 
 
 @pytest.fixture
 def pair() -> tuple[StoreChannel, StoreChannel]:
     listener = listen(0)
-    port, libuv = listener.getsockname()[1], store_has_libuv()
-    server = dist.TCPStore(LOOPBACK, port, is_master=True, master_listen_fd=listener.detach(), use_libuv=libuv)
+    port = listener.getsockname()[1]
+    server = dist.TCPStore(LOOPBACK, port, is_master=True, master_listen_fd=listener.detach())
     store = dist.PrefixStore("job", server)  # one connection, so that both see all changes in their order
     return StoreChannel(store, 0), StoreChannel(store, 1)
 

@@ -28,7 +28,7 @@ import torch.distributed as dist
 from manyhands.clusters.processes import wire as module
 from manyhands.clusters.processes.wire import Kind, Wire
 torch.set_num_threads(1)
-store = dist.TCPStore("127.0.0.1", int(sys.argv[1]), timeout=timedelta(seconds=120), use_libuv=False)
+store = dist.TCPStore("127.0.0.1", int(sys.argv[1]), timeout=timedelta(seconds=120))
 dist.init_process_group("gloo", store=store, rank=1, world_size=2, timeout=timedelta(seconds=120))
 ends = []
 for exact in (False, True):
@@ -56,7 +56,7 @@ def wires() -> Iterator[dict[bool, Wire]]:
     The key says whether an end uses exact lengths, as it must on macOS and Windows.
     """
     os.environ["GLOO_SOCKET_IFNAME"] = loopback_interface()
-    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False, timeout=LIMIT, use_libuv=False)
+    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False, timeout=LIMIT)
     echo = subprocess.Popen([*forked.python(), "-c", ECHO, str(store.port)])
     try:
         dist.init_process_group("gloo", store=store, rank=0, world_size=2, timeout=LIMIT)

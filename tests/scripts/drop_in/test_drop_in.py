@@ -7,14 +7,12 @@ import sys
 from contextlib import nullcontext
 from copy import deepcopy
 from dataclasses import dataclass
-from inspect import signature
 from unittest.mock import patch
 
 import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel as TorchDdp
 from torch.nn.utils import parameters_to_vector
 from torch.testing import assert_close
 from torch.utils.checkpoint import checkpoint
@@ -496,8 +494,7 @@ def calls_layers_itself():
 def syncs_buffers_only_at_first():
     model = network()
     model.register_buffer("frequencies", torch.randn(3))
-    is_known = "forward_sync_buffers" in signature(TorchDdp).parameters  # from torch 2.13 on
-    wrap(model, "all-reduce", **{"forward_sync_buffers": False} if is_known else {})
+    wrap(model, "all-reduce", forward_sync_buffers=False)
     return model.frequencies
 
 

@@ -50,7 +50,7 @@ def test_a_guest_without_the_key_is_closed_out_and_a_silent_one_blocks_nobody(se
 def test_each_start_of_the_script_has_an_empty_store(job):
     entrance = job.new_entrance()
     for entrance.store_number in (1, 2):
-        store = TCPStore(LOOPBACK, entrance.port, use_libuv=network.store_has_libuv())
+        store = TCPStore(LOOPBACK, entrance.port)
         assert store.add("starts", 1) == 1
     assert not job.new_connection().check(["starts"])
 

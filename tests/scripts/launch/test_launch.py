@@ -8,7 +8,6 @@ import shlex
 import signal
 import socket
 from collections.abc import Callable, Iterator
-from dataclasses import make_dataclass
 from pathlib import Path
 
 import psutil
@@ -396,7 +395,6 @@ def interfaces(monkeypatch):
     monkeypatch.setattr(network, "addresses_of", lambda name: interfaces.get(name, []))
     monkeypatch.setattr(network, "is_tunnel", lambda name: name == "wg0")
     monkeypatch.setattr(network, "is_behind_wsl_nat", lambda: False)
-    monkeypatch.setattr(network, "store_has_libuv", lambda: True)
     return interfaces
 
 
@@ -529,13 +527,3 @@ def test_a_driver_that_cannot_start_cuda_is_named(interfaces, printed, monkeypat
     said = printed("--quiet")
     assert "--nproc-per-node 1 " in said
     assert "the script cannot use a GPU, because the NVIDIA driver" in said
-
-
-@pytest.mark.slow
-def test_print_says_where_torchrun_falls_short(interfaces, printed, refusal, monkeypatch):
-    interfaces.update(eth0=["10.0.0.1"])
-    for options, is_ignored in ((["shutdown_timeout"], False), ([], True)):
-        monkeypatch.setattr("torch.distributed.launcher.api.LaunchConfig", make_dataclass("LaunchConfig", options))
-        assert ("ignores --grace" in printed()) == is_ignored
-    monkeypatch.setattr(network, "store_has_libuv", lambda: False)
-    assert "torchrun does not work on Windows" in refusal("--hosts 1 --print train.py")

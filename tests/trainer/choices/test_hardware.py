@@ -97,7 +97,7 @@ def test_a_mac_is_told_of_its_gpu(tmp_path, capsys):
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
-@pytest.mark.parametrize(("cuda", "advice"), [(None, "+cu130 --index-url"), ("13.0", "+cu126 --index-url")])
+@pytest.mark.parametrize(("cuda", "advice"), [(None, "+cu132 --index-url"), ("13.0", "+cu126 --index-url")])
 def test_a_gpu_that_torch_cannot_use_is_named(cuda, advice, monkeypatch):
     monkeypatch.setattr("manyhands.utils.pytorch.device.which", lambda program: program == "nvidia-smi")
     monkeypatch.setattr(torch.version, "cuda", cuda)

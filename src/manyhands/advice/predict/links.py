@@ -12,7 +12,6 @@ from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime, timedelta
 from statistics import median
-from typing import TypeVar
 
 import torch
 import torch.distributed as dist
@@ -25,8 +24,6 @@ from manyhands.trainer.options.cluster import Processes
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.config.units import format_rate, format_seconds
 from manyhands.utils.errors import RunError, UserError
-
-T = TypeVar("T")
 
 PINGS, REPEATS = 50, 5
 LARGEST = 2**28
@@ -91,7 +88,7 @@ def connected(place: ProcessRank, cluster: Processes) -> Iterator[Rendezvous]:
                 dist.destroy_process_group()
 
 
-def from_all(value: T) -> list[T]:
+def from_all[T](value: T) -> list[T]:
     """The values of all `connected` processes, by rank. JSON must be able to hold them."""
     own = json.dumps(value).encode()
     longest = torch.tensor(len(own), dtype=torch.int64, device="cpu")

@@ -5,7 +5,7 @@ from argparse import ArgumentParser
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from manyhands.cli.parser.list_reader import ListReader, listed_fields
 from manyhands.cli.parser.reader import HELP_FLAGS, Reader, with_hyphens
@@ -15,7 +15,6 @@ from manyhands.utils.config.values import Component
 from manyhands.utils.errors import BOTH_BATCHES, UserError
 from manyhands.utils.user_code.own_code import file_of
 
-T = TypeVar("T")
 FLAT = {"flat": True}
 """metadata of a field whose own fields are options without a prefix"""
 POSITIONAL = {"positional": True}
@@ -53,7 +52,7 @@ class Output:
     """print only errors and where the results are"""
 
 
-def parse(
+def parse[T](
     kind: type[T],
     argv: Sequence[str],
     prog: str,

@@ -11,7 +11,6 @@ from manyhands.cli.parser.reader import with_hyphens
 from manyhands.scripts.launch.script_command import read_shares
 from manyhands.utils.bounds import Bounds, Few, Port
 from manyhands.utils.errors import UserError
-from manyhands.utils.machine import network
 from manyhands.utils.machine.plain import Transport
 from manyhands.utils.processes import main_module, signals
 from manyhands.utils.terminal import terminal
@@ -136,8 +135,6 @@ def check_options(options: Launch) -> None:
         raise UserError("--join and --print need the number of the store's --port, not 0")
     if options.print and not options.hosts:
         raise UserError("--print needs the number of machines: add --hosts")
-    if options.print and not network.store_has_libuv():
-        raise UserError("torchrun does not work on Windows: remove --print, and launch starts your script itself")
     if options.out and not options.strategy:
         raise UserError("--out needs --strategy: add --strategy auto, or give `out` to distribute in your script")
 

@@ -39,7 +39,7 @@ def read_counters(interface: str, file: Path = DEVICES) -> Counters:
             columns = numbers.split()
             try:
                 return Counters(sent=int(columns[8]), received=int(columns[0]))
-            except (IndexError, ValueError):
+            except IndexError, ValueError:
                 raise Unreadable(f"{file} has an unknown format") from None
     raise Unreadable(f"{file} has no interface {interface}")
 

@@ -5,18 +5,12 @@ So the network between processes goes when they end, for whatever reason. Nothin
 """
 
 import contextlib
-import ctypes
 import os
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from manyhands.utils.errors import UserError
 from manyhands.utils.processes.threads import in_background
-
-T = TypeVar("T")
-
-_CLONE_NEWNET = 0x40000000
-"""from <linux/sched.h>"""
 
 
 def make() -> int:
@@ -26,7 +20,7 @@ def make() -> int:
     """
 
     def begin() -> int:
-        _call("unshare", _CLONE_NEWNET)
+        os.unshare(os.CLONE_NEWNET)
         for name in ("all", "default"):  # or each interface sends packets to find neighbours
             path = f"/proc/sys/net/ipv6/conf/{name}/disable_ipv6"
             if os.path.exists(path):
@@ -39,10 +33,10 @@ def make() -> int:
 
 def enter(namespace: int) -> None:
     """Move the calling thread, and all threads that it starts later. Open sockets stay in their old namespace."""
-    _call("setns", namespace, _CLONE_NEWNET)
+    os.setns(namespace, os.CLONE_NEWNET)
 
 
-def within(namespace: int, act: Callable[[], T]) -> T:
+def within[T](namespace: int, act: Callable[[], T]) -> T:
     """Run a function inside a namespace; the caller stays where it is."""
 
     def visit() -> T:
@@ -65,14 +59,6 @@ def netlink() -> Iterator[Any]:
         raise UserError(f"this kernel cannot connect emulated hosts: {error}") from None
 
 
-def _in_thread(act: Callable[[], T]) -> T:
+def _in_thread[T](act: Callable[[], T]) -> T:
     """Run a function in a new thread, which can be in another namespace than the rest of the process."""
     return in_background(act).result()
-
-
-def _call(name: str, *arguments: int) -> None:
-    """Call the C library; Python has these functions from 3.12 on."""
-    library = ctypes.CDLL(None, use_errno=True)
-    if getattr(library, name)(*arguments):
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))

@@ -307,9 +307,8 @@ def start_all_gather(
         return _CutExchange([start_all_gather(vector[at], _sizes_at(at, sizes), place, group, reused) for at in places])
     rows = vector.new_empty(len(sizes), max(sizes))
     rows[place, : len(vector)] = vector.detach()
-    all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # its name up to torch 2.12
     with expecting():
-        work = all_gather(as_bytes(rows), as_bytes(rows[place]), group=group, async_op=True)
+        work = dist.all_gather_single(as_bytes(rows), as_bytes(rows[place]), group=group, async_op=True)
     vectors = [row[:size] for row, size in zip(rows, sizes, strict=True)]
     return WholeExchange([work], group, lambda: vectors, rows.nbytes)
 
@@ -325,9 +324,8 @@ def start_reduce_scatter(
         return _CutExchange([start_reduce_scatter([part[at] for part in parts], place, group, reused) for at in places])
     rows = torch.nn.utils.rnn.pad_sequence([part.detach() for part in parts], batch_first=True)
     total = torch.empty_like(rows[0])
-    reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor  # up to torch 2.12
     with expecting():
-        work = reduce_scatter(total, rows.view(-1), group=group, async_op=True)
+        work = dist.reduce_scatter_single(total, rows.view(-1), group=group, async_op=True)
     return WholeExchange([work], group, lambda: [total[:size]], rows.nbytes)
 
 

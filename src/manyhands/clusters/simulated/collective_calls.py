@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -27,11 +27,9 @@ from manyhands.updates.exchange import Update
 from manyhands.utils.errors import RunError
 from manyhands.utils.pytorch.spill import release_pages
 
-T = TypeVar("T")
-
 
 @dataclass(eq=False, slots=True)
-class Vector(Generic[T]):
+class Vector[T]:
     """A vector that all workers combine with theirs."""
 
     tensor: Tensor

@@ -4,7 +4,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from math import inf
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from torch import Tensor
 
@@ -18,10 +18,8 @@ from manyhands.nodes.node import Node
 from manyhands.tasks.rollouts import Actor
 from manyhands.tasks.sampler import Batch
 
-T_co = TypeVar("T_co", covariant=True)
 
-
-class Pending(Protocol, Generic[T_co]):
+class Pending[T_co](Protocol):
     """The result of a computation that has started."""
 
     def result(self) -> T_co: ...

@@ -7,7 +7,6 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
 from math import ceil
-from typing import Generic, TypeVar
 
 from torch import Tensor
 
@@ -26,9 +25,6 @@ from manyhands.tasks.sampler import Batch
 from manyhands.trainer.options.cluster import Simulated
 from manyhands.trainer.runtime import Runtime
 from manyhands.utils.pytorch.device import torch_threads
-
-T = TypeVar("T")
-P = TypeVar("P", ManyClients, ManyWorkers)
 
 
 def why_no_cohorts(runtime: Runtime) -> str:
@@ -79,7 +75,7 @@ def _admit_many_workers(runtime: Runtime) -> None:
         admit(ManyWorkers(learner), learner, [probe(learner, specification.batch_size, number) for number in range(3)])
 
 
-class CohortDispatcher(Dispatcher, Generic[P]):
+class CohortDispatcher[P: (ManyClients, ManyWorkers)](Dispatcher):
     """Gives each learner a path of this ``kind``, which computes several workers in one call."""
 
     def __init__(self, kind: Callable[[Learner], P]) -> None:
@@ -159,6 +155,6 @@ class ManyWorkersDispatcher(CohortDispatcher[ManyWorkers]):
         return _groups(clients)
 
 
-def _groups(workers: Sequence[T]) -> list[Sequence[T]]:
+def _groups[T](workers: Sequence[T]) -> list[Sequence[T]]:
     """Divide workers into as few groups of about the same size as `ManyWorkers` allows."""
     return deal(workers, ceil(len(workers) / MOST_WORKERS))

@@ -51,7 +51,7 @@ class Replays:
         if recording := self.recordings.get(forms):
             try:
                 return recording.play(tensors)
-            except (IndexError, RuntimeError):
+            except IndexError, RuntimeError:
                 step(*tensors)  # it reports what is wrong, such as an unknown class
                 raise
         self._seen[forms] += 1

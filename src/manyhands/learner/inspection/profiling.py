@@ -9,7 +9,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -42,8 +41,6 @@ from manyhands.utils.processes.output import quietly
 from manyhands.utils.pytorch.model_context import model_context
 from manyhands.utils.pytorch.paging import is_paging
 from manyhands.utils.pytorch.tensors import count_parameters, trainable
-
-T = TypeVar("T")
 
 
 def profile_task(
@@ -174,7 +171,7 @@ def try_model(task: Task, samples: int) -> None:
         _with_skeleton(task, partial(check_outputs, task, samples=samples))
 
 
-def _with_skeleton(task: Task, use: Callable[[nn.Module], T]) -> T:
+def _with_skeleton[T](task: Task, use: Callable[[nn.Module], T]) -> T:
     if device_of(model := models.skeleton(task)).type == "meta":
         with suppress(Exception), model_context(device_of(model)):  # as in `profile_task`
             return use(model)

@@ -10,7 +10,7 @@ Shares do not run the code of the layers that they come from. So a layer with ho
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Literal, NamedTuple, TypeGuard, TypeVar, cast
+from typing import Literal, NamedTuple, TypeGuard, cast
 
 from torch import nn
 
@@ -20,7 +20,6 @@ from manyhands.tasks.layers.shares import columns, rows
 from manyhands.tasks.layers.vocabulary import EmbeddingShare, Head, HeadShare, TokenEmbedding
 from manyhands.utils.pytorch.tensors import statistics_buffers, trainable
 
-M = TypeVar("M", bound=nn.Module)
 BETWEEN = (nn.ReLU, nn.GELU, nn.Tanh, nn.SiLU, nn.Sigmoid)
 """element-wise activation functions: only these can be between two dense layers that workers split"""
 
@@ -215,7 +214,7 @@ def _is_as_declared(layer: object, method: str) -> bool:
     return author is not None and _is_plain(layer, author)
 
 
-def _is_plain(layer: object, kind: type[M]) -> TypeGuard[M]:
+def _is_plain[M: nn.Module](layer: object, kind: type[M]) -> TypeGuard[M]:
     """Whether it is a layer of this kind without changes, such as hooks or weight norm, which a share would lack."""
     if not isinstance(layer, kind) or getattr(layer.forward, "__func__", None) is not kind.forward:
         return False

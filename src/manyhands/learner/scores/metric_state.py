@@ -220,7 +220,7 @@ class SiteMetricState(MetricState):
         try:
             with warnings.catch_warnings(action="ignore"):
                 return super()._compute() if self._counts is None else self._where_defined(*self._counts.bool())
-        except (ValueError, ZeroDivisionError):  # as scikit-learn raises for a missing class
+        except ValueError, ZeroDivisionError:  # as scikit-learn raises for a missing class
             return math.nan
 
     def _where_defined(self, positives: Tensor, negatives: Tensor) -> Any:

@@ -135,7 +135,8 @@ class MemoryCensus:
         if self.node.setup.has_own_code:
             blocks = self.shared.claim(self.node.rank, walk)
             walk.visited = {key: one for key, one in walk.visited.items() if not issubclass(type(one), Tensor)}
-        blocks += walk.blocks([*map(_local_values, frames), arguments, self.node.storage.kept_with_objects])
+        variables = [list(frame.f_locals.values()) for frame in frames]
+        blocks += walk.blocks([*variables, arguments, self.node.storage.kept_with_objects])
         self._pause = len(walk.visited) // MOST_OBJECTS
         optimizers: list[Any] = [one for one in walk.visited.values() if issubclass(type(one), torch.optim.Optimizer)]
         for block in ReferenceWalk().blocks([[*optimizer.state.values()] for optimizer in optimizers]):
@@ -230,14 +231,6 @@ def _parts_of(node: Node, parameters: list[Tensor]) -> Iterator[tuple[str, Itera
     if node.setup.groups:
         yield "weights", [*parameters, *node.model_part.stage.frozen.shares]
         yield "gradients", node.model_part._gradients.values()
-
-
-def _local_values(frame: FrameType) -> list[object]:
-    variables = frame.f_locals
-    values = list(variables.values())
-    if isinstance(variables, dict) and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
-        variables.clear()  # before Python 3.13, a function's frame keeps this copy, and so would keep its tensors
-    return values
 
 
 # ---- Standing between the strategy and its node

@@ -166,7 +166,7 @@ class WorkMeter:
             return
         try:
             number = float(value.detach() if isinstance(value, Tensor) else value)
-        except (TypeError, ValueError, RuntimeError):
+        except TypeError, ValueError, RuntimeError:
             raise RunError(f"node.log({name}=…) takes one number: use .mean() or .norm() for a tensor") from None
         total, count = self.account.logged.get(name, (0.0, 0))
         self.account.logged[name] = total + number, count + 1

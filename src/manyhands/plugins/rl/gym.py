@@ -117,7 +117,7 @@ class GymEnvironment:
         gymnasium = _gymnasium()
         try:
             return gymnasium.make(wanted, **options)
-        except (gymnasium.error.UnregisteredEnv, gymnasium.error.DeprecatedEnv):
+        except gymnasium.error.UnregisteredEnv, gymnasium.error.DeprecatedEnv:
             names = [name for name in gymnasium.registry if name != self.name]
             close = " or ".join(get_close_matches(self.name, names, 2))
             hint = f"perhaps you meant {close}" if close else "see https://gymnasium.farama.org for their names"

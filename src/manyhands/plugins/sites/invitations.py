@@ -132,7 +132,7 @@ class Keys:
             _write(self._own, _key_pem(new) + _pem(_certify(SERVER, new, new, timedelta(SERVER_DAYS))))
         try:
             key = serialization.load_pem_private_key(read_bytes(self._own), password=None)
-        except (ValueError, TypeError, UnsupportedAlgorithm):
+        except ValueError, TypeError, UnsupportedAlgorithm:
             key = None
         if not isinstance(key, ec.EllipticCurvePrivateKey):
             raise UserError(f"{self._own} is damaged: restore it, or choose another folder with --keys")
@@ -219,7 +219,7 @@ def _certificates(file: Path, count: int) -> list[x509.Certificate]:
     try:
         found = x509.load_pem_x509_certificates(content)
         whole = all(one.subject.rfc4514_string() and one.not_valid_after_utc for one in found)  # they are read lazily
-    except (ValueError, TypeError, KeyError, x509.InvalidVersion):
+    except ValueError, TypeError, KeyError, x509.InvalidVersion:
         found, whole = [], False
     if len(found) != count or not whole:
         raise UserError(f"{file} is damaged: a certificate is missing or incomplete")

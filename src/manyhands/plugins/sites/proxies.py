@@ -46,7 +46,7 @@ def proxy_for(host: str, port: int) -> Proxy | None:
     proxy = Proxy(url, f"{kind}_proxy")
     try:
         scheme, parts = parse_proxy(url).scheme, urlsplit(url)
-    except (InvalidProxy, ValueError):
+    except InvalidProxy, ValueError:
         raise UserError(f"{proxy} cannot be used: {_FORMS}") from None
     if scheme == "https":
         raise UserError(f"{proxy} begins with https://, but a site uses TLS only with its server: {_FORMS}")

@@ -6,7 +6,6 @@ from dataclasses import replace
 from itertools import groupby, islice, pairwise
 from math import sqrt
 from pathlib import Path
-from typing import TypeVar
 
 from manyhands.report import numbers
 from manyhands.report.builders.prediction import estimate_blocks, estimate_sheet
@@ -36,8 +35,6 @@ from manyhands.trainer.options.networks import link_rate
 from manyhands.utils.config.json_files import Json, check_type
 from manyhands.utils.config.units import format_rate
 from manyhands.utils.measures import Measure
-
-Choice = TypeVar("Choice")
 
 ADVICE = "advice.json"
 HOURS = Axis(title="hours", write=numbers.plain)
@@ -292,7 +289,7 @@ def _predicted(content: Json) -> Table:
     )
 
 
-def _spans(choices: Sequence[Choice], bandwidths: Sequence[float]) -> list[tuple[Choice, float, float]]:
+def _spans[Choice](choices: Sequence[Choice], bandwidths: Sequence[float]) -> list[tuple[Choice, float, float]]:
     """Each choice, with the least and the greatest bandwidth at which it is made."""
     groups = groupby(zip(choices, bandwidths, strict=True), key=lambda pair: pair[0])
     return [(choice, own[0][1], own[-1][1]) for choice, own in ((choice, list(own)) for choice, own in groups)]

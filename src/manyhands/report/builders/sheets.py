@@ -38,7 +38,7 @@ def read_checked(file: Path, kind: Kind, build: Callable[[Json], Section], *, co
     content = migrated(kind, read_json(file), file)
     try:
         json.dumps([figure.chart.spec for figure in build(content).figures], allow_nan=False)
-    except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, AssertionError):
+    except ValueError, LookupError, TypeError, AttributeError, ArithmeticError, AssertionError:
         raise UserError(file, " is damaged", advice=f": run manyhands {command} again") from None
     return content
 

@@ -5,14 +5,13 @@ import math
 import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from manyhands.report import numbers
 from manyhands.report.cells import Label
 from manyhands.report.numbers import Number
 from manyhands.utils.config.json_files import Json
 
-T = TypeVar("T")
 LINE = 26  # characters of a name on an axis that has one line
 HIGH = 0.6  # lines of shares that are all above this would be squeezed together on an axis from zero
 MOST_TICKS = 8  # on a logarithmic axis
@@ -177,7 +176,7 @@ def spread(positions: Sequence[float], gap: float, limit: float) -> list[float]:
     return [max(0.0, min(level, most)) + index * gap for index, level in enumerate(levels)]
 
 
-def thinned(items: Sequence[T], most: int) -> list[T]:
+def thinned[T](items: Sequence[T], most: int) -> list[T]:
     """At most ``most`` of the items, evenly spaced, with the last one."""
     step = max(1, math.ceil(len(items) / most))
     return list(items[(len(items) - 1) % step :: step]) if items else []

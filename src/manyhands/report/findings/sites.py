@@ -76,5 +76,5 @@ def _events(events: list[Json], key: str) -> Table:
 def _time(text: str) -> str:
     try:
         return f"{datetime.fromisoformat(text).astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return text

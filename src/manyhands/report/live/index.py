@@ -131,7 +131,7 @@ class Index:
         """The folder of a run or study. Raises OutsideError if it is outside ``root``, UserError if there is none."""
         try:
             path = (self.root / id_).resolve()
-        except (ValueError, OSError):  # no file can have this name
+        except ValueError, OSError:  # no file can have this name
             raise UserError(f"no run or study {id_!a} in {self.root}") from None
         if not path.is_relative_to(self.root.resolve()):
             raise OutsideError(f"{id_} is not in {self.root}")
@@ -263,7 +263,7 @@ def _described(record: Json) -> Json:
         one = read_strategy(given["strategy"])  # to check a whole specification can take long
         written, unit = str(one), one.unit
         total = given.get("rounds") or traits_of(one).rounds(given.get("epochs") or DEFAULT_EPOCHS)
-    except (UserError, TypeError, ValueError):  # from another version, or with a strategy of the user
+    except UserError, TypeError, ValueError:  # from another version, or with a strategy of the user
         written, unit, total = strategy, "epoch", None
     return {
         "strategy": strategy,

@@ -65,7 +65,7 @@ class FormulaDrawer:
         try:
             formula = Math(tree, size=SIZE, margin=MARGIN)
             svg = formula.svgxml()
-        except (ValueError, LookupError, AssertionError, AttributeError, TypeError, RecursionError):
+        except ValueError, LookupError, AssertionError, AttributeError, TypeError, RecursionError:
             raise UserError(f"{where}: the formula cannot be drawn; write it in a simpler way") from None
         if missing := [one for one in characters if one.isalnum() and not formula.font.glyphindex(one)]:
             raise UserError(f"{where}: formulas cannot show {missing[0]}; write it outside of the formula")

@@ -79,7 +79,7 @@ def renderer() -> str:
     kept = user_cache_path("manyhands") / f"vega-embed-{version('vl-convert-python')}.js"
     try:
         return kept.read_text(encoding="utf-8")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         bundle: str = javascript_bundle("window.vegaEmbed = vegaEmbed;")
     with suppress(UserError):  # without a cache, pages only take longer
         write_file(kept, bundle)

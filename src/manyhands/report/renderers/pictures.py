@@ -18,7 +18,6 @@ from manyhands.report.document import Figure
 from manyhands.report.files import write_file
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import UserError
-from manyhands.utils.files.files import LocalPath
 from manyhands.utils.terminal.terminal import printable
 
 FORMATS = ("pdf", "svg", "png")
@@ -98,7 +97,7 @@ class Picture:
         return self.html
 
 
-class FigurePath(LocalPath):
+class FigurePath(Path):
     """The file of a figure. Paths that are derived from it, such as its parent, have no picture."""
 
     picture: Picture | None = None

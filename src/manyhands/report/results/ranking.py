@@ -5,7 +5,6 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from math import inf
 from operator import attrgetter
-from typing import TypeVar
 
 from manyhands.report import numbers
 from manyhands.report.results.quantities import BY_KEY, SCORE, Quantity
@@ -16,7 +15,6 @@ from manyhands.report.results.status import UNFINISHED
 from manyhands.runs.reading import RunView
 from manyhands.utils.grouping import group_by
 
-T = TypeVar("T", bound=Hashable)
 Groups = tuple[tuple[str, tuple[Row, ...]], ...]
 
 
@@ -133,7 +131,7 @@ def _problem(series: Series) -> str:
     return "" if series.runs[0].history else "not measured"
 
 
-def _most(values: Sequence[T], preferred: T) -> T:
+def _most[T: Hashable](values: Sequence[T], preferred: T) -> T:
     """The most frequent value, or the preferred one if it is as frequent."""
     return max([preferred, *values], key=values.count)
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, count
 from string import ascii_uppercase
-from typing import Literal, TypeVar
+from typing import Literal
 
 from manyhands.report import numbers
 from manyhands.report.cells import Label, LabelPart, cut
@@ -37,7 +37,6 @@ from manyhands.utils.grouping import group_by
 from manyhands.utils.measures import Measure
 from manyhands.utils.observations import VALUE_OF, differences
 
-T = TypeVar("T")
 Bands = Literal["interval", "std", "range", "none"]
 """what charts show of the seeds around their mean: its 95 % interval, ± their standard deviation, or their range"""
 UNDISTURBED = "iid"
@@ -598,6 +597,6 @@ def prefixes(texts: Sequence[str]) -> list[str]:
     return list(found)
 
 
-def with_prefixes(groups: Mapping[str, T]) -> Iterator[tuple[str, str, T]]:
+def with_prefixes[T](groups: Mapping[str, T]) -> Iterator[tuple[str, str, T]]:
     """Yield the beginning of its keys, the name and the content of each group; see `prefixes`."""
     return zip(prefixes(list(groups)), groups, groups.values(), strict=True)

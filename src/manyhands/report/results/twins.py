@@ -78,5 +78,5 @@ def relative_difference(run: RunView, other: RunView) -> float | None:
         flat = [np.concatenate([model[name].ravel().astype(np.float64) for name in first]) for model in (first, second)]
         norm = float(np.linalg.norm(flat[1]))
         return float(np.linalg.norm(flat[0] - flat[1])) / norm if norm else None
-    except (OSError, SafetensorError, KeyError, ValueError):
+    except OSError, SafetensorError, KeyError, ValueError:
         return None

@@ -480,7 +480,7 @@ class ScriptJob:
         for device in {links.wire.device for links in self._leftovers if links.wire.device.type == "cuda"}:
             deadline = threading.Timer(self._timeout, self._give_up, [ending])
             try:
-                with suppress(RuntimeError):  # the GPU has failed, or Python 3.12.1 starts no thread at its exit
+                with suppress(RuntimeError):  # the GPU has failed
                     deadline.start()
                     synchronize(device)
             finally:

@@ -167,7 +167,7 @@ def count_collectives() -> int:
     """Its collective operations so far; 0 if there is no group, or it does not count."""
     try:
         return int(dist.distributed_c10d._get_default_group()._get_sequence_number_for_group())  # type: ignore[attr-defined]
-    except (AttributeError, RuntimeError, ValueError):
+    except AttributeError, RuntimeError, ValueError:
         return 0
 
 
@@ -194,7 +194,7 @@ def timeout_of(group: dist.ProcessGroup) -> float | None:
     """The seconds after which its operations on the processor fail; None if its backend does not tell."""
     try:
         return float(group._get_backend(torch.device("cpu")).options._timeout.total_seconds())
-    except (AttributeError, RuntimeError):
+    except AttributeError, RuntimeError:
         return None
 
 

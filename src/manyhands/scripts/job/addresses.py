@@ -29,7 +29,7 @@ def resolve(name: str, flag: str) -> str:
     """The IP address for a name or an address; IPv4 if it has both kinds."""
     try:
         return str(min(socket.getaddrinfo(name.strip("[]"), None, type=socket.SOCK_STREAM))[4][0])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         advice = "give the port with --port" if name.count(":") == 1 or "]:" in name else "give one such as 10.0.0.1"
         raise UserError(f"{flag} '{name}' is neither a known name nor an IP address: {advice}") from None
 

@@ -59,7 +59,7 @@ def logged_path(name: str, start_folder: str) -> str:
         return ""
     try:
         path = Path(os.path.realpath(name))
-    except (OSError, ValueError):  # the script's own call has the error for that
+    except OSError, ValueError:  # the script's own call has the error for that
         return ""
     return str(path.relative_to(start_folder) if path.is_relative_to(start_folder) else path)
 

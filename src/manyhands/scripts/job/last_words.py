@@ -54,7 +54,7 @@ def read(folder: Path, rank: int, exit_code: int) -> LastWords:
         return LastWords(inf, "")
     try:
         return LastWords(*json.loads(_file(folder, rank).read_bytes()))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return LastWords(0.0 if exit_code < 0 else time.time(), "")
 
 

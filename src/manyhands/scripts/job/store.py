@@ -55,14 +55,7 @@ def listen(address: str, port: int) -> socket.socket:
 def serve(listener: socket.socket) -> TCPStore:
     """Return a store for all who reach the listener, which it takes over. By itself, torch listens at all addresses."""
     address, port = listener.getsockname()[:2]
-    return TCPStore(
-        address,
-        port,
-        is_master=True,
-        wait_for_workers=False,
-        master_listen_fd=listener.detach(),
-        use_libuv=network.store_has_libuv(),
-    )
+    return TCPStore(address, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
 
 
 class StoreServer:
@@ -205,8 +198,7 @@ class JobStore:
         return Entrance(listen(network.LOOPBACK, port), self._gate, self._key)
 
     def new_connection(self) -> TCPStore:
-        timeout, use_libuv = timedelta(seconds=60), network.store_has_libuv()
-        return TCPStore(network.LOOPBACK, self._entrance.port, timeout=timeout, use_libuv=use_libuv)
+        return TCPStore(network.LOOPBACK, self._entrance.port, timeout=timedelta(seconds=60))
 
     @cached_property
     def _rendezvous(self) -> LocalTimeBackend:

@@ -98,8 +98,8 @@ class _Rounds(DynamicRendezvousHandler):
 
     @property
     def use_agent_store(self) -> bool:
-        """``init_process_group`` can only join an agent's store with libuv. Otherwise rank 0 must host its own."""
-        return network.store_has_libuv()
+        """Whatever torchrun's variables say, because a store that rank 0 serves itself has no key."""
+        return True
 
     @property
     def members(self) -> list[tuple[str, int]]:
@@ -117,7 +117,7 @@ class _Rounds(DynamicRendezvousHandler):
         assert master
         if self.entrance:
             self.entrance.store_number = self._state_holder.state.round + 1
-        elif info.rank == 0 and self.use_agent_store:
+        elif info.rank == 0:
             self._store_of_ranks = serve(listen(master.master_addr, master.master_port))
         return info
 
@@ -159,11 +159,9 @@ class HostAgent(LocalElasticAgent):
             local_addr=settings.address,
             **options.for_worker_spec(),
         )
-        if self.rounds.use_agent_store and (options.port_of_ranks or not settings.has_open_store):
+        if options.port_of_ranks or not settings.has_open_store:
             self.rounds.entrance = job.new_entrance(options.port_of_ranks)
             spec.master_addr, spec.master_port = network.LOOPBACK, self.rounds.entrance.port
-        elif options.port_of_ranks:
-            spec.master_addr, spec.master_port = settings.address, options.port_of_ranks
         # No agent needs to wait at the end, because the store stays until the last host has signed off.
         super().__init__(spec, options.logs(folder), exit_barrier_timeout=0.1)
         self._lock = threading.RLock()

@@ -13,7 +13,6 @@ from zlib import crc32
 
 from manyhands.scripts.job.addresses import name_some
 from manyhands.scripts.job.project import Project, lines_of
-from manyhands.utils.config import syntax
 from manyhands.utils.processes import shell
 
 SECRET = re.compile(r"[\w.-]*(token|api.?key|password|secret)[ =]", re.IGNORECASE)
@@ -86,7 +85,7 @@ def code_of(name: str, arguments: Sequence[str], *, is_module: bool) -> set[Path
 
 def _imports_of(file: Path, root: Path) -> Iterator[Path]:
     """Yield each file for which an import statement may stand."""
-    for node in ast.walk(syntax.parse(file.read_bytes())):
+    for node in ast.walk(ast.parse(file.read_bytes())):
         if not isinstance(node, ast.Import | ast.ImportFrom):
             continue
         level, package = (node.level, node.module or "") if isinstance(node, ast.ImportFrom) else (0, "")

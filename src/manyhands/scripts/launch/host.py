@@ -28,7 +28,6 @@ from manyhands.scripts.launch.agent import HostAgent, ScriptFailure
 from manyhands.scripts.launch.checks import HostChecks
 from manyhands.scripts.launch.slow_link import SlowLinkWatch
 from manyhands.scripts.stalls.watch import StallWatch
-from manyhands.utils.machine import network
 from manyhands.utils.processes import launcher, signals
 from manyhands.utils.processes.threads import in_background
 from manyhands.utils.terminal import terminal
@@ -120,8 +119,6 @@ class JobHost:
         if "LOGLEVEL" not in os.environ:  # torchrun's variable
             logging.disable(logging.ERROR)
         os.environ.update(self._settings.variables())
-        if not network.store_has_libuv():
-            os.environ["USE_LIBUV"] = "0"
         if self._settings.processes > 1:
             os.environ.setdefault("OMP_NUM_THREADS", "1")  # as torchrun does
         self._agent = HostAgent(self._settings, self._store, folder, self._say)

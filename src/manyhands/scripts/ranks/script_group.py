@@ -96,7 +96,7 @@ def _rendezvous(usual: Callable[..., Rendezvous], url: str, rank: int, world: in
     place = Place.read()
     try:
         request = _Request.read(url, rank, world)
-    except (KeyError, ValueError):  # PyTorch has the error for that
+    except KeyError, ValueError:  # PyTorch has the error for that
         place = None
     if not place:
         return usual(url, rank, world, **options)

@@ -171,7 +171,7 @@ def size_of(name: str, arguments: Mapping[str, Any]) -> tuple[float, float]:
             return float(formula(SimpleNamespace(**{key: _amount(value) for key, value in arguments.items()})))
         except OverflowError:
             return math.inf
-        except (ArithmeticError, AttributeError, TypeError, ValueError):
+        except ArithmeticError, AttributeError, TypeError, ValueError:
             return 0.0
 
     return computed(NODES.get(name, lambda a: a.n)), computed(EDGES.get(name, lambda a: 0))

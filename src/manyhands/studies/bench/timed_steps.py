@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
 from math import inf
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -18,14 +18,12 @@ from manyhands.tasks.sampler import Batch
 from manyhands.trainer.runtime import Runtime
 from manyhands.utils.pytorch.device import synchronize
 
-T = TypeVar("T")
-
 WARM_UP = 3
 SMALL = 1e-3
 """factor on the learning rate: weights hardly change, so that the first and the last step compute on similar numbers"""
 
 
-def at_once(call: Coroutine[Any, Any, T]) -> T:
+def at_once[T](call: Coroutine[Any, Any, T]) -> T:
     """The result of a call of a node that is not simulated, and so never has to be resumed."""
     try:
         call.send(None)

@@ -88,7 +88,7 @@ def has_effect(trials: VariantRuns, probe: TrialValue) -> Verdict:
         with redirect_stderr(StringIO()):  # an extreme value causes warnings that say nothing about the strategy
             if _changes_result(trials, strategy, probe):
                 return Verdict("passed", "has an effect")
-    except (UserError, OptionError):
+    except UserError, OptionError:
         return Verdict("passed", "is refused")
     if probe.option == "compression" and not trials.reference.history[-1]["bytes"]:
         return Verdict("skipped", "the strategy sends nothing in so short a run")

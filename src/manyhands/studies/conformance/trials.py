@@ -183,5 +183,5 @@ class VariantRuns:
 def _copy(strategy: Strategy) -> Strategy:
     try:
         return deepcopy(strategy)
-    except (TypeError, RuntimeError):  # it holds something like an open file
+    except TypeError, RuntimeError:  # it holds something like an open file
         return copy(strategy)

@@ -147,7 +147,7 @@ def _with_tensors(value: Any, inside: bool = True) -> Any:
     if inside and (not value or isinstance(value[0], int | float | list | np.number)):
         try:
             return tensor_of(value)
-        except (TypeError, ValueError, RuntimeError):
+        except TypeError, ValueError, RuntimeError:
             pass  # not only numbers, or rows of different lengths
     parts = [_with_tensors(part) for part in value]
     return type(value)(*parts) if hasattr(value, "_fields") else parts

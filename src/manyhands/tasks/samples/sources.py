@@ -521,7 +521,7 @@ def listed_labels(dataset: Any) -> Indices | None:
         listed = next((getattr(dataset, name) for name in ("targets", "labels") if hasattr(dataset, name)), None)
     try:
         labels = np.asarray(listed)
-    except (TypeError, ValueError, RuntimeError):  # such as rows of different lengths
+    except TypeError, ValueError, RuntimeError:  # such as rows of different lengths
         return None
     return labels.astype(np.int64) if labels.shape == (len(dataset),) and labels.dtype.kind in "biu" else None
 

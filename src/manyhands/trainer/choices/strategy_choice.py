@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TypeVar
 
 from manyhands.strategies import AllReduce, parse_strategy
 from manyhands.strategies.auto import choose
@@ -13,11 +12,10 @@ from manyhands.trainer.options.specification import Specification, usual_optimiz
 from manyhands.utils.errors import UserError
 from manyhands.utils.processes import launcher
 
-AnyExperiment = TypeVar("AnyExperiment", bound=Experiment)
 WITHIN_A_MACHINE = Simulated(bandwidth="100Gbit/s", latency="1us")
 
 
-def with_chosen_strategy(run: Specification, prepare: Callable[[Specification], AnyExperiment]) -> AnyExperiment:
+def with_chosen_strategy[E: Experiment](run: Specification, prepare: Callable[[Specification], E]) -> E:
     """The experiment with a strategy in place of auto. It has the optimizer that all-reduce would have."""
     cluster = _described(run.cluster)
     try:

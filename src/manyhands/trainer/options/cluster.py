@@ -298,7 +298,7 @@ def invited(keys: Path) -> list[str]:
     """The sites that have a certificate in a server's folder of keys, sorted by name, and numbers in it by value."""
     try:
         names = [file.stem for file in keys.glob("*.crt")]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     return sorted(names, key=lambda name: (re.sub(r"\d+", lambda number: number[0].zfill(40), name), name))
 

@@ -204,7 +204,7 @@ def _measured(file: Path) -> NetworkKind:
         bandwidth, latency = content["network"]["bandwidth"], content["network"]["latency"]
         bytes_per_second(bandwidth)
         nanoseconds(latency)
-    except (KeyError, TypeError, UserError):
+    except KeyError, TypeError, UserError:
         raise UserError(f"{file} has no measured network: run manyhands calibrate under torchrun") from None
     network = NetworkKind(f"{bandwidth},{latency}", bandwidth, latency, source=str(file))
     if (rate := bytes_per_second(bandwidth)) <= network.connection_rate:

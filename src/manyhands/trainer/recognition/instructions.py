@@ -14,11 +14,11 @@ Step = tuple[str, Any]
 """an operation and its argument"""
 Access = tuple[Literal["attribute", "entry"], Any]
 
-_IDLE = {"NOP", "RESUME", "PRECALL", "PUSH_NULL", "EXTENDED_ARG", "NOT_TAKEN", "MAKE_CELL", "LOAD_CLOSURE"}
+_IDLE = {"NOP", "RESUME", "PUSH_NULL", "EXTENDED_ARG", "NOT_TAKEN", "MAKE_CELL"}
 """operations that depend on the layout of the lines, on the order of names, or on what the file imports"""
-_SAME = {"LOAD_METHOD": "LOAD_ATTR", "LOAD_SMALL_INT": "LOAD_CONST"}
+_SAME = {"LOAD_SMALL_INT": "LOAD_CONST", "LOAD_COMMON_CONSTANT": "LOAD_CONST"}
 _LOADS = {"LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"}
-_LOADS_ENCLOSED = {"LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF"}
+_LOADS_ENCLOSED = {"LOAD_DEREF", "LOAD_FROM_DICT_OR_DEREF"}
 
 
 class NameUse(NamedTuple):
@@ -104,10 +104,7 @@ def _steps_of(code: CodeType) -> Iterator[Step]:
     for instruction in instructions:
         if instruction.opcode in dis.hasjrel:
             yield instruction.opname, bisect_left(offsets, instruction.argval)
-        elif instruction.opname == "KW_NAMES":  # Python 3.11 does not resolve its argument
-            yield "LOAD_CONST", code.co_consts[instruction.arg]
-            yield instruction.opname, None
-        elif instruction.opname == "BINARY_OP" and instruction.argrepr == "[]":  # since Python 3.14
+        elif instruction.opname == "BINARY_OP" and instruction.argrepr == "[]":
             yield "BINARY_SUBSCR", None
         else:
             yield _SAME.get(instruction.opname, instruction.opname), instruction.argval
@@ -116,7 +113,7 @@ def _steps_of(code: CodeType) -> Iterator[Step]:
 
 
 def _is_idle(instruction: dis.Instruction, code: CodeType) -> bool:
-    if instruction.opname in ("LOAD_FAST", "LOAD_FAST_BORROW"):  # since Python 3.13, also in place of LOAD_CLOSURE
+    if instruction.opname in ("LOAD_FAST", "LOAD_FAST_BORROW"):  # they also collect the cells of a closure
         return instruction.argval in (*code.co_cellvars, *code.co_freevars)
     return instruction.opname in _IDLE
 

@@ -107,7 +107,7 @@ def evaluate(
     def weights_of(rank: int) -> Tensor:
         try:
             return learner.flatten(with_names_of(saved_part, models.state(rank) if models else shared))
-        except (RuntimeError, KeyError):
+        except RuntimeError, KeyError:
             name = runtime.task.name
             raise UserError(f"{run.path / 'model.safetensors'} does not fit {name}: it has different tensors") from None
 

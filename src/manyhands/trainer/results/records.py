@@ -1,7 +1,7 @@
 """What a run records of its data before it begins."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from manyhands.tasks.partition import class_counts
 from manyhands.tasks.samples.images import sample_images
@@ -11,8 +11,6 @@ from manyhands.utils.user_code.own_code import in_one_line
 
 ALL_SAMPLES = "samples"
 """instead of classes, in ``partition.json`` of tasks that have none"""
-
-T = TypeVar("T")
 
 
 def partition_json(experiment: Experiment) -> dict[str, Any]:
@@ -36,7 +34,7 @@ def partition_json(experiment: Experiment) -> dict[str, Any]:
     return content
 
 
-def for_the_report(what: str, make: Callable[[], T]) -> T | None:
+def for_the_report[T](what: str, make: Callable[[], T]) -> T | None:
     """Something that only the report needs. If it cannot be made, a line says so, and the run goes on without it."""
     try:
         return make()

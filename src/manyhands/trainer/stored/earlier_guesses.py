@@ -3,6 +3,7 @@
 The weights of its runs depend on that. No new run does.
 """
 
+import dis
 import inspect
 import re
 from collections.abc import Iterable, Iterator
@@ -26,7 +27,8 @@ def left_bytes_alone(task: Task, model: nn.Module) -> bool:
     if not (task.traits.takes_bytes if task.traits.scales_bytes else any(SCALED in note for note in task.notes)):
         return False
     functions = [function for code in codes_of(model) for function in _own_functions(code)]
-    return any(255 in code.co_consts or 1 / 255 in code.co_consts for code in _reached(functions))
+    steps = (step for code in _reached(functions) for step in dis.get_instructions(code))
+    return any(step.opname in ("LOAD_SMALL_INT", "LOAD_CONST") and step.argval in (255, 1 / 255) for step in steps)
 
 
 def assigned_buffers(model: nn.Module) -> list[str]:

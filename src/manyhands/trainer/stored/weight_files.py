@@ -54,8 +54,13 @@ def is_safetensors(file: Path) -> bool:
 
 def _unpickled(file: Path) -> object:
     """Return the content of a file of ``torch.save``."""
+    if not zipfile.is_zipfile(file):
+        raise UserError(
+            f"--pretrained {file} is damaged, or has no weights, or has the format from before PyTorch 1.6, which is "
+            f"not safe to load: {_HOW_TO_SAVE}"
+        )
     try:
-        named = torch.serialization.get_unsafe_globals_in_checkpoint(file) if zipfile.is_zipfile(file) else []
+        named = torch.serialization.get_unsafe_globals_in_checkpoint(file)
         stand_ins: list[Any] = [(_stand_in(name), name) for name in named if _BESIDE_THE_WEIGHTS.fullmatch(name)]
         with torch.serialization.safe_globals(stand_ins):
             return torch.load(file, map_location="cpu", weights_only=True)

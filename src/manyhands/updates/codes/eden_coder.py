@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import accumulate
 from math import prod
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -22,7 +22,6 @@ from manyhands.updates.codes.eden_slices import Shape, SlicedPart, Tile, tiles_o
 from manyhands.updates.compression import AllCombine, AllToAll
 from manyhands.utils import seeds
 
-T = TypeVar("T")
 Part = CodedPart | SlicedPart
 SMALL, NARROW = 256, 8
 """A matrix with fewer numbers, or with fewer rows or columns, may travel exactly, as a vector may."""
@@ -230,7 +229,7 @@ def _sliced_parts(
     return parts
 
 
-def _in_chunks(pieces: Sequence[T], sizes: Sequence[int]) -> list[list[T]]:
+def _in_chunks[T](pieces: Sequence[T], sizes: Sequence[int]) -> list[list[T]]:
     """Group consecutive pieces of these sizes, to limit the memory that coding needs."""
     groups: list[list[T]] = []
     held = 0

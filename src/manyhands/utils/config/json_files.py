@@ -23,7 +23,6 @@ from typing import (
     NotRequired,
     Required,
     TypedDict,
-    TypeVar,
     Union,
     get_args,
     get_origin,
@@ -38,7 +37,6 @@ from manyhands.utils.config.values import field_types, kind_name
 from manyhands.utils.errors import UserError
 from manyhands.utils.files.text_files import line_at, read_bytes, read_text
 
-T = TypeVar("T")
 Json = dict[str, Any]
 MOST_DIGITS = 100
 """of whole numbers; those of over 308 cannot become floating-point numbers"""
@@ -92,7 +90,7 @@ def parse_json(text: str | bytes, kind: Any = Json) -> Any:
         raise _NotJsonError(f"{demand}, but {_mistake(error)}") from None
     except KeyError as error:
         raise UserError(f"it has {error.args[0]!r:.40} a second time in one object: write it once") from None
-    except (ValueError, RecursionError):  # not UTF-8, a number of too many digits, or nested too deeply
+    except ValueError, RecursionError:  # not UTF-8, a number of too many digits, or nested too deeply
         content = None
     if type(content) is not wanted:
         raise UserError(demand)
@@ -168,7 +166,7 @@ def check_field(kind: Any, value: Any, where: str) -> Any:
     raise UserError(f"{where} must be {kind_name(kind)}, not {value!r:.50}")
 
 
-def make(kind: type[T], data: Any, where: str, convert: Callable[[Any, Any, str], Any] | None = None) -> T:
+def make[T](kind: type[T], data: Any, where: str, convert: Callable[[Any, Any, str], Any] | None = None) -> T:
     """A dataclass from a JSON object.
 
     ``convert`` takes the type, the value and the name of each field; by default, it makes the dataclasses inside and

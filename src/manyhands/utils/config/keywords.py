@@ -11,7 +11,6 @@ from manyhands.utils.errors import UserError
 
 T = TypeVar("T")
 K = TypeVar("K", bound=type[Any])
-F = TypeVar("F", bound=Callable[..., Any])
 
 _TAKERS = ("Specification", "Task", "train", "compare")
 """the public names that take a part of a run's description"""
@@ -65,7 +64,7 @@ def translating(translate: Callable[[dict[str, Any]], dict[str, Any]]) -> Callab
     return decorate
 
 
-def explaining_keywords(taker: F) -> F:
+def explaining_keywords[F: Callable[..., Any]](taker: F) -> F:
     """Let a function or a dataclass raise UserError for an unknown keyword, with what to write instead."""
     function = vars(taker)["__init__"] if isinstance(taker, type) else taker
     known = inspect.signature(function).parameters.keys()

@@ -4,13 +4,12 @@ from collections.abc import Mapping, Sequence, Sized
 from dataclasses import is_dataclass, replace
 from itertools import product
 from math import prod
-from typing import Any, TypeVar
+from typing import Any
 
 from manyhands.utils import limits
 from manyhands.utils.config.options import Option, options_of, read_texts
 from manyhands.utils.config.values import is_list
 
-T = TypeVar("T")
 Lists = Mapping[str, Sequence[Any]]
 """the values of options, by the name that the command line has for them: ``lr``, ``strategy.local-epochs``"""
 
@@ -27,7 +26,7 @@ def check_combinations(*lists: Sized) -> None:
     limits.COMBINATIONS.check(count, f"the lists of values have {count:,} combinations", "use shorter lists")
 
 
-def changed(owner: T, settings: Mapping[str, Any], prefix: str = "") -> T:
+def changed[T](owner: T, settings: Mapping[str, Any], prefix: str = "") -> T:
     """A dataclass with other values for those of the options that it has; raises UserError for a wrong value.
 
     A value may be given as its text, or as a list of texts if the option takes several. ``prefix``: that of the

@@ -12,7 +12,6 @@ from pathlib import Path
 from types import UnionType
 from typing import Any, Literal, Union, get_args, get_origin
 
-from manyhands.utils.config import syntax
 from manyhands.utils.config.refusals import Refusal, refusals_of
 from manyhands.utils.config.unstated import is_unstated, plain
 from manyhands.utils.config.values import Component, Family, field_types, is_list, is_value, option_in, read
@@ -116,7 +115,7 @@ def field_docs(kind: type) -> dict[str, str]:
 def _own_docs(kind: type) -> dict[str, str]:
     try:
         source = inspect.getsource(sys.modules[kind.__module__]) if is_dataclass(kind) else ""
-    except (OSError, TypeError, KeyError):
+    except OSError, TypeError, KeyError:
         return {}
     # Parse only the fields, which precede the methods: inspect takes ten times as long to find a class.
     start = re.search(rf"^class {kind.__name__}\b", source, re.MULTILINE)
@@ -125,7 +124,7 @@ def _own_docs(kind: type) -> dict[str, str]:
     end = _END_OF_FIELDS.search(source, start.end())
     fields_source = source[start.start() : end.start() if end else None]
     try:
-        tree = syntax.parse(f"{fields_source}\n    ...")
+        tree = ast.parse(f"{fields_source}\n    ...")
     except SyntaxError:  # the class is on one line, or not indented by four spaces
         return {}
     docs: dict[str, str] = {}
@@ -171,7 +170,7 @@ def _read_path(label: str, text: str) -> Path:
     path = Path(text)
     try:
         path.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         pass  # perhaps a file to write
     except (OSError, ValueError) as error:  # `Path.exists` hides the ValueError
         reason = getattr(error, "strerror", error)

@@ -1,9 +1,8 @@
 """Defaults that can be told from an equal value that the user has stated, so that a recipe replaces only the former."""
 
 from copy import copy
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
-T = TypeVar("T")
 _MARKED: dict[int, tuple[object, Any]] = {}
 """each marked default and its plain value, by the id of the former"""
 
@@ -15,7 +14,7 @@ class _Number(int):
         return repr(plain(self) if is_unstated(self) else int(self))
 
 
-def unstated(value: T) -> T:
+def unstated[T](value: T) -> T:
     """A marked default for a field, equal to ``value``: a whole number, a bool, or a frozen dataclass."""
     marked = _Number(value) if isinstance(value, int) else copy(value)
     _MARKED[id(marked)] = marked, value
@@ -27,6 +26,6 @@ def is_unstated(value: object) -> bool:
     return id(value) in _MARKED
 
 
-def plain(value: T) -> T:
+def plain[T](value: T) -> T:
     """The value without its mark, if it has one."""
     return cast(T, _MARKED[id(value)][1]) if is_unstated(value) else value

@@ -13,12 +13,11 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-T = TypeVar("T")
 
 PAUSES = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 """seconds between the attempts"""
@@ -27,13 +26,8 @@ LOCAL_DISKS = ("ext3", "ext4", "xfs", "btrfs", "f2fs", "zfs", "overlay", "apfs",
 IN_MEMORY = ("tmpfs", "ramfs", "rootfs")
 """file systems that have no disk"""
 
-if TYPE_CHECKING:
-    LocalPath = Path
-else:
-    LocalPath = type(Path())  # a base for subclasses, which Path itself is only from Python 3.12
 
-
-def when_closed(change: Callable[..., T], *paths: Path | str) -> T:
+def when_closed[T](change: Callable[..., T], *paths: Path | str) -> T:
     """``change(*paths)``, such as `os.replace` or `shutil.rmtree`; on Windows, try again while a file is open."""
     for pause in PAUSES if sys.platform == "win32" else ():
         try:

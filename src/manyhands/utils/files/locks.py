@@ -114,7 +114,7 @@ def _renewed_at(folder: Path) -> float:
     try:
         with (folder / _FILE).open("rb") as opened:  # NFS answers from its cache about a file that is not opened
             return os.fstat(opened.fileno()).st_mtime
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return 0
 
 

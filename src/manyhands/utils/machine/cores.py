@@ -126,7 +126,7 @@ def queued_seconds() -> float | None:
     """A clock for the time in which this thread was ready to run, but had no core or no quota left. Needs Linux."""
     try:
         return int(Path("/proc/thread-self/schedstat").read_bytes().split()[1]) / 1e9
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return None
 
 

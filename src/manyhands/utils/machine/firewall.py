@@ -118,5 +118,5 @@ def _nftables_rule(peer: str, chain: str) -> str:
 def _output_of(*command: str) -> str:
     try:
         return subprocess.run(command, capture_output=True, errors="replace", timeout=2, check=False).stdout.strip()
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""

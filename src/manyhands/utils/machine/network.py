@@ -141,7 +141,7 @@ def is_behind_wsl_nat() -> bool:
         return False
     try:
         answer = subprocess.run(["wslinfo", "--networking-mode"], capture_output=True, timeout=10, check=False)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False
     return answer.stdout.strip() == b"nat"
 
@@ -150,7 +150,7 @@ def addresses_of_host() -> list[str]:
     """The IP addresses for which the name of this machine stands. They need not be its own."""
     try:
         return [str(one[4][0]) for one in socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM)]
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []
 
 
@@ -216,11 +216,6 @@ def require_secret(end: socket.socket, secret: bytes) -> None:
         peers = struct.pack("H2x4s120xBB", socket.AF_INET, socket.inet_aton("0.0.0.0"), 1, 0)  # any address
         with suppress(OSError):  # a sandbox lacks this option
             end.setsockopt(socket.IPPROTO_TCP, _TCP_MD5SIG_EXT, peers + struct.pack("H4x80s", len(secret), secret))
-
-
-def store_has_libuv() -> bool:
-    """What a ``TCPStore`` needs as ``use_libuv``. On Windows, torch is built without, but its default is the same."""
-    return sys.platform != "win32"
 
 
 def system_name() -> str:

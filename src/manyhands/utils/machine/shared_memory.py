@@ -108,7 +108,7 @@ def is_byte_locked(file: int, place: int) -> bool:
     assert sys.platform != "win32"
     try:
         fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, place)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         return True
     return False
 

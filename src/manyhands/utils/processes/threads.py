@@ -11,9 +11,6 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
-from typing import TypeVar
-
-T = TypeVar("T")
 
 GLOO_THREAD = b"(pt_gloo_runloop)"
 """the name of the threads that run Gloo's collective operations, as /proc shows it"""
@@ -34,7 +31,7 @@ def alongside(work: Callable[[threading.Event], None]) -> Iterator[None]:
         thread.join()
 
 
-def in_background(act: Callable[[], T]) -> Future[T]:
+def in_background[T](act: Callable[[], T]) -> Future[T]:
     """Call a function in a thread that, unlike an executor's, does not keep the program from ending."""
     outcome = Future[T]()
 

@@ -7,15 +7,12 @@ that. torch keeps the default type for a process, but the default device, the gr
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import Any, ParamSpec, Self, TypeVar
+from typing import Any, Self
 
 import torch
 from torch.overrides import TorchFunctionMode, has_torch_function
 
 from manyhands.utils.pytorch.device import CPU
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,7 +62,7 @@ def _as_default(device: torch.device) -> AbstractContextManager[Any]:
     return nullcontext() if device == default_device() else device
 
 
-def with_default_device(work: Callable[P, T]) -> Callable[P, T]:
+def with_default_device[**P, T](work: Callable[P, T]) -> Callable[P, T]:
     """A function for another thread that has the default device of this one."""
     device = default_device()
 

@@ -19,7 +19,7 @@ from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.terminal import terminal
 
 CPU = torch.device("cpu")
-CUDA_BUILD = "cu130"
+CUDA_BUILD = "cu132"
 """the build of torch to advise for an NVIDIA GPU; on Windows, pip installs one without CUDA by default"""
 OLDER_CUDA_BUILD = "cu126"
 """the build for a driver older than 580, which cannot start CUDA 13"""

@@ -33,7 +33,7 @@ class Redirection(TorchFunctionMode):
         self, function: Callable[..., Any], types: Any, arguments: Any = (), options: Any = None
     ) -> Any:
         options = dict(options or {})
-        if function in _BACKWARD and hasattr(torch.overrides, "redispatch_function"):  # torch 2.11 lacks it
+        if function in _BACKWARD:
             with self:  # an activation checkpoint runs the model's code again
                 return torch.overrides.redispatch_function(function, types, arguments, options)  # type: ignore[no-untyped-call]
         if function is Tensor.cuda:

@@ -121,7 +121,7 @@ def without_gradient(gradient: "Tensor", shapes: "Sequence[Sequence[int]]") -> l
 def mark_unused(gradient: "Tensor") -> "Tensor":
     """Fill a gradient with -0.0, so that `without_gradient` finds the tensors to which nothing is added afterwards.
 
-    ``fill_(-0.0)`` would lose the sign on MPS with torch 2.11: https://github.com/pytorch/pytorch/pull/176101.
+    ``fill_(-0.0)`` has lost the sign on MPS: https://github.com/pytorch/pytorch/pull/176101.
     """
     import torch
 

@@ -87,7 +87,7 @@ def blaming(what: str, kind: type[Exception] = UserError, advice: str = "") -> I
     """Turn an error of your code into one line: ``what`` fails, why, and where."""
     try:
         yield
-    except (UserError, RunError):
+    except UserError, RunError:
         raise
     except Exception as error:
         raise kind(f"{what}: {in_one_line(error)}{advice}") from error

@@ -16,7 +16,7 @@ from dataclasses import MISSING, fields
 from importlib.util import decode_source
 from pathlib import Path
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 from manyhands.utils.errors import UserError
 from manyhands.utils.files.text_files import check_size, line_at, read_bytes
@@ -24,8 +24,6 @@ from manyhands.utils.user_code.known_files import note_run
 from manyhands.utils.user_code.loaded_source import Namespace, keep_text, loaded_text, own_file
 from manyhands.utils.user_code.own_code import errors_name_the_line, file_of, is_installed
 from manyhands.utils.user_code.reachable import own_functions
-
-T = TypeVar("T")
 
 _WAS_RUN = "__manyhands_was_run__"
 """attribute of the modules that `run_file` has made; it may replace them"""
@@ -35,7 +33,7 @@ _entered: dict[Path, set[str]] = {}
 """for each folder from which a file has been run, the packages that the program had imported from it by itself"""
 
 
-def load_class(name: str, base: type[T], title: str) -> type[T]:
+def load_class[T](name: str, base: type[T], title: str) -> type[T]:
     """Your own class ``FILE.py:NAME``; raises UserError if it is no subclass of ``base``, which is called ``title``."""
     file = file_of(name)
     assert file
@@ -148,7 +146,7 @@ def _source(file: Path) -> bytes:
         raise UserError(f"{file} is saved as UTF-16, which Python cannot run: save it as UTF-8")
     try:
         decode_source(source)
-    except (SyntaxError, UnicodeDecodeError):
+    except SyntaxError, UnicodeDecodeError:
         text = source.decode(errors="replace")
         if (place := text.find("\ufffd")) >= 0:
             raise UserError(f"{file}, line {line_at(text, place)} is not UTF-8: save the file as UTF-8") from None

@@ -32,8 +32,8 @@ def environment() -> Iterator[None]:
 def port() -> Iterator[int]:
     """Of a store that outlives the processes, as that of torchrun does."""
     listener = network.listen(0)
-    port, libuv = listener.getsockname()[1], network.store_has_libuv()
-    store = TCPStore("127.0.0.1", port, is_master=True, master_listen_fd=listener.detach(), use_libuv=libuv)
+    port = listener.getsockname()[1]
+    store = TCPStore("127.0.0.1", port, is_master=True, master_listen_fd=listener.detach())
     os.environ.update(MASTER_PORT=str(port), TORCHELASTIC_USE_AGENT_STORE="True")
     yield port
     del store

@@ -44,8 +44,7 @@ def loss_with(habits, net):
     images, words = torch.randn(64, 2, 2, 2), torch.randint(USED_ROWS, (64,))
     targets = images[:, 0, 0].sum(1) + words % 2
     images = images.to(net.module.words.weight.dtype)
-    can_cache = torch.__version__ >= "2.11"  # earlier, a cast under no_grad hides its weight from autograd
-    with torch.autocast("cpu", enabled="autocast" in habits, cache_enabled=can_cache):
+    with torch.autocast("cpu", enabled="autocast" in habits):
         if "pseudo-labels" in habits:
             with torch.no_grad():
                 targets = targets.lerp(net(images, words), 0.1)

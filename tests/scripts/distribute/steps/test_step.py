@@ -313,7 +313,7 @@ def test_these_tests_use_every_transition(monkeypatch):
 
     class Recording(dict):
         def get(self, key):
-            return self[key] if key in self else None  # noqa: SIM401
+            return self[key] if key in self else None
 
         def __getitem__(self, key):
             used.add(id(transition := super().__getitem__(key)))

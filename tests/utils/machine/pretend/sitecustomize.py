@@ -81,16 +81,6 @@ def only_spawn(multiprocessing: Any) -> Any:
     return get_context
 
 
-def without_libuv(distributed: Any) -> type:
-    class TCPStore(distributed.TCPStore):
-        def __init__(self, *arguments: Any, use_libuv: bool = True, **options: Any) -> None:
-            if use_libuv:
-                raise RuntimeError("use_libuv was requested but PyTorch was built without libuv support")
-            super().__init__(*arguments, use_libuv=False, **options)
-
-    return TCPStore
-
-
 class Popen(subprocess.Popen[Any]):
     def __init__(self, *arguments: Any, creationflags: int = 0, **options: Any) -> None:
         assert options.keys().isdisjoint({"process_group", "start_new_session", "preexec_fn", "pass_fds"})
@@ -126,7 +116,6 @@ if SYSTEM == "win32":
         "subprocess": {"CREATE_NEW_PROCESS_GROUP": lambda _: 0x200, "Popen": lambda _: Popen},
         "tempfile": {"TemporaryFile": lambda _: tempfile.NamedTemporaryFile},
         "time": {"process_time": lambda _: lambda: int(time.process_time() * 64) / 64},
-        "torch._C._distributed_c10d": {"TCPStore": without_libuv},
     }
 
 

@@ -52,7 +52,7 @@ def data_parallel(
     """
     coded_bucket = coded_bucket_bytes(sum(parameter.nbytes for parameter in trainable(module)))
     with warnings.catch_warnings():
-        # The replacement in torch 2.13 is missing in 2.11, and overwrites the batch statistics of a resumed run.
+        # The replacement for broadcast_buffers overwrites the batch statistics of a resumed run.
         warnings.simplefilter("ignore", FutureWarning)
         parallel = _pytorchs_class()(
             module,

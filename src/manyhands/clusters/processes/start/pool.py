@@ -37,7 +37,7 @@ from manyhands.trainer.options.networks import is_shared, link_rate
 from manyhands.trainer.results.checkpoint import Checkpoint
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.machine.machine_memory import return_freed_memory
-from manyhands.utils.machine.network import LOOPBACK, listen, store_has_libuv, why_no_gloo
+from manyhands.utils.machine.network import LOOPBACK, listen, why_no_gloo
 from manyhands.utils.processes.processes import cause_of_end, is_computing, starter, wait_for_any
 from manyhands.utils.processes.signals import interrupts_blocked
 from manyhands.utils.pytorch.paging import paged
@@ -114,7 +114,6 @@ class ProcessPool:
                 is_master=True,
                 wait_for_workers=False,
                 master_listen_fd=listener.dup().detach(),
-                use_libuv=store_has_libuv(),
             )
             stack.callback(self.__dict__.pop, "_store")
             if options.hosts:

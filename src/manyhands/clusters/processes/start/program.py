@@ -12,7 +12,6 @@ from pathlib import Path
 from traceback import walk_stack
 
 from manyhands.utils.attributes import overriding
-from manyhands.utils.config import syntax
 
 _GUARDS = ("__name__ == '__main__'", "'__main__' == __name__")
 
@@ -29,8 +28,8 @@ def imported_names() -> frozenset[str] | None:
     if not lines or not file.is_file():
         return None
     try:
-        nodes = list(ast.walk(syntax.parse(file.read_bytes())))
-    except (OSError, SyntaxError, ValueError):
+        nodes = list(ast.walk(ast.parse(file.read_bytes())))
+    except OSError, SyntaxError, ValueError:
         return None
     guards = [node for node in nodes if isinstance(node, ast.If) and ast.unparse(node.test) in _GUARDS]
     skipped = {line for guard in guards for line in range(guard.lineno, (guard.body[-1].end_lineno or 0) + 1)}

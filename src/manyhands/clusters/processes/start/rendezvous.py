@@ -154,7 +154,6 @@ def _store(master: str, port: int, hosts_store: bool) -> Store:
                 timeout=timedelta(seconds=2 * NOTICE),
                 wait_for_workers=False,
                 master_listen_fd=only_here,
-                use_libuv=network.store_has_libuv(),
             )
     except (OSError, dist.DistError) as error:
         if not hosts_store:

@@ -38,7 +38,7 @@ from manyhands.trainer.writer import Run
 from manyhands.utils.errors import LateChange, RunError, UserError, brief
 from manyhands.utils.machine.cores import physical_cores
 from manyhands.utils.machine.machine_memory import keep_freed_memory
-from manyhands.utils.machine.network import LOOPBACK, loopback_interface, store_has_libuv, use_interfaces
+from manyhands.utils.machine.network import LOOPBACK, loopback_interface, use_interfaces
 from manyhands.utils.processes import launcher
 from manyhands.utils.processes.output import dropped_if_lost
 from manyhands.utils.processes.processes import end_with_parent
@@ -139,7 +139,7 @@ def serve(
         import_module("tqdm").tqdm.set_lock(threading.RLock())
     os.environ.clear()
     os.environ.update(environment)
-    store = TCPStore(LOOPBACK, port, use_libuv=store_has_libuv(), timeout=FOREVER)
+    store = TCPStore(LOOPBACK, port, timeout=FOREVER)
     use_interfaces(INTERFACE if host else pool.interface or loopback_interface())
     if host:
         host.enter()

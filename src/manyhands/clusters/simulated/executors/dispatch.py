@@ -96,6 +96,6 @@ def dispatcher_for(runtime: Runtime, kind: str, cores: int) -> Dispatcher:
     return dispatcher
 
 
-def deal(items: Sequence[T], groups: int) -> list[Sequence[T]]:
+def deal[T](items: Sequence[T], groups: int) -> list[Sequence[T]]:
     """Deal items into so many groups, like cards."""
     return [items[start::groups] for start in range(groups)]

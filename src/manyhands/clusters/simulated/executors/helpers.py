@@ -116,7 +116,7 @@ class Helper(LearnerProxy):
         try:
             _send(self._pipe, (compute, arguments))
             answer = _receive(self._pipe)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise RunError("a process that computes for the simulation was ended, perhaps for lack of memory") from None
         if isinstance(answer, Exception):
             raise answer
@@ -167,7 +167,7 @@ def _serve(pipe: Connection, learner: Learner, places: Tensor) -> None:
     while True:
         try:
             compute, arguments = _receive(pipe)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return
         try:
             answer = compute(learner, places, *arguments)
@@ -184,7 +184,7 @@ def _send(pipe: Connection, content: Any) -> None:
         pickler = pickle.Pickler(buffer, protocol=5)
         pickler.dispatch_table = {Tensor: lambda tensor: (torch.from_numpy, (tensor.numpy(),))}
         pickler.dump(content)
-    except (pickle.PicklingError, AttributeError, TypeError):  # a lambda, a local class or a type that numpy lacks
+    except pickle.PicklingError, AttributeError, TypeError:  # a lambda, a local class or a type that numpy lacks
         pipe.send(Payload.of(content))
     else:
         pipe.send_bytes(buffer.getbuffer())

@@ -372,7 +372,7 @@ def _check_compression(times: Mapping[str, Any]) -> None:
         for kind in get_args(UseKind):
             try:
                 seconds = list(map(float, times[name][kind]))
-            except (KeyError, TypeError, ValueError):
+            except KeyError, TypeError, ValueError:
                 seconds = []
             if len(seconds) != len(SIZES) or not all(0 <= each < math.inf for each in seconds):
                 raise UserError(f"compression.{name}.{kind} must be {len(SIZES)} numbers, each zero or positive")

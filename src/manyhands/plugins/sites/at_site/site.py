@@ -122,7 +122,7 @@ class Site:
         except DivergedError:
             why, refused = DIVERGED, True
             raise
-        except (UserError, RunError):
+        except UserError, RunError:
             why, refused = "it cannot do the job; its own output says why", True
             raise
         finally:

@@ -51,7 +51,7 @@ class SiteFolder:
             with safe_open(file, "numpy"):  # checks the header and the length
                 pass
             return TensorFile(file)
-        except (OSError, SafetensorError):
+        except OSError, SafetensorError:
             raise UserError(
                 f"{file} is missing or damaged, but this site needs it to go on: restore it, or name the folder that "
                 "has it with --state"

@@ -21,7 +21,7 @@ Waits = Literal["message", "mean", "gather", "evaluation"]
 
 
 @types.coroutine
-def _pause(waits: Waits, *brings: Tensor) -> Generator[tuple[Waits, Tensors], None, None]:
+def _pause(waits: Waits, *brings: Tensor) -> Generator[tuple[Waits, Tensors]]:
     yield waits, brings
 
 

@@ -48,7 +48,7 @@ def tables_in(folder: Path) -> list[Path]:
     """The tables directly in a folder, without hidden files and the locks of Excel; empty if it is no folder."""
     try:
         found = sorted(file for file in folder.iterdir() if has_suffix(file) and file.is_file())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     return [file for file in found if not file.name.startswith((".", "~$"))]
 

@@ -88,7 +88,7 @@ def rows_of_frame(frame: Any, name: str) -> Rows:
     def cells(column: Any) -> Any:
         try:
             return pa.array(column, from_pandas=True)
-        except (pa.ArrowException, OverflowError, TypeError):  # such as numbers and words in one column
+        except pa.ArrowException, OverflowError, TypeError:  # such as numbers and words in one column
             return pa.array(list(map(str, column)), mask=np.asarray(column.isna()))
 
     if frame.empty:
@@ -111,7 +111,7 @@ def has_only_cells(file: Path) -> bool:
 def _reading(file: Path, kind: str) -> Iterator[None]:
     try:
         yield
-    except (UserError, MemoryError):
+    except UserError, MemoryError:
         raise
     except Exception as error:  # each library has its own errors
         raise UserError(f"{file} is damaged or not {kind}: {shortened(error)}") from None

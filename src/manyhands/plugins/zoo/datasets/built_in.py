@@ -84,7 +84,7 @@ def outline_built_in(name: str) -> Task:
     make_model = partial(build, model, card.input_shape, len(card.classes), **options)
     try:
         without_weights(make_model)  # checks the options
-    except (RuntimeError, OverflowError, TypeError):  # a layer with more numbers than 64 bits can count
+    except RuntimeError, OverflowError, TypeError:  # a layer with more numbers than 64 bits can count
         raise UserError(f"task '{name}' has too many parameters: use smaller options") from None
     train, test = _blank(card, card.train_size), _blank(card, card.test_size)
     if dataset in TEXTS:

@@ -255,7 +255,7 @@ def select(dataset: str, parts: Mapping[str, Any], part: str | None) -> Any:
     try:
         instruction = datasets.ReadInstruction.from_spec("+".join(parts) if part == "all" else wanted)
         pieces = instruction.to_absolute({name: len(samples) for name, samples in parts.items()})
-    except (ValueError, AssertionError):
+    except ValueError, AssertionError:
         raise UserError(
             f"{dataset} has no part '{part}': choose from {', '.join(parts)}, or write train[:10%]"
         ) from None

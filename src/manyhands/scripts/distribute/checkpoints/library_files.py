@@ -289,7 +289,7 @@ def _read_label(path: Path) -> SavedRun | None:
         stored = json.loads(path.read_bytes())
         fields = {name: stored["saved"][name] for name in ("origin", "step", "saved")}
         return SavedRun.from_dict(fields | {"token": stored["token"]})
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None
 
 

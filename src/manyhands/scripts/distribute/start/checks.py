@@ -115,7 +115,7 @@ def logged_number(name: str, value: Any) -> float:
     """Return a value of ``run.log`` as a float. Raises UserError if the history cannot have it."""
     try:
         number = float(value.detach() if isinstance(value, Tensor) else value)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         raise UserError(f"run.log({name}=…) takes one number, not this {type(value).__name__}") from None
     if name in (ACCURACY.key, ACCURACY.validation_key) and (number < 0 or number > 1):
         raise UserError(f"run.log({name}=…) takes a share from 0 to 1, e.g. 0.95 for 95 %, not {number:g}")

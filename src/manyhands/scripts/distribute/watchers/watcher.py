@@ -1,13 +1,12 @@
 """The interface and the tools of all that looks at a script's steps without taking part in them."""
 
 import gc
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from manyhands.scripts.job.place import SKIPS_CHECKS
 from manyhands.utils.errors import UserError
 from manyhands.utils.terminal.notices import notify
 
-T = TypeVar("T")
 OVERRULE = f"If that is intended, give launch --skip-checks, or set {SKIPS_CHECKS}=1"
 
 
@@ -65,7 +64,7 @@ class RunWarnings:
         self(reason)
 
 
-def instances(kind: type[T]) -> list[T]:
+def instances[T](kind: type[T]) -> list[T]:
     """Find all objects of this class or a subclass, also those that the script has not given to the run."""
     kinds = [kind]
     for known in kinds:
