@@ -24,7 +24,7 @@ jobs:
       fail-fast: false
       matrix:
         system: [ubuntu-latest, macos-latest, windows-latest]
-        python: ["3.11", "3.13", "3.14"]
+        python: ["3.14", "3.15"]
         include:
           - system: ubuntu-latest
             shell: bash
@@ -58,7 +58,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Install
         run: pip install -c constraints.txt -e ".[dev]"
       - name: Lint

@@ -1,4 +1,4 @@
-"""Programs with the real objects of torchvision, timm and transformers. ``.ci/libraries`` makes their environment."""
+"""Programs with the real objects of torchvision, timm and transformers. ``.ci/run full tests`` installs them."""
 
 import sys
 from pathlib import Path

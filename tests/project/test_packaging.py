@@ -48,8 +48,8 @@ def test_the_package_comes_with_a_numpy_that_pyarrow_can_import() -> None:
 @pytest.mark.slow
 def test_the_pins_allow_every_python_that_the_readme_names() -> None:
     """As far as they are installed here."""
-    assert "Python 3.11 to 3.14" in (ROOT / "README.md").read_text(encoding="utf-8")
-    pythons = [f"3.{minor}.{patch}" for minor in range(11, 15) for patch in range(6)]
+    assert "Python 3.14 or 3.15" in (ROOT / "README.md").read_text(encoding="utf-8")
+    pythons = [f"3.{minor}.{patch}" for minor in (14, 15) for patch in range(6)]
     pins = [Requirement(line) for line in (ROOT / "constraints.txt").read_text().splitlines() if line[0] != "#"]
     refused = []
     for pin in pins:

@@ -12,7 +12,7 @@ LOWEST = {
     "trl": "1.20",
 }
 """pip does not check them if users install a library without our extra"""
-TESTED = {"accelerate": "1.16.0", "lightning": "2.6.6", "transformers": "5.27.1", "trl": "1.20.0"}
+TESTED = {"accelerate": "1.16.0", "lightning": "2.6.6", "transformers": "5.27.1", "trl": "1.21.1"}
 """the newest, as in ``constraints.txt``"""
 
 
