@@ -405,11 +405,12 @@ def _specifications(options: Compare) -> list[Specification]:
     is_first = stops and not options.strategy
     if is_first:
         options = replace(options, strategy=FIRST_STRATEGIES, seed=options.seed or FIRST_SEEDS)
+    training: dict[str, Any] = options.training | {"faults": ()}
     grid = Grid(
         base=Specification(
             task=options.task,
             lora=options.lora[0] if options.lora else None,
-            **(options.training | {"faults": ()}),
+            **training,
         ),
         strategies=_each(resolve_strategies(options.strategy, options.task), "strategy", options.lists),
         clusters=_clusters(options),

@@ -22,14 +22,15 @@ class SyncBatchNorm(nn.SyncBatchNorm):
         shape = (-1, *[1] * (input.dim() - 2))
         variance, mean = map(to_float64, torch.var_mean(values, [0, *range(2, input.dim())], correction=0))
         sums = torch.cat([mean, variance + mean.square(), mean.new_ones(1)]) * (input.numel() // self.num_features)
-        sums = _Sum.apply(sums, self.sum_over_workers)  # type: ignore[no-untyped-call]
+        sums = _Sum.apply(sums, self.sum_over_workers)
         mean, squares = (sums[:-1] / sums[-1]).chunk(2)
         mean, variance = mean.to(values), (squares - mean.square()).to(values)
         self._track(mean, variance * (sums[-1] / (sums[-1] - 1)).to(values))
         values = (values - mean.view(shape)) * (variance + self.eps).rsqrt().view(shape)
         values = values if self.weight is None else values * self.weight.view(shape)
         values = values if self.bias is None else values + self.bias.view(shape)
-        return values.to(input.dtype)
+        output: Tensor = values.to(input.dtype)
+        return output
 
     @torch.no_grad()
     def _track(self, mean: Tensor, variance: Tensor) -> None:

@@ -243,7 +243,7 @@ def _complete_source(run: Json) -> Json:
     source.setdefault("versions", [] if version is None else [str(version)])
 
     revisions, rehearsal = source.pop("revisions", []), source.pop("rehearsal", {})
-    traces = [source.pop("arguments", {}), rehearsal.get("exact"), [] if source["division"] else revisions]
+    traces: list[Any] = [source.pop("arguments", {}), rehearsal.get("exact"), [] if source["division"] else revisions]
     if any(traces):
         source["variant"] = short_digest(json.dumps(traces, sort_keys=True))
     return run | {"source": source}

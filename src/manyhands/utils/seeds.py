@@ -80,7 +80,7 @@ class _Key(ISeedSequence):
     def __init__(self, key: int) -> None:
         self._key = key
 
-    def generate_state(self, n_words: int, dtype: object = np.uint32) -> NDArray[np.uint64]:
+    def generate_state(self, n_words: int, dtype: object = np.uint32) -> NDArray[np.uint64]:  # type: ignore[override]
         return np.array(_words(self._key), dtype=np.uint64)
 
 

@@ -101,7 +101,7 @@ class TrainingJob:
         """
         size, holders = self.machines.size, given.get("tensor", 1) * given.get("pipeline", 1)
         usual = {"data": max(1, size // holders), "tensor": 1, "pipeline": 1, "zero": 0, "chunks": 1}
-        fields = usual | {"precision": "mixed" if self.machines.profile.gpu else "fp32"} | given
+        fields: dict[str, Any] = usual | {"precision": "mixed" if self.machines.profile.gpu else "fp32"} | given
         layout = ParallelLayout(**fields)
         if size % holders:
             raise UserError(f"tensor × pipeline in --layout is {holders:,}, which does not divide the {size:,} GPUs")

@@ -70,7 +70,8 @@ class Reader:
         """The usual options are added last, in their own order; ``group`` is None for one that the help omits."""
         self.flags[flag] = arguments
         if flag not in self._first:
-            (group or self._parser).add_argument(*short, flag, **arguments | ({} if group else {"help": SUPPRESS}))
+            hidden: dict[str, Any] = {} if group else {"help": SUPPRESS}
+            (group or self._parser).add_argument(*short, flag, **arguments | hidden)
 
     def add(
         self, group: Any, kind: type[Any], prefix: str, start: Any, written: Mapping[str, Any] | None = None

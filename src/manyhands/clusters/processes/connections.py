@@ -1,6 +1,7 @@
 """All connections of one process to the others."""
 
 from collections.abc import Iterable
+from typing import cast
 
 import torch
 import torch.distributed as dist
@@ -41,7 +42,7 @@ class Connections:
         """of workers that add up tensors, and of the coordinators; None if this process is alone, or not in it"""
         for ranks in dict.fromkeys([workers, *groups]):
             group = dist.new_group(list(ranks), timeout=FOREVER, backend="gloo") if len(ranks) > 1 else None
-            self.groups[ranks] = group if rank in ranks else None
+            self.groups[ranks] = cast(dist.ProcessGroup | None, group) if rank in ranks else None
         for group in filter(None, self.groups.values()):
             SharedGroup.attach(group, is_wanted=may_share)
         of_workers = [ranks for ranks in self.groups if set(ranks) <= set(workers)]

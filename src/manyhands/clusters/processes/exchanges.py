@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 from zlib import crc32
 
 import torch
@@ -62,12 +62,15 @@ def nccl_groups(
     gpu = str(torch.cuda.get_device_properties(device).uuid) if dist.is_nccl_available() else ""
     own = torch.tensor([crc32(gpu.encode())], dtype=torch.int64, device="cpu")  # 0 without NCCL
     everybody = [torch.empty_like(own) for _ in range(dist.get_world_size())]
-    gloo = dist.new_group(timeout=timeout, backend="gloo")  # a script's default group may only take tensors on GPUs
+    # A script's default group may only take tensors on GPUs.
+    gloo = cast(dist.ProcessGroup, dist.new_group(timeout=timeout, backend="gloo"))
     dist.all_gather(everybody, own, group=gloo)
     members = {rank for ranks in groups for rank in ranks}
     if len({int(everybody[rank]) for rank in members} - {0}) < len(members):
         return {}
-    made = {ranks: dist.new_group(list(ranks), timeout=timeout, backend="nccl") for ranks in groups}
+    made = {
+        ranks: cast(dist.ProcessGroup, dist.new_group(list(ranks), timeout=timeout, backend="nccl")) for ranks in groups
+    }
     for ranks, group in made.items():
         if dist.get_rank() in ranks:
             add_up(torch.zeros(1, dtype=torch.float32, device=device), group)  # connects them before the clock starts

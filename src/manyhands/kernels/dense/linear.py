@@ -23,7 +23,7 @@ class WholeLinears(TorchFunctionMode):
         self._team = team
 
     def __torch_function__(self, function: Function, types: Any, arguments: Any = (), options: Any = None) -> Any:
-        layer = None
+        layer: tuple[Any, ...] | None = None
         if function is F.linear and not options:
             layer = 1, *arguments
         elif function is torch.addmm and not options and len(arguments) == 3 and arguments[1].dim() == 2:

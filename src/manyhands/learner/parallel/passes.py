@@ -6,7 +6,7 @@ and the results are combined for sequences of blocks.
 
 from collections.abc import Hashable, Mapping, Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -100,7 +100,7 @@ def _follow(blocks: Sequence[nn.Module], inputs: Tensor, precision: Precision) -
     return Pass(inputs, flops, saved, reshapes=here == INPUTS)
 
 
-def _structure(module: nn.Module) -> Hashable:
+def _structure(module: nn.Module) -> tuple[Any, ...]:
     """Everything that determines the shapes, cost and memory of a module's passes, except the inputs."""
     own = (*module._parameters.values(), *module._buffers.values())
     return (

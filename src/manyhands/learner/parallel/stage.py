@@ -344,7 +344,8 @@ class Stage:
                 if given._version:
                     self._changing.add(layer)
         self._keep(layer, part.part, inputs, outputs, self._bytes[key])
-        return outputs.detach()
+        detached: Tensor = outputs.detach()
+        return detached
 
     def _typed(self, layer: nn.Module, inputs: Tensor) -> Tensor:
         """The inputs of a layer; training data get the type that the model takes."""
@@ -489,7 +490,7 @@ def _frozen_matrices(module: nn.Module) -> list[nn.Parameter]:
 
 def _dense(stage: Stage, layer: nn.Linear, inputs: Tensor) -> Tensor:
     """The forward pass of a dense layer that can compute the gradient of its weights later."""
-    outputs: Tensor = _Dense.apply(inputs, layer.weight, layer.bias, stage, layer)  # type: ignore[no-untyped-call]
+    outputs: Tensor = _Dense.apply(inputs, layer.weight, layer.bias, stage, layer)
     return outputs
 
 

@@ -236,7 +236,7 @@ class TrainedModel:
         if not labelled.any() or not (classes or self._task.loss):
             return None
         targets = torch.from_numpy(new.targets[labelled])
-        samples = Samples(outputs[labelled], targets.long() if classes else targets)
+        samples = Samples(outputs[labelled], targets.long() if classes else targets)  # type: ignore[index]
         scored = Task(
             name=self._task.name,
             model=nn.Identity,

@@ -88,12 +88,11 @@ class RayHelper(LearnerProxy):
     def train_many(
         self, clients: Sequence[ClientSteps], optimizer: Optimizer, mask: Tensor | None
     ) -> list[list[float]]:
-        losses: list[list[float]]
         weights, losses, by_products = self._ask("train_many", list(clients), optimizer, mask)
         set_by_products(clients, by_products)
         for client, trained in zip(clients, weights, strict=True):
             client.weights.copy_(trained)
-        return losses
+        return losses  # type: ignore[no-any-return]
 
     def close(self) -> None:
         ray.kill(self._actor)

@@ -182,7 +182,7 @@ class CartPole(Environment):
 
     def start(self, rng: np.random.Generator) -> Sequence[float]:
         """Everything is almost at rest in the middle."""
-        return rng.uniform(-0.05, 0.05, 4).tolist()  # type: ignore[no-any-return]
+        return rng.uniform(-0.05, 0.05, 4).tolist()
 
     def observe(self, states: Tensor) -> Tensor:
         """The state itself."""
@@ -236,7 +236,7 @@ class Acrobot(Environment):
 
     def start(self, rng: np.random.Generator) -> Sequence[float]:
         """The arm hangs down and hardly moves."""
-        return rng.uniform(-0.1, 0.1, 4).tolist()  # type: ignore[no-any-return]
+        return rng.uniform(-0.1, 0.1, 4).tolist()
 
     def observe(self, states: Tensor) -> Tensor:
         """Cosine and sine of each angle, then the angular velocities."""

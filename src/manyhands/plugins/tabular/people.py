@@ -226,7 +226,7 @@ def _count_pairs(codes: NDArray[np.int32], others: NDArray[np.int32]) -> Places:
     return np.asarray(1 + np.count_nonzero(np.diff(pairs, axis=1), axis=1))
 
 
-def are_few(counts: Counter[str], people: int) -> bool:
+def are_few(counts: Counter[str], people: int | np.integer) -> bool:
     """Whether the words of a column are few for so many people. ``counts`` says how many of them have each word."""
     return len(counts) <= min(FEW, sqrt(max(people, counts.total())))  # a person can have several words
 

@@ -266,7 +266,8 @@ class DataTable:
         names = self.names(column)
         known = {"0": 0, "1": 1, "n": 0, "y": 1, "f": 0, "t": 1, "none": 0}
         values = [known.get(meaning(text), np.nan if text.lower() in MISSING else np.inf) for text in names.texts]
-        return np.where(names.missing, np.nan, values)[names.places]
+        truths: Numbers = np.where(names.missing, np.nan, values)[names.places]
+        return truths
 
     def _days(self, column: str) -> Numbers:
         own = self.cells(column)

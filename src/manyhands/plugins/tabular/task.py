@@ -639,7 +639,7 @@ def _joint_encoding(sites: Sequence[Task]) -> Encoding:
         assert site.encoding
         encodings.append(site.encoding)
         people.append(count + (np.arange(len(site.train)) if site.encoding.people is None else site.encoding.people))
-        count = people[-1].max() + 1
+        count = people[-1].max() + 1  # type: ignore[assignment]
     return replace(
         encodings[0],
         people=np.concatenate(people) if any(encoding.people is not None for encoding in encodings) else None,

@@ -61,7 +61,7 @@ def resuming(folder: Path) -> list[str]:
 
 def _of_run(folder: Path, record: Json, flag: str) -> StoredCommand:
     files = [name.rpartition(":")[0] for name in own_code(record)]
-    arguments = {flag: [str(folder)]} | ({"--trust": []} if files else {})
+    arguments: Arguments = {flag: [str(folder)]} | ({"--trust": []} if files else {})
     command = StoredCommand("train", arguments, record["specification"])
     _require_known(files, folder, f"this in a terminal: {shell.join(['manyhands', *command.words])}")
     return command

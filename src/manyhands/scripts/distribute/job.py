@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from types import TracebackType
-from typing import Any, ClassVar, NamedTuple, NoReturn, Protocol
+from typing import Any, ClassVar, NamedTuple, NoReturn, Protocol, cast
 
 import torch
 import torch.distributed as dist
@@ -155,8 +155,8 @@ class ScriptJob:
             atexit.register(_destroy_group)  # until then, the script may use it too
         if self.skips_checks:
             self.store.add(SKIPS_CHECKS, 1)
-        with waiting():
-            self._group = dist.new_group(timeout=FOREVER, backend="gloo")  # no rank gets it before all have asked
+        with waiting():  # no rank gets the group before all have asked
+            self._group = cast(dist.ProcessGroup, dist.new_group(timeout=FOREVER, backend="gloo"))
         self.skips_checks = self.store.check([SKIPS_CHECKS])
 
     @classmethod

@@ -186,7 +186,7 @@ def broadcast_coalesced(group: dist.ProcessGroup, tensors: list[Tensor], bucket_
 
 def work_of(future: "torch.futures.Future[list[Tensor]]") -> dist.Work:
     """What an operation of a process group returns."""
-    work: dist.Work = torch._C._distributed_c10d._create_work_from_future(future)  # type: ignore[attr-defined]
+    work: dist.Work = torch._C._distributed_c10d._create_work_from_future(future)
     return work
 
 

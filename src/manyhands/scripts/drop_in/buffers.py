@@ -75,7 +75,7 @@ class EarlyStatistics:
     def start(self) -> None:
         if buffers := self.buffers():
             message = torch.cat(list(map(bytes_of, buffers)))
-            work = dist.broadcast(message, 0, self._group, async_op=True)
+            work: dist.Work = dist.broadcast(message, 0, self._group, async_op=True)  # type: ignore[assignment]
             self._under_way = message, work
             if self._takes_turns:
                 work.wait()

@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import cache
 from math import gcd
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -172,8 +172,9 @@ def _hook_for(training: DropInTraining, group: dist.ProcessGroup) -> GradientHoo
     node, groups = training.worker.node, HostGroups(group)
     if node.grid.ranks_per_worker > 1:
         backend = None if group is dist.group.WORLD else dist.get_backend(group)
-        hosts = [dist.new_group(list(row), FOREVER, backend) for row in node.grid.rows]
-        groups = HostGroups(group, hosts[node.place], dist.new_group(list(node.grid.columns[0]), FOREVER, backend))
+        hosts = [cast(dist.ProcessGroup, dist.new_group(list(row), FOREVER, backend)) for row in node.grid.rows]
+        first_ranks = cast(dist.ProcessGroup, dist.new_group(list(node.grid.columns[0]), FOREVER, backend))
+        groups = HostGroups(group, hosts[node.place], first_ranks)
     return GradientHook(node, groups, timer=None)
 
 

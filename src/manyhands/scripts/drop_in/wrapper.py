@@ -93,8 +93,9 @@ class DistributedDataParallel(TorchDataParallel):
         states_buckets = given.get("bucket_cap_mb") is not None or given.get("bucket_cap_mb_list")
         if bucket_bytes := None if states_buckets else training.bucket_bytes:
             given["bucket_cap_mb"] = bucket_bytes / 2**20
+        arguments: dict[str, Any] = given | {"init_sync": False}  # the run has sent only the tensors that differed
         try:
-            super().__init__(**given | {"init_sync": False})  # the run has sent only the tensors that differed
+            super().__init__(**arguments)
         except Exception:
             training.end()
             raise

@@ -6,7 +6,7 @@ import socket
 import threading
 from collections.abc import Sequence
 from contextlib import ExitStack
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn, cast
 
 import torch
 import torch.distributed as dist
@@ -113,7 +113,7 @@ class BackendCheck:
         self._uses_nccl = True
         try:
             with torch.cuda.device(device):
-                group = dist.new_group(backend="nccl") if is_guess else None
+                group = cast(dist.ProcessGroup, dist.new_group(backend="nccl")) if is_guess else None
                 self._try_collectives(device, group)
                 if group:
                     dist.destroy_process_group(group)

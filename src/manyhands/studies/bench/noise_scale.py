@@ -149,7 +149,8 @@ def smooth_scales(trace: Floats, squared: Floats) -> Floats:
 
 def _ratio(trace: Any, squared: Any) -> Floats:
     trace, squared = np.asarray(trace), np.asarray(squared)
-    return np.where(squared > 0, np.maximum(trace, 0.0) / np.where(squared > 0, squared, 1.0), np.inf)
+    ratio: Floats = np.where(squared > 0, np.maximum(trace, 0.0) / np.where(squared > 0, squared, 1.0), np.inf)
+    return ratio
 
 
 def train_reference(

@@ -19,7 +19,7 @@ class MaxPool2x2(nn.Module):
         height, width = images.shape[-2:]
         if images.device.type != "cpu" or height % 2 or width % 2 or not images.is_contiguous():
             return F.max_pool2d(images, 2)
-        pooled: Tensor = _FastMaxPool2x2.apply(images)  # type: ignore[no-untyped-call]
+        pooled: Tensor = _FastMaxPool2x2.apply(images)
         return pooled
 
 

@@ -93,7 +93,8 @@ class SquareSizes(_ByNumber):
     """
 
     def _weights(self, workers: int) -> NDArray[np.float64]:
-        return np.arange(1.0, workers + 1) ** 2
+        squares: NDArray[np.float64] = np.arange(1.0, workers + 1) ** 2
+        return squares
 
 
 @PARTITIONS.register("exponential")

@@ -139,4 +139,5 @@ def _chances(sampler: Any, size: int, name: str) -> np.ndarray:
         raise UserError(f"the sampler of {name}= has {len(weights)} weights for {size} samples: give one for each")
     if not (np.isfinite(weights).all() and weights.min() >= 0 and weights.any()):
         raise UserError(f"the weights in the sampler of {name}= must be finite, at least 0, and not all 0")
-    return weights * float(sampler.num_samples / weights.sum())
+    chances: np.ndarray = weights * float(sampler.num_samples / weights.sum())
+    return chances

@@ -202,15 +202,15 @@ def _start_collectives(group: dist.ProcessGroup, parcel: CodeParcel) -> Arrival:
         pieces = parcel.empty(parcel.hosts * there[host])
         scattering = dist.all_to_all_single(pieces, message, [there[host]] * parcel.hosts, there, group, async_op=True)
         with torch.cuda.stream(_side_stream(message.device)) if message.is_cuda else nullcontext():
-            scattering.wait()
+            scattering.wait()  # type: ignore[union-attr]
             answers = parcel.average(host, pieces).repeat(parcel.hosts)
             work = dist.all_to_all_single(arrived, answers, back, [back[host]] * parcel.hosts, group, async_op=True)
     else:
         pieces = arrived.view(parcel.hosts, -1)
         work = dist.all_gather(list(pieces), message, group, async_op=True)
     if is_nccl(group):
-        show_progress(work, group, parcel.held_bytes)
-    return partial(_after, work, arrived, [message, pieces])
+        show_progress(work, group, parcel.held_bytes)  # type: ignore[arg-type]
+    return partial(_after, work, arrived, [message, pieces])  # type: ignore[arg-type]
 
 
 def _after(work: dist.Work, arrived: Tensor, in_use: list[Tensor]) -> Tensor:

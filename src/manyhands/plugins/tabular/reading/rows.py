@@ -136,7 +136,7 @@ class Rows:
     def numbers(self, columns: Sequence[str], decimal: str, advice: str) -> Numbers:
         """The cells of these columns, [rows, columns]; missing ones are NaN. Raises UserError for other words."""
         values = np.column_stack([numbers(self.cells(column), decimal) for column in columns])
-        for row, place in np.argwhere(np.isinf(values))[:1]:
+        for row, place in np.argwhere(np.isinf(values))[:1].tolist():
             cell = self.text(columns[place], row)
             raise UserError(f"{self.where(row)}: {cell!r:.40} in '{columns[place]}' is not a number: {advice}")
         return values

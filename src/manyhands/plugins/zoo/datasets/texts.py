@@ -46,7 +46,8 @@ def speakers(card: Card, folder: Path) -> NDArray[np.str_]:
     found = [(match.start(), match.group(1)) for match in _SPEAKER.finditer(text)]
     starts = _order(card.train_size) * card.input_shape[0]
     last = np.searchsorted([start for start, _ in found], starts, side="right") - 1
-    return np.array([name for _, name in found])[np.maximum(last, 0)]
+    names: NDArray[np.str_] = np.array([name for _, name in found])[np.maximum(last, 0)]
+    return names
 
 
 def example(card: Card, folder: Path) -> str:

@@ -25,7 +25,7 @@ class SharedProcessGroup(dist.ProcessGroup):
     """
 
     def __init__(self, own: dist.ProcessGroup, of_run: dist.ProcessGroup) -> None:
-        super().__init__(own.rank(), own.size())  # type: ignore[call-arg]
+        super().__init__(own.rank(), own.size())
         self.own, self._of_run, self._timeout = own, of_run, timeout_of(own) or inf
 
     @classmethod

@@ -3,6 +3,7 @@
 import json
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -249,7 +250,7 @@ class WeightProbes:
 
     def _is_noise(self, before: Tensor) -> bool:
         """Whether the change is unrelated to the weights and to their path. A rollback goes back along that."""
-        _, unique = np.unique(self._places.cpu().numpy(), return_index=True)
+        unique: Any = np.unique(self._places.cpu().numpy(), return_index=True)[1]
         paths = before - self._first, before - self._exchanged_before
         rows = torch.stack([self._values - before, torch.ones_like(before), before, *paths]).flatten(1).cpu()[:, unique]
         change, *others = rows[:, rows[0] != 0].double()

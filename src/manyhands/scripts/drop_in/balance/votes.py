@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Sequence
+from typing import cast
 
 import torch
 import torch.distributed as dist
@@ -23,7 +24,7 @@ class Votes:
         if self._world is dist.group.WORLD:
             return
         self._world, self._under_way = dist.group.WORLD, None
-        self._group = dist.new_group(timeout=FOREVER, backend="gloo")
+        self._group = cast(dist.ProcessGroup, dist.new_group(timeout=FOREVER, backend="gloo"))
         self._store = PrefixStore(f"balance {self._group.group_name}", default_store())
         self._rank, self._size = dist.get_rank(), dist.get_world_size()
 
@@ -31,7 +32,8 @@ class Votes:
         """Start to send a few numbers straight to each rank. All ranks must call this."""
         own = torch.tensor([numbers] * self._size, dtype=torch.int64, device="cpu")
         votes = torch.empty_like(own)
-        self._under_way = dist.all_to_all_single(votes, own, group=self._group, async_op=True), votes
+        work = dist.all_to_all_single(votes, own, group=self._group, async_op=True)
+        self._under_way = work, votes  # type: ignore[assignment]
 
     def collect(self) -> list[list[int]]:
         """Return the numbers of each rank from the last `cast`; none if they have been collected."""
