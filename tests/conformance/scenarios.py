@@ -110,7 +110,9 @@ def scenarios() -> dict[str, dict[str, Any]]:
         if issubclass(PARTITIONS[name], FeatureSkew):
             runs[f"partition {name}"] = {"partition": text}
     for name, kind in BUILT_IN.items():
-        runs[f"optimizer {name}"] = {"optimizer": kind(clip_norm=0.5)}
+        # With the usual epsilon, Adam turns the rounding error of a gradient near zero into a large step.
+        calm = {"epsilon": 1e-4} if name == "adamw" else {}
+        runs[f"optimizer {name}"] = {"optimizer": kind(clip_norm=0.5, **calm)}
         runs[f"optimizer {name}, dense"] = {"optimizer": kind(), "model": dense}
     runs["fedavg privacy dp"]["model"] = runs["fedavg privacy dp-sgd"]["model"] = dense  # they refuse batch statistics
     return runs | {

@@ -2,7 +2,8 @@
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from os.path import commonprefix
+from itertools import takewhile
+from operator import eq
 from typing import Any
 
 from manyhands.nodes.accounts.ledger import NodeAccount
@@ -20,7 +21,7 @@ class SharedHistory:
     def news(self, account: NodeAccount) -> dict[str, Any]:
         """What this rank tells the others: its counters, and the `RunLogger.contents` that they do not have yet."""
         texts = self._logger.contents() if self._logger else []
-        known = len(commonprefix([texts, self._texts]))  # noqa: RUF071  it compares the items of lists too
+        known = sum(takewhile(bool, map(eq, texts, self._texts)))  # the equal ones at the start
         counts = {"samples": account.samples} | {name: getattr(account.ledger, name) for name in TRAFFIC}
         counts |= {purpose: size for purpose, (size, _) in account.ledger.overheads.items()}
         return {"known": known, "texts": texts[known:], "counts": counts, "figures": account.figures}
