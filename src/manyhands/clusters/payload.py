@@ -24,6 +24,7 @@ from manyhands.utils.machine.shared_memory import room_for_tensors
 from manyhands.utils.user_code.loaded_source import is_edited, own_file
 from manyhands.utils.user_code.own_code import is_yours
 from manyhands.utils.user_code.own_files import loaded_files
+from manyhands.utils.user_code.signatures import settle_annotations
 
 LARGE = 2**16
 """bytes from which on processes share the memory of a tensor"""
@@ -93,6 +94,8 @@ class _Packer(cloudpickle.Pickler):  # type: ignore[misc]
             return with_hooks, (torch.nn.Parameter(value.data, value.requires_grad), hooks)
         if isinstance(value, np.memmap) and (mapped := mapping_of(value)):
             return remapped, mapped
+        if isinstance(value, FunctionType):
+            settle_annotations(value)
         if isinstance(value, type | FunctionType | _Cached):
             named: Any = value
             local = "<" in named.__qualname__

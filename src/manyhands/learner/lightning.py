@@ -15,6 +15,7 @@ from manyhands.tasks.wrappers import inner_model
 from manyhands.utils.errors import UserError
 from manyhands.utils.pytorch.tensors import training_mode
 from manyhands.utils.user_code.own_code import blaming
+from manyhands.utils.user_code.signatures import signature
 
 _HOOKS = (
     "on_",
@@ -165,7 +166,7 @@ def _training_step(model: nn.Module, batch: Any) -> Any:
 
 
 def _call(method: Callable[..., Any], batch: Any, number: int) -> Any:
-    return method(batch, number) if len(inspect.signature(method).parameters) > 1 else method(batch)
+    return method(batch, number) if len(signature(method).parameters) > 1 else method(batch)
 
 
 def configure_optimizers(module: Any) -> torch.optim.Optimizer:

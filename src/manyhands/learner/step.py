@@ -14,7 +14,7 @@ and what it has compared. That takes a little time.
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
-from inspect import Parameter, signature
+from inspect import Parameter
 from typing import Any, NamedTuple
 
 import torch
@@ -38,6 +38,7 @@ from manyhands.utils.pytorch.model_context import UNFUSED_ATTENTION, model_conte
 from manyhands.utils.pytorch.redirection import redirected
 from manyhands.utils.pytorch.tensors import trainable
 from manyhands.utils.user_code.own_code import in_one_line, is_own_fault
+from manyhands.utils.user_code.signatures import signature
 
 
 class StepOutput(NamedTuple):

@@ -14,6 +14,7 @@ from manyhands.utils.config.unstated import is_unstated, unstated
 from manyhands.utils.errors import UserError
 from manyhands.utils.measures import Measure
 from manyhands.utils.user_code.own_code import name_of_class
+from manyhands.utils.user_code.signatures import signature
 
 PerSample = Callable[[Any, Tensor], Tensor]
 """Compares the outputs of a model with the targets of a batch [b, …], and returns one number per sample, [b]."""
@@ -105,7 +106,7 @@ def _as_measure(given: Any, name: str = "") -> Measure:
     if not (callable(given) or accumulates(given)) or isinstance(given, type):
         raise UserError(f"a metric must be a function, a Metric or an object of torchmetrics, not {given!r:.60}")
     own = _name_of(given)
-    if inspect.isfunction(given) and next(iter(inspect.signature(given).parameters), "") == "y_true":
+    if inspect.isfunction(given) and next(iter(signature(given).parameters), "") == "y_true":
         raise UserError(f"the metric '{own}' takes the targets first: call it from a function of (outputs, targets)")
     return Metric(name=name or own, of=given, whole=True, share=(name or own) == "accuracy")
 

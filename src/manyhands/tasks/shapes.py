@@ -1,6 +1,5 @@
 """Copies of models, and models without weights to find out shapes."""
 
-import inspect
 import warnings
 from collections.abc import Callable
 from contextlib import suppress
@@ -15,6 +14,7 @@ from torch.overrides import TorchFunctionMode
 from manyhands.tasks.keras_models import is_keras_model, keras_on_cpu
 from manyhands.tasks.wrappers import compiled_again, inner_model
 from manyhands.utils import seeds
+from manyhands.utils.user_code.signatures import signature
 
 MOST_INPUTS = 8
 """of a Keras model that does not declare its inputs. A longer list has samples"""
@@ -42,7 +42,7 @@ def takes_inputs(build: Callable[[], nn.Module], count: int) -> bool:
             if declared := getattr(module, "inputs", None):
                 return len(declared) == count
             return count <= MOST_INPUTS
-        parameters = inspect.signature(inner_model(module).forward).parameters.values()
+        parameters = signature(inner_model(module).forward).parameters.values()
         required = [one for one in parameters if one.default is one.empty and one.kind == one.POSITIONAL_OR_KEYWORD]
         return count > 1 and len(required) == count
     return False

@@ -1,6 +1,5 @@
 """A task's own scheduler as a function of the run's progress, so that workers need no state for it."""
 
-import inspect
 import threading
 import warnings
 from collections.abc import Callable
@@ -14,6 +13,7 @@ from manyhands.optim.schedule import Tick
 from manyhands.tasks.task import Task
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.user_code.own_code import blaming
+from manyhands.utils.user_code.signatures import signature
 
 SHORT = 1000
 """steps of a schedule up to which it matters how its phases are rounded"""
@@ -116,7 +116,7 @@ class _ScheduleTable:
     def __init__(self, task: Task, made: Any, total: int) -> None:
         self._optimizers, self._schedulers, self.takes_total = as_list(made), [], False
         if make := task.scheduler:
-            required = [one for one in inspect.signature(make).parameters.values() if one.default is one.empty]
+            required = [one for one in signature(make).parameters.values() if one.default is one.empty]
             self.takes_total = len([one for one in required if one.kind == one.POSITIONAL_OR_KEYWORD]) > 1
             with blaming(f"scheduler= of {task.name} fails"):
                 returned = make(made, total) if self.takes_total else make(made)

@@ -1,6 +1,5 @@
 """Keras' own file format, for the result of a run and for sending a model to other processes."""
 
-import inspect
 import json
 import warnings
 from collections.abc import Iterator, Sequence
@@ -21,6 +20,7 @@ from manyhands.tasks.keras_models import is_of_keras
 from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
 from manyhands.utils.terminal import terminal
+from manyhands.utils.user_code.signatures import signature
 
 MODEL, WEIGHTS = "model.keras", "model.weights.h5"
 Values = Sequence[tuple[Any, Tensor]]
@@ -125,10 +125,12 @@ def _with_accepted_options(archive: bytes, custom_objects: dict[str, Any]) -> by
 
 
 def _unaccepted_options(kind: Any) -> set[str]:
-    takes = inspect.getfullargspec(kind.__init__)
-    if takes.varkw or not is_of_keras(getattr(kind, "from_config", None)):
+    takes = signature(kind.__init__).parameters
+    if any(one.kind is one.VAR_KEYWORD for one in takes.values()) or not is_of_keras(
+        getattr(kind, "from_config", None)
+    ):
         return set()
-    return {"name", "trainable", "dtype"} - {*takes.args, *takes.kwonlyargs}
+    return {"name", "trainable", "dtype"} - takes.keys()
 
 
 def _checked_archive(model: Any, values: Values = ()) -> bytes:

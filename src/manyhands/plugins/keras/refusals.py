@@ -9,6 +9,7 @@ from manyhands.plugins.keras import parts
 from manyhands.plugins.keras.optimizer import has_schedule
 from manyhands.tasks.task import Task
 from manyhands.utils.errors import UserError
+from manyhands.utils.user_code.signatures import signature
 
 LOWEST = (3, 11)
 """the first version of Keras that works, as in pyproject.toml"""
@@ -61,7 +62,7 @@ def check_methods(model: Any) -> None:
 
 def check_own_loss(task: Task, *, has_regularisers: bool) -> None:
     """A loss that is not the compiled one."""
-    if inspect.isfunction(task.loss) and next(iter(inspect.signature(task.loss).parameters), "") == "y_true":
+    if inspect.isfunction(task.loss) and next(iter(signature(task.loss).parameters), "") == "y_true":
         raise UserError("loss= takes the outputs first, unlike a loss of Keras: give this one to model.compile")
     if has_regularisers:
         raise UserError(

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
-from inspect import iscoroutine, iscoroutinefunction, isfunction, signature
+from inspect import iscoroutine, iscoroutinefunction, isfunction
 from typing import TYPE_CHECKING, Any
 
 from manyhands.nodes.guards.duties import OptionError
@@ -14,6 +14,7 @@ from manyhands.updates.compression import Uncompressed
 from manyhands.updates.privacy import Privacy
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.user_code.own_code import is_of_package
+from manyhands.utils.user_code.signatures import signature
 
 if TYPE_CHECKING:
     from torch import Tensor

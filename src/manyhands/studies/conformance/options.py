@@ -5,7 +5,6 @@ from contextlib import redirect_stderr
 from copy import copy
 from dataclasses import fields, replace
 from importlib.util import find_spec
-from inspect import signature
 from io import StringIO
 from typing import Any, Literal, NamedTuple, get_args, get_origin
 
@@ -18,6 +17,7 @@ from manyhands.studies.conformance.runs import TrainedRun, difference
 from manyhands.studies.conformance.trials import VariantRuns
 from manyhands.utils.config.values import set_options
 from manyhands.utils.errors import UserError
+from manyhands.utils.user_code.signatures import signature
 
 _VALUES: dict[str, tuple[object, ...]] = {
     "aggregation": ("median", "mean"),

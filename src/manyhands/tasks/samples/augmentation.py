@@ -1,6 +1,5 @@
 """Random changes of the training inputs: the usual crops and flips, or a function of the user."""
 
-import inspect
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from copy import deepcopy
@@ -17,6 +16,7 @@ from manyhands.utils import seeds
 from manyhands.utils.errors import UserError
 from manyhands.utils.pytorch.tensors import tensor_of, to_device
 from manyhands.utils.user_code.own_code import blaming, is_yours, without_addresses
+from manyhands.utils.user_code.signatures import signature
 
 MOST_CHANNELS = 4
 _FORM = "a function or a module that takes a batch of inputs and returns a changed one"
@@ -208,8 +208,8 @@ def _parts_of(given: Any) -> Iterator[Any]:
 def _takes_generator(function: Callable[..., Any]) -> bool:
     """Whether a function is called as an `Augmentation` is."""
     with suppress(ValueError, IndexError):  # it is compiled, or has a single parameter
-        signature = inspect.signature(function.forward if isinstance(function, nn.Module) else function)
-        second = list(signature.parameters.values())[1]
+        takes = signature(function.forward if isinstance(function, nn.Module) else function)
+        second = list(takes.parameters.values())[1]
         is_required = second.default is second.empty and second.kind == second.POSITIONAL_OR_KEYWORD
         return is_required or second.name == "generator"
     return False

@@ -6,7 +6,6 @@ value. On the command line, ``FILE.py:NAME`` is a member of your own. In Python,
 """
 
 import contextlib
-import inspect
 import os
 import re
 import reprlib
@@ -33,6 +32,7 @@ from manyhands.utils.config.unstated import is_unstated
 from manyhands.utils.errors import UserError
 from manyhands.utils.user_code.own_code import file_of, is_of_package, name_of_class, split_name
 from manyhands.utils.user_code.own_files import load_class
+from manyhands.utils.user_code.signatures import annotated_names, signature
 
 T = TypeVar("T", bound="Value")
 M = TypeVar("M", bound="type[Value]")
@@ -78,7 +78,7 @@ class Component(Value):
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
-        if (own := vars(cls).get("__init__")) and len(inspect.signature(own).parameters) == 1:
+        if (own := vars(cls).get("__init__")) and len(signature(own).parameters) == 1:
             cls.__init__ = _taking_options(own)  # type: ignore[method-assign]
 
     def __str__(self) -> str:
@@ -421,7 +421,7 @@ def _fields_to_accept(kind: type) -> list[tuple[str, Any, set[Any], bool]]:
 
     Fields that users have declared refuse none: Python lets them write ``rho: float = None``.
     """
-    own = {name for base in kind.__mro__ if not is_of_package(base) for name in inspect.get_annotations(base)}
+    own = {name for base in kind.__mro__ if not is_of_package(base) for name in annotated_names(base)}
     types = {field.name: field_types(kind)[field.name] for field in fields(kind) if field.init}
     return [
         (name, wanted, {wanted, str} if name in own and str in get_args(wanted) else {wanted}, name not in own)

@@ -7,7 +7,6 @@ steps aside while a file runs.
 """
 
 import codecs
-import inspect
 import sys
 from collections import defaultdict
 from collections.abc import Iterator
@@ -24,6 +23,7 @@ from manyhands.utils.user_code.known_files import note_run
 from manyhands.utils.user_code.loaded_source import Namespace, keep_text, loaded_text, own_file
 from manyhands.utils.user_code.own_code import errors_name_the_line, file_of, is_installed
 from manyhands.utils.user_code.reachable import own_functions
+from manyhands.utils.user_code.signatures import annotated_names, signature
 
 _WAS_RUN = "__manyhands_was_run__"
 """attribute of the modules that `run_file` has made; it may replace them"""
@@ -52,10 +52,10 @@ def load_class[T](name: str, base: type[T], title: str) -> type[T]:
 def _check_options(kind: Any, file: Path) -> None:
     """Raise UserError if the options of a class are not fields with defaults, which the command line can offer."""
     own = vars(kind)
-    parameters = list(inspect.signature(kind.__init__).parameters.values())[1:]
+    parameters = list(signature(kind.__init__).parameters.values())[1:]
     is_named = [parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD) for parameter in parameters]
     takes_arguments = "__init__" in own and any(is_named)
-    if "__dataclass_fields__" not in own and (takes_arguments or inspect.get_annotations(kind)):
+    if "__dataclass_fields__" not in own and (takes_arguments or annotated_names(kind)):
         decorator = "@dataclass(frozen=True, kw_only=True)"
         raise UserError(f"{file}: write the options of {kind.__name__} as fields, and {decorator} above the class")
     if without := [one.name for one in fields(kind) if one.default is MISSING and one.default_factory is MISSING]:
