@@ -170,7 +170,9 @@ def test_a_large_run_evaluates_resumes_and_saves_as_a_simulation(strategy: str, 
 
 @pytest.mark.linux
 def test_zero_trains_resumes_and_saves_under_a_cap_that_all_reduce_exceeds(tmp_path: Path) -> None:
-    script, cap = Path(__file__).parents[2] / "benchmarks" / "sharded_memory.py", 700
+    script = Path(__file__).parents[2] / "benchmarks" / "sharded_memory.py"
+    imports = "import manyhands.lab, psutil, torch._dynamo; print(psutil.Process().memory_info().data >> 20)"
+    cap = int(subprocess.check_output([sys.executable, "-c", imports])) + 380  # MiB; the builds of torch differ
     options = f"all-reduce zero:stage=3 --processes 4 --width 512 --steps 1 --cap {cap}".split()
     done = subprocess.run([sys.executable, script, *options], cwd=tmp_path, capture_output=True, text=True, check=True)
     whole, shared = (json.loads(line)["manyhands"] for line in done.stdout.splitlines())
