@@ -314,7 +314,7 @@ def ray_cluster() -> Iterator[Any]:
     # By default, Ray takes minutes to give up a node that refuses connections. One that is only slow still has time.
     alert = {"health_check_initial_delay_ms": 0, "health_check_period_ms": 200, "health_check_failure_threshold": 10}
     head = room | {"include_dashboard": False, "_system_config": alert}
-    cluster = Cluster(initialize_head=True, head_node_args=head)
+    cluster = Cluster(initialize_head=True, head_node_args=head, shutdown_at_exit=False)
     # Connect first: Ray may attach this process to any node on its machine, and a test removes the second one.
     ray.init(address=cluster.address, log_to_driver=False)
     cluster.add_node(**room)

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import psutil
 
 from manyhands.utils.machine.machine_memory import used_memory
-from manyhands.utils.processes.processes import adopt_orphans, cause_of_end, end_with_parent
+from manyhands.utils.processes.processes import adopt_orphans, cause_of_end, end_with_parent, fork_context
 from manyhands.utils.pytorch.forks import why_no_fork
 
 Work = Callable[[Any, Callable[[float], None]], Iterator[Any]]
@@ -63,7 +63,7 @@ class _ConfinedJob:
         self._job, self._most_bytes, self._first_bytes = job, most_bytes, inf
         self._result: Any = None
         self._is_done, self._seconds_left = False, _START
-        context: Any = get_context("spawn" if why_no_fork() else "fork")
+        context: Any = get_context("spawn") if why_no_fork() else fork_context()
         self._pipe, far = context.Pipe(duplex=False)
         self._process = context.Process(target=_serve, args=(work, job, far))
         with far:

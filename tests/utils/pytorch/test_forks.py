@@ -1,5 +1,8 @@
 """Copies of this process: their errors and their cores."""
 
+import atexit
+from tempfile import TemporaryDirectory
+
 import pytest
 
 from manyhands.runs.environment import hardware
@@ -28,3 +31,12 @@ def test_a_copy_on_one_core_records_the_cores_of_the_machine() -> None:
     with pool_of_copies(1, stand_apart, own_cores()[:1]) as pool:
         assert pool.submit(available_cores).result() == 1
         assert pool.submit(hardware).result()["cores"] == available_cores()
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+def test_a_copy_neither_drops_nor_runs_the_exit_handlers(tmp_path) -> None:
+    atexit.register(TemporaryDirectory(dir=tmp_path).cleanup)
+    with pool_of_copies(1, int) as pool:
+        pool.submit(int).result()
+    assert len(list(tmp_path.iterdir())) == 1

@@ -37,10 +37,17 @@ def starter(imported: list[str]) -> "ForkContext | ForkServerContext | SpawnCont
     if sys.platform != "linux":
         return multiprocessing.get_context("spawn")
     if _starts_copies.get():
-        return multiprocessing.get_context("fork")
+        return fork_context()
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(imported)
     return context
+
+
+def fork_context() -> "ForkContext":
+    """What starts copies of this process, on Linux."""
+    from manyhands.utils.processes.copying import Copying
+
+    return Copying()
 
 
 @contextmanager

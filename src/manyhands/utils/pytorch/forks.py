@@ -9,7 +9,6 @@ import warnings
 from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
-from multiprocessing import get_context
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from pathlib import Path
@@ -19,6 +18,7 @@ import torch
 
 from manyhands.utils.errors import RunError
 from manyhands.utils.machine.cores import confine_to
+from manyhands.utils.processes.processes import fork_context
 from manyhands.utils.pytorch.device import protect_forks
 
 
@@ -59,7 +59,7 @@ def fork(
     every copy notices when this process dies.
     """
     protect_forks()
-    context = get_context("fork")
+    context = fork_context()
     near, far = context.Pipe()
     process = context.Process(target=_run, args=(serve, far, [near, *others], arguments), daemon=daemon)
     with warnings.catch_warnings():  # the threads that run now hold no lock that the copy needs
@@ -82,7 +82,7 @@ def _run(
 def pool_of_copies(count: int, begin: Callable[..., None], *arguments: Any) -> ProcessPoolExecutor:
     """A pool of copies of this process, each of which calls ``begin(*arguments)`` first."""
     protect_forks()
-    return ProcessPoolExecutor(count, get_context("fork"), begin, arguments)
+    return ProcessPoolExecutor(count, fork_context(), begin, arguments)
 
 
 def stand_apart(cores: Sequence[int]) -> None:
