@@ -28,6 +28,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Literal
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
@@ -173,6 +174,9 @@ class OnGPU(Tensor):
             return args[0].host.tolist()
         if function is torch.Tensor.new_tensor:  # torch takes no numbers from it for a tensor without any
             return torch.tensor(args[1], dtype=args[0].dtype, device=CPU).to(gpu.stand_in)
+        if function in (torch.Tensor.__getitem__, torch.Tensor.__setitem__):  # nor from a list of places
+            places = tuple(map(_as_index, args[1])) if isinstance(args[1], tuple) else _as_index(args[1])
+            args = args[0], places, *args[2:]
         if function is torch.Tensor.to and _stays(args[0], [*args[1:], *kwargs.values()]) and not kwargs.get("copy"):
             return args[0]
         with torch._C.DisableTorchFunctionSubclass():
@@ -189,6 +193,14 @@ class OnGPU(Tensor):
 
     def __repr__(self) -> str:  # type: ignore[override]
         return f"OnGPU({self.host!r})"
+
+
+def _as_index(places: Any) -> Any:
+    """Copy a list or an array of places to the GPU, as torch does."""
+    if not isinstance(places, list | range | np.ndarray) or any(isinstance(one, slice | Tensor) for one in places):
+        return places
+    index = torch.as_tensor(places, device=CPU)
+    return (index if index.dtype == torch.bool else index.long()).to(the_gpu().stand_in)
 
 
 def _stays(tensor: Tensor, wanted: list[Any]) -> bool:
@@ -245,6 +257,7 @@ def _carry_out(function: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     tensors = [value for value in arguments if isinstance(value, Tensor)]
     on_gpu = [value for value in tensors if isinstance(value, OnGPU)]
     others = [value for value in tensors if not isinstance(value, OnGPU) and not value.is_meta]
+    assert not on_gpu or len(on_gpu) + len(others) == len(tensors), f"{packet} has got a tensor without its numbers"
     asked = kwargs.get("device")
     to_gpu = bool(on_gpu) if asked is None else gpu.has(asked)
     if to_gpu and asked is not None:
