@@ -194,16 +194,17 @@ def test_a_stored_run_keeps_its_kernels(tmp_path, monkeypatch):
     assert_same(trained(specify(), TASK, tmp_path / "run"), whole, tolerance=0)
 
 
-@pytest.mark.filterwarnings("ignore:.*torch.jit")
 @pytest.mark.fails_a_trial
-def test_torchscript_that_only_evaluations_use_rules_out_the_kernels(tmp_path):
-    traced = torch.jit.trace(lambda x: x * 2, torch.ones(1))
+def test_hidden_code_that_only_evaluations_use_rules_out_the_kernels(tmp_path):
+    def hidden(x):
+        with torch._C.DisableTorchFunction():  # the kernels do not see this, as with an extension in C++
+            return x * 2
 
-    class Scripted(Net):
+    class Hiding(Net):
         def forward(self, x):
-            return super().forward(x) + (0 if self.training else traced(self.norm1(self.first(x))).mean())
+            return super().forward(x) + (0 if self.training else hidden(self.norm1(self.first(x))).mean())
 
-    trained(specify(), Task(model=Scripted, train=(IMAGES, Y), test=(IMAGES, Y)), tmp_path)
+    trained(specify(), Task(model=Hiding, train=(IMAGES, Y), test=(IMAGES, Y)), tmp_path)
     assert kernels_of(tmp_path)["chosen"] == "channels-last"
 
 

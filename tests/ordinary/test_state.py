@@ -94,14 +94,6 @@ def test_a_prediction_without_weights_knows_which_buffers_are_constant(monkeypat
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-@pytest.mark.both_sides
-def test_torchscript(tmp_path):
-    task = Task(model=lambda: torch.jit.script(mlp()), **DATA)
-    assert_same(trained(specify("fedavg"), task, tmp_path / "run"), own_loop(specify("fedavg"), task, mlp))
-
-
-@pytest.mark.slow
 @pytest.mark.both_sides
 def test_lazy_layers(tmp_path):
     task = Task(model=lambda: nn.Sequential(nn.LazyLinear(8), nn.Tanh(), nn.LazyLinear(3)), **DATA)

@@ -168,12 +168,6 @@ def skipped_data():
 
 
 @use
-def torchscript():
-    torch.jit.script(torch.nn.Linear(2, 2)).save("script.pt")
-    return type(torch.load("script.pt", weights_only=False)).__name__
-
-
-@use
 def signatures():
     return [(function.__name__, list(inspect.signature(function).parameters)) for function in (torch.save, torch.load)]
 

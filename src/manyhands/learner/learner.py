@@ -88,11 +88,10 @@ class Learner:
         """why its run has given up faster ways to compute, if it has"""
         self.task, self.loss, self.precision, self.device, self.seed = task, loss, precision, device, seed
         self._test_seed = seed
+        self.home = self._home()
+        """the device that holds the module and its vectors of weights"""
         with seeds.seeded(seeds.of_weights(seed)):
-            module = task.model()
-            self.home = self._home_of(module)
-            """the device that holds the module and its vectors of weights"""
-            self.module = training_mode(moved(module, self.home))
+            self.module = training_mode(moved(task.model(), self.home))
         self.traits = task.traits or UNPROFILED
         self.state = ModelState(self.module, self.traits)
         self._trainer = trainer_of(self.module)
@@ -134,7 +133,7 @@ class Learner:
         """whether `autograd` must leave every layer to PyTorch, as the reference for a fast path"""
         self._prepare()
 
-    def _home_of(self, module: nn.Module) -> torch.device:
+    def _home(self) -> torch.device:
         """The device that is to hold the module. A subclass can keep it elsewhere than where it computes."""
         return self.device
 

@@ -275,8 +275,6 @@ class _Forward(NamedTuple):
         model = inner_model(model)  # wrappers pass everything on
         if "base_model" in model._modules and hasattr(model, "get_base_model"):  # and so does peft
             model = model.get_base_model()  # type: ignore[operator]
-        if isinstance(model, torch.jit.ScriptModule):
-            return _Forward((), (), True, False)
         return _read_forward(type(model).forward, "config" in vars(model))
 
     def name_of_targets(self, key: str) -> str | None:
@@ -362,7 +360,7 @@ def _loss_in(outputs: Any, sees_targets: bool) -> Tensor | None:
 def outputs_of(model: nn.Module, look: bool) -> Iterator[list[Any]]:
     """A list that collects what the model returns inside the ``with`` block. It stays empty without ``look``."""
     outputs: list[Any] = []
-    if not look or isinstance(model, torch.jit.ScriptModule):  # which has no hooks
+    if not look:
         yield outputs
         return
     with model.register_forward_hook(lambda _, __, returned: outputs.append(returned)):

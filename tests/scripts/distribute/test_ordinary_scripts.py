@@ -134,7 +134,7 @@ def evaluate(model):
 def in_averaged(run, model):
     with run.averaged():
         evaluate(model)
-        return model.state_dict(), torch.jit.script(copy.deepcopy(model))
+        return model.state_dict(), torch.export.export(copy.deepcopy(model), (inputs(0),))
 
 
 def write(content):

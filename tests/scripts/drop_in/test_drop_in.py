@@ -2,6 +2,7 @@
 
 import json
 import os
+import pickle
 import subprocess
 import sys
 from contextlib import nullcontext
@@ -484,7 +485,7 @@ def calls_layers_itself():
             outputs = model[2](net(model[0](samples), only_middle=True)) if is_outside else net(samples)
             (outputs - samples[:, :1]).square().mean().backward()
             optimizer.step()
-        torch.jit.script(model[0])
+        assert b"manyhands" not in pickle.dumps(model[0])
         return bits(model)
 
     said = listening()

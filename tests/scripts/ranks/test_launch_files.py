@@ -23,10 +23,6 @@ class Crash:
     def __reduce__(self):
         os._exit(7)
 
-@torch.jit.script
-def scripted(tensor):
-    torch.save(tensor, "scripted.pt")
-
 if __name__ == "__main__":
     assert pickle.loads(pickle.dumps(save)) is torch.serialization.save
     load(f="start.pt"), load("start.pt")

@@ -120,11 +120,13 @@ def test_a_repeated_command_goes_on_until_the_job_has_finished_or_its_checkpoint
 
 
 def test_a_script_that_begins_anew_runs_only_on_the_users_word_and_its_old_checkpoint_is_kept(lab):
-    """Python does not see what TorchScript writes."""
+    """Python does not see what PyTorch's code in C++ writes."""
     habits = """
 def save(step):
     if os.environ["RANK"] == "0":
-        torch.jit.save(torch.jit.script(torch.nn.Linear(1, 1)), "out/last.pt", {"step": str(step)})
+        writer = torch._C.PyTorchFileWriter("out/last.pt")
+        writer.write_record("step", str(step), len(str(step)))
+        writer.write_end_of_file()
     else:
         os.system(f"echo {step} > out/shard")
 is_first = True

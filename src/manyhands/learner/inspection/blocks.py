@@ -44,7 +44,7 @@ def lists_of(model: nn.Module) -> list[list[str]]:
 
 
 def _lists(module: nn.Module) -> Iterator[list[nn.Module]]:
-    if isinstance(module, torch.jit.ScriptModule) or hasattr(module, "_orig_mod"):
+    if hasattr(module, "_orig_mod"):
         return  # compiled code does not call its blocks
     if isinstance(module, nn.ModuleList | nn.Sequential):
         members = list(_members(module))

@@ -125,9 +125,8 @@ class _Meter:
         members, hooks = {member for one in lists for member in one.children()}, ExitStack()
         for name, block in self._model.named_modules():
             if block in members:
-                with suppress(RuntimeError):  # TorchScript has no hooks
-                    hooks.enter_context(block.register_forward_pre_hook(self._begin, with_kwargs=True))
-                    hooks.enter_context(block.register_forward_hook(partial(self._end, name)))
+                hooks.enter_context(block.register_forward_pre_hook(self._begin, with_kwargs=True))
+                hooks.enter_context(block.register_forward_hook(partial(self._end, name)))
         return hooks
 
     def _begin(self, _: nn.Module, arguments: Any, options: Any) -> None:

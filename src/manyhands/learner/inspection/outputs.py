@@ -201,8 +201,7 @@ def _largest_output(module: nn.Module) -> Iterator[list[int]]:
 
     with ExitStack() as hooks:
         for layer in module.modules():
-            with suppress(RuntimeError):  # TorchScript has no hooks
-                hooks.enter_context(layer.register_forward_hook(note))
+            hooks.enter_context(layer.register_forward_hook(note))
         yield sizes
 
 

@@ -252,7 +252,6 @@ def _visible_features(task: Task, module: nn.Module) -> set[Feature]:
     hooks = [hook for part in (*layers, *module.parameters(), task.loss) for hook in hooks_of(part)]
     of_all = [hooks for name, hooks in vars(nn.modules.module).items() if fnmatchcase(name, "_global_*ward*_hooks")]
     norms = [tensor for layer, tensor in changing if isinstance(layer, nn.modules.batchnorm._NormBase)]
-    is_opaque = any(isinstance(layer, torch.jit.ScriptModule | AdaptedModel) for layer in layers)
     found = {
         Feature.OWN_STEP: not task.traits.direct,
         Feature.ACTING: task.acting,
@@ -262,7 +261,7 @@ def _visible_features(task: Task, module: nn.Module) -> set[Feature]:
         Feature.HOOKS: any(of_all) or any(not _is_of_adapter(hook) for hook in hooks),
         Feature.COUNTS_BATCHES: any(not tensor.is_floating_point() for tensor in norms),
         Feature.OWN_BUFFERS: sum(not hasattr(layer, "adapter") for layer, _ in changing) > len(norms),
-        Feature.READS_VALUES: is_opaque,  # it may
+        Feature.READS_VALUES: any(isinstance(layer, AdaptedModel) for layer in layers),  # it may
         Feature.SEEDED_DROPOUT: any(isinstance(layer, Dropout) and layer.rate for layer in layers),
     }
     return {feature for feature, has in found.items() if has}
@@ -372,6 +371,5 @@ def _indivisible(step: TaskStep, module: nn.Module) -> Literal["mixed", "coupled
 
 
 def _has_trained_weights(layer: nn.Module) -> bool:
-    """Whether a layer trains parameters besides those of its children. A scripted one takes no hooks."""
-    is_trained = any(parameter.requires_grad for parameter in layer.parameters(recurse=False))
-    return is_trained and not isinstance(layer, torch.jit.ScriptModule)
+    """Whether a layer trains parameters besides those of its children."""
+    return any(parameter.requires_grad for parameter in layer.parameters(recurse=False))

@@ -20,9 +20,8 @@ _WITHOUT_VALUES = {"shape", "size", "dim", "ndim", "numel", "dtype", "is_floatin
 class PagedLearner(Learner):
     """Make it in a `paging.paged` block. Its weights stay where they are, and each is fetched for its operation."""
 
-    def _home_of(self, module: nn.Module) -> torch.device:
-        is_hidden = any(isinstance(layer, torch.jit.ScriptModule) for layer in module.modules())
-        return self.device if is_hidden else CPU  # `_Fetching` does not see the operations of TorchScript
+    def _home(self) -> torch.device:
+        return CPU
 
     @contextmanager
     def _computing(self) -> Iterator[None]:

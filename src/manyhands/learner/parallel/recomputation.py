@@ -106,8 +106,7 @@ def blocks_to_recompute(model: nn.Module) -> list[nn.Module]:
 
     def find(module: nn.Module) -> Iterator[nn.Module]:
         for child in module.children():
-            is_compiled = isinstance(child, torch.jit.ScriptModule) or hasattr(child, "_orig_mod")
-            if is_compiled or not may_recompute(child):  # compiled code does not call its blocks
+            if hasattr(child, "_orig_mod") or not may_recompute(child):  # compiled code does not call its blocks
                 continue
             is_block = _is_list(module) and count_parameters(child) and list(child.children())
             if not is_block or isinstance(child, nn.ModuleList | nn.ModuleDict):

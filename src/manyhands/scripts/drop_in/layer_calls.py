@@ -13,8 +13,8 @@ from manyhands.scripts.distribute.torch_private import count_compilations, curre
 class LayerCalls:
     """Calls ``before`` and ``after`` around the outermost layer that has some of the ``parameters``.
 
-    It uses PyTorch's hooks for all modules, because a hook on a layer would keep the script from exporting its model
-    with TorchScript. They would make ``torch.compile`` compile again, so a script with that is not watched.
+    It uses PyTorch's hooks for all modules, so that a copy or a pickle of the model has none. They would make
+    ``torch.compile`` compile again, so a script with that is not watched.
     """
 
     def __init__(

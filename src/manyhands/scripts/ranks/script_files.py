@@ -44,9 +44,6 @@ def _replace(name: str, function: Callable[..., Any]) -> None:
         return function(*args, **kwargs)
 
     vars(torch)[name] = vars(torch.serialization)[name] = replacement
-    builtins = vars(torch.jit._builtins)
-    if operator := builtins["_find_builtin"](usual):  # TorchScript knows torch.save by its identity
-        builtins["_register_builtin"](replacement, operator)
 
 
 class FileRecorder:

@@ -220,10 +220,8 @@ def cut(vector: "Tensor", like: "Sequence[Tensor]") -> "Iterator[tuple[Tensor, T
 
 
 def is_compiled(layer: "nn.Module") -> bool:
-    """Whether TorchScript or ``torch.compile`` computes a layer."""
-    import torch
-
-    return isinstance(layer, torch.jit.ScriptModule) or hasattr(layer, "_orig_mod") or bool(layer._compiled_call_impl)
+    """Whether ``torch.compile`` computes a layer."""
+    return hasattr(layer, "_orig_mod") or bool(layer._compiled_call_impl)
 
 
 def training_mode(module: "nn.Module") -> "nn.Module":

@@ -80,14 +80,12 @@ class OwnWeightsWatcher(StepWatcher):
         model, trained = self._node.shared.model, set(self._node.shared.parameters)
         called = model.children() if isinstance(model, nn.ModuleList | nn.ModuleDict) else [model]
         for module in called if self._watches_evaluations else ():
-            if not isinstance(module, torch.jit.ScriptModule):
-                hook = LayerHook(partial(self._note_pass, is_trained_in_eval_mode=not module.training))
-                self._evaluation_hooks.enter_context(module.register_forward_pre_hook(hook))
+            hook = LayerHook(partial(self._note_pass, is_trained_in_eval_mode=not module.training))
+            self._evaluation_hooks.enter_context(module.register_forward_pre_hook(hook))
         # A script may unwrap the model before it saves. The state of any wrapper includes that of this layer.
         layer = next(layer for layer in model.modules() if trained & set(layer.parameters(recurse=False)))
-        if not isinstance(layer, torch.jit.ScriptModule):
-            hook = _StateHook(self._note_state, self._note_pickle)
-            self._hooks.enter_context(layer.register_state_dict_post_hook(hook))  # type: ignore[no-untyped-call]
+        hook = _StateHook(self._note_state, self._note_pickle)
+        self._hooks.enter_context(layer.register_state_dict_post_hook(hook))  # type: ignore[no-untyped-call]
 
     def _note_pass(self, module: nn.Module, inputs: object, *, is_trained_in_eval_mode: bool) -> None:
         if module.training or torch.compiler.is_compiling():
@@ -132,7 +130,7 @@ class OwnWeightsWatcher(StepWatcher):
         self._has_saved, self._has_pickled, self._checkpointed_at = False, False, self._node.done
 
     def note_averaging(self) -> None:
-        """Note that the script knows where to evaluate. It may export there too, and TorchScript refuses our hook."""
+        """Note that the script knows where to evaluate."""
         self._watches_evaluations = False
         self._evaluation_hooks.close()
 

@@ -146,7 +146,7 @@ def watch_loading(weights: SharedWeights, watcher: Callable[..., None], hooks: E
     """
     shared = set(weights.parameters)
     for layer in weights.model.modules():
-        if not isinstance(layer, torch.jit.ScriptModule) and shared & set(layer.parameters(recurse=False)):
+        if shared & set(layer.parameters(recurse=False)):
             hooks.enter_context(layer.register_load_state_dict_pre_hook(LayerHook(watcher)))  # type: ignore[no-untyped-call]
 
 
