@@ -483,6 +483,7 @@ class Stream:
     def __init__(self, device: torch.device | None = None, priority: int = 0) -> None:
         self.index = the_gpu().current if device is None else device.index
         self.device = torch.device("cuda", self.index)
+        self.stream_id, self.device_index, self.device_type = 0, self.index, 1  # for an op of FSDP2 that CUDA ignores
 
     def synchronize(self) -> None:
         """The emulated GPU computes at once."""
