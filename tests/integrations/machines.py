@@ -29,10 +29,10 @@ LABELS = TOKENS.index_fill(1, torch.tensor(0), -100)
 TEXTS = [{"input_ids": row, "labels": labels} for row, labels in zip(TOKENS, LABELS, strict=True)]
 
 
-def llama(lora=False, layers=1):
+def llama(lora=False, layers=1, deviation=0.3):
     torch.manual_seed(0)
     sizes = {"hidden_size": 8, "intermediate_size": 10, "num_hidden_layers": layers, "num_attention_heads": 2}
-    config = transformers.LlamaConfig(vocab_size=16, initializer_range=0.3, tie_word_embeddings=True, **sizes)
+    config = transformers.LlamaConfig(vocab_size=16, initializer_range=deviation, tie_word_embeddings=True, **sizes)
     model = transformers.LlamaForCausalLM(config)
     return peft.get_peft_model(model, peft.LoraConfig(r=3, task_type="CAUSAL_LM")) if lora else model
 
@@ -151,10 +151,12 @@ def sharded(lora, own_optimizer, options):
     """For a sharded model, a resumed one and a whole one: the logs. Also this rank's share of the weights."""
     options |= {"eval_strategy": "steps", "eval_steps": 3, "save_strategy": "steps", "save_steps": 3}
     options |= {"load_best_model_at_end": True, "metric_for_best_model": "early"}
+    # From larger weights, training amplifies the rounding of bf16 until the gradient's norm is off by over a tenth.
+    deviation = 0.1 if options.get("bf16") else 0.3
 
     def make(out, shard, named=None):
         model, ours = (
-            llama(lora, layers=1 if lora else 2),
+            llama(lora, layers=1 if lora else 2, deviation=deviation),
             {"strategy": DILOCO, "ranks_per_worker": "host", "shard": shard},
         )
         if own_optimizer:
