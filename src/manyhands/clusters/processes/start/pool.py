@@ -113,7 +113,7 @@ class ProcessPool:
                 self._port,
                 is_master=True,
                 wait_for_workers=False,
-                master_listen_fd=listener.dup().detach(),
+                master_listen_fd=listener.detach(),  # on Windows, the store cannot end while a duplicate is open
             )
             stack.callback(self.__dict__.pop, "_store")
             if options.hosts:
