@@ -58,7 +58,8 @@ model = torch.nn.Linear(2, 1)
 optimizer = torch.optim.SGD(model.parameters())
 run = manyhands.distribute(model, optimizer, "diloco:period=5", grace=100)
 first = run.load("checkpoints", {})
-for step, batch in enumerate(torch.utils.data.DataLoader(torch.randn(10**6, 2), num_workers=1), first):
+loader = torch.utils.data.DataLoader(torch.randn(10**6, 2), num_workers=1, multiprocessing_context="fork")
+for step, batch in enumerate(loader, first):
     optimizer.zero_grad()
     run.model(batch).sum().backward()
     optimizer.step()

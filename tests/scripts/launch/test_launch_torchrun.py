@@ -162,11 +162,12 @@ def test_one_machine_gets_its_port_its_restart_and_its_logs(start):
     port = ports.free_port()
     flags = f"--standalone --nproc_per_node=2 --master_port {port} --max-restarts 1 --log-dir logs --tee 3 --rdzv-id 7"
     script = PLACE.replace('os.path.exists("fail")', 'os.environ[names[4]] == "0"').replace('os.remove("fail")', "")
-    host = start(f"{flags} --role trainer --local-ranks-filter 1 train.py --nnodes 3", script)
+    shown = "--role trainer --local-ranks-filter 1 --log-line-prefix-template '<${role_name}${rank}>:'"
+    host = start(f"{flags} {shown} --exit-barrier-timeout 9 train.py --nnodes 3", script)
     assert host.process.wait() == 0, host.output
     host.shows(r"restart 1 of 1: train.py has stopped at rank \d \(exit status 1\): an accident")
     place = f"WORLD_SIZE=2 GROUP_RANK=0 MASTER_PORT={port} TORCHELASTIC_RESTART_COUNT=1 TORCHELASTIC_RUN_ID=7"
-    host.shows(re.escape(f"[trainer1]:RANK=1 {place} ['--nnodes', '3']"))
+    host.shows(re.escape(f"<trainer1>:RANK=1 {place} ['--nnodes', '3']"))
     assert ":RANK=0" not in host.output
     (log,) = host.folder.glob("logs/7_*/attempt_1/0/stdout.log")
     assert log.read_text().startswith(f"RANK=0 {place}")

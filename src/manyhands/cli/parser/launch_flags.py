@@ -43,11 +43,13 @@ FLAGS = {
     "--max-restarts": _NUMBER,
     "--shutdown-timeout": _NUMBER,
     "--monitor-interval": Takes(r"(?=.*[1-9])\d{0,4}\.?\d*", "give seconds, such as 0.5"),
+    "--exit-barrier-timeout": Takes(r"\d+\.?\d*", "give seconds, such as 300"),
     "--role": _TEXT,
     "--log-dir": _TEXT,
     "--redirects": _STREAMS,
     "--tee": _STREAMS,
     "--local-ranks-filter": Takes(r"\d+(,\d+)*", "give local ranks, such as 0,1"),
+    "--log-line-prefix-template": _TEXT,
     "--duplicate-stdout-filters": _TEXT,
     "--duplicate-stderr-filters": _TEXT,
     "--start-method": Takes("spawn|fork|forkserver", "remove it, because each process is a new Python"),
@@ -58,6 +60,7 @@ FLAGS = {
     "--event-log-handler": Takes("null", "set the variable LOGLEVEL=INFO to see the agent's events"),
     "--numa-binding": Takes(_NOTHING, "start launch under numactl instead"),
     "--virtual-local-rank": Takes(_NOTHING, "let your script choose its GPU by the variable LOCAL_RANK"),
+    "--print-completion": Takes(_NOTHING, "give it to torchrun itself"),
     **dict.fromkeys(SWITCHES, Takes("", "it takes no value")),
 }
 """all flags of torchrun but ``--module``, which ``launch`` has too"""

@@ -21,7 +21,7 @@ EQUIVALENTS = {
 """flags that mean the same as a field of `Launch`"""
 OF_AGENT = (
     *LOG_FLAGS,
-    *("--duplicate-stdout-filters", "--duplicate-stderr-filters"),
+    *("--duplicate-stdout-filters", "--duplicate-stderr-filters", "--log-line-prefix-template"),
     *("--max-restarts", "--monitor-interval", "--no-python", "--rdzv-id", "--role"),
 )
 OF_ENDPOINT = ("--standalone", "--rdzv-endpoint", "--master-addr", "--master-port", "--node-rank")

@@ -3,12 +3,14 @@
 import errno
 import io
 import json
+import math
 import os
 import pickle
 import secrets
 import socket
 import threading
 import time
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, timezone
 from functools import cached_property
@@ -17,7 +19,7 @@ from typing import Any
 import torch
 from torch._C._distributed_c10d import TCPStore
 from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import C10dRendezvousBackend
-from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _NodeDesc, _RendezvousState
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import _natural_sort_key, _NodeDesc, _RendezvousState
 
 from manyhands.nodes.message import VERSION
 from manyhands.scripts.job.addresses import endpoint
@@ -129,11 +131,9 @@ class PlacedNode(_NodeDesc):
 
     place: int
 
-    def __lt__(self, other: _NodeDesc) -> bool:
-        return not isinstance(other, PlacedNode) or self.place < other.place
 
-    def __gt__(self, other: _NodeDesc) -> bool:
-        return isinstance(other, PlacedNode) and self.place > other.place
+def in_order_of_ranks(nodes: Iterable[_NodeDesc]) -> list[_NodeDesc]:
+    return sorted(nodes, key=lambda node: (getattr(node, "place", math.inf), _natural_sort_key(node)))
 
 
 class _StateReader(pickle.Unpickler):

@@ -27,6 +27,7 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import (
     RendezvousSettings,
     RendezvousTimeout,
     _BackendRendezvousStateHolder,
+    _DistributedRendezvousOpExecutor,
 )
 
 from manyhands.scripts.job import last_words
@@ -41,6 +42,7 @@ from manyhands.scripts.job.store import (
     JobStore,
     LocalTimeBackend,
     PlacedNode,
+    in_order_of_ranks,
     listen,
     serve,
 )
@@ -73,6 +75,15 @@ class _StoppableBackend(LocalTimeBackend):
         return super().get_state()
 
 
+class _PlacingExecutor(_DistributedRendezvousOpExecutor):
+    """torchrun would number the hosts by their addresses alone."""
+
+    def _mark_rendezvous_complete(self) -> None:
+        super()._mark_rendezvous_complete()
+        ranks = self._state.participants
+        ranks.update({node: rank for rank, node in enumerate(in_order_of_ranks(ranks))})
+
+
 class _Rounds(DynamicRendezvousHandler):
     """The meetings of the agents: one before each start of the script."""
 
@@ -93,6 +104,7 @@ class _Rounds(DynamicRendezvousHandler):
         run_id = host.agent.run_id or JOB
         settings = RendezvousSettings(run_id, host.hosts[0], host.hosts[-1], timeout, HEARTBEAT_LIFE / 3, 3)
         rounds = cls(node, settings, backend.name, store, _BackendRendezvousStateHolder(backend, settings))
+        rounds._op_executor = _PlacingExecutor(node, rounds._state_holder, settings)
         rounds.restarts = host.restarts
         return rounds
 
@@ -104,7 +116,7 @@ class _Rounds(DynamicRendezvousHandler):
     @property
     def members(self) -> list[tuple[str, int]]:
         """The address and the process number of each agent, in the order of their ranks."""
-        return [(node.addr, node.pid) for node in sorted(self._state_holder.state.participants)]
+        return [(node.addr, node.pid) for node in in_order_of_ranks(self._state_holder.state.participants)]
 
     def next_rendezvous(self) -> RendezvousInfo:
         self.current = info = super().next_rendezvous()
@@ -163,7 +175,8 @@ class HostAgent(LocalElasticAgent):
             self.rounds.entrance = job.new_entrance(options.port_of_ranks)
             spec.master_addr, spec.master_port = network.LOOPBACK, self.rounds.entrance.port
         # No agent needs to wait at the end, because the store stays until the last host has signed off.
-        super().__init__(spec, options.logs(folder), exit_barrier_timeout=0.1)
+        prefix = options.flags.get("--log-line-prefix-template")
+        super().__init__(spec, options.logs(folder), exit_barrier_timeout=0.1, log_line_prefix_template=prefix)
         self._lock = threading.RLock()
         """for the script's processes"""
         self._members: list[tuple[str, int]] = []
