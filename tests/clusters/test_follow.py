@@ -69,7 +69,7 @@ def test_a_follower_sees_the_training_move_between_rows(
 
 
 def test_a_resumed_run_begins_where_it_stopped(tmp_path: Path) -> None:
-    class Stopping(Asking):
+    class Stopping(Callback):
         def on_evaluation(self, row: Row) -> None:
             if row["completed"] == 2:
                 raise KeyboardInterrupt
@@ -79,7 +79,7 @@ def test_a_resumed_run_begins_where_it_stopped(tmp_path: Path) -> None:
         lab.train(specification, out=tmp_path / "run", observer=Stopping())
     first: list[float] = []
 
-    class Beginning(Asking):
+    class Beginning(Callback):
         def on_train_begin(self, record: object, progress: Callable[[], RunProgress]) -> None:
             first.append(progress().training)
 
