@@ -171,7 +171,7 @@ def for_this_machine(out: Path | None = None) -> None:
     name = Path(compiler[0]).name if compiler else ZIGLANG
     try:
         compile_kernels(compiler or zig_compiler(_zig_target_here() or "native"), _processor(), out)
-    except OSError, subprocess.CalledProcessError:
+    except (OSError, subprocess.CalledProcessError):
         ((out or FOLDER) / FAILURE).write_text(name, encoding="utf-8")
         ((out or FOLDER) / UNTOLD).write_bytes(b"")
         raise
