@@ -10,6 +10,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import filelock
 import psutil
 import pytest
 
@@ -134,8 +135,10 @@ def test_the_lease_of_a_host_that_has_died_ends(
 def test_it_also_ends_on_a_file_system_that_cannot_swap_files(
     host: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in ("filelock._soft", "filelock._util"):
-        monkeypatch.setattr(f"{module}.exchange_names", lambda *_: False, raising=False)
+    assert filelock.SoftFileLease  # this loads its modules
+    for name, module in list(sys.modules.items()):
+        if name.startswith("filelock") and "exchange_names" in vars(module):
+            monkeypatch.setattr(module, "exchange_names", lambda *_: False)
     with owner(tmp_path, host) as other:
         other.kill()
     assert_free(tmp_path)
