@@ -13,7 +13,7 @@ from multiprocessing.context import ForkContext, ForkProcess
 _is_ours = ContextVar("is_ours", default=False)
 
 
-class _Copy(ForkProcess):
+class _ProcessCopy(ForkProcess):
     def start(self) -> None:
         with _is_ours.set(True):
             super().start()
@@ -22,7 +22,7 @@ class _Copy(ForkProcess):
 class Copying(ForkContext):
     """Stands for ``multiprocessing.get_context("fork")``."""
 
-    Process = _Copy
+    Process = _ProcessCopy
 
 
 def _keep_handlers() -> None:
