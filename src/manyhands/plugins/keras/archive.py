@@ -126,9 +126,8 @@ def _with_accepted_options(archive: bytes, custom_objects: dict[str, Any]) -> by
 
 def _unaccepted_options(kind: Any) -> set[str]:
     takes = signature(kind.__init__).parameters
-    if any(one.kind is one.VAR_KEYWORD for one in takes.values()) or not is_of_keras(
-        getattr(kind, "from_config", None)
-    ):
+    takes_any = any(one.kind is one.VAR_KEYWORD for one in takes.values())
+    if takes_any or not is_of_keras(getattr(kind, "from_config", None)):
         return set()
     return {"name", "trainable", "dtype"} - takes.keys()
 
