@@ -69,7 +69,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         terminal.accept_all_characters()
         hide_torch_from_collector()
     try:
-        with terminal.silenced(not {"--quiet", "--json"}.isdisjoint(words)):
+        with signals.no_interrupt_lost(), terminal.silenced(not {"--quiet", "--json"}.isdisjoint(words)):
             status = _run(words)
         sys.stdout.flush()
         return status

@@ -19,6 +19,7 @@ from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError
 from manyhands.utils.machine.cores import available_cores, own_cores
 from manyhands.utils.machine.machine_memory import free_memory
+from manyhands.utils.processes.signals import no_interrupt_lost
 from manyhands.utils.pytorch.forks import fork, interrupt, portable, stand_apart, why_no_fork
 from manyhands.utils.terminal import terminal
 
@@ -193,7 +194,7 @@ def _serve(pipe: Connection, runs: Sequence[Run], cores: Sequence[int]) -> None:
             teller = _Teller(pipe)
             error: BaseException | None = None
             try:
-                with closing(teller):
+                with closing(teller), no_interrupt_lost():
                     runs[place](teller)
             except (Exception, KeyboardInterrupt) as raised:
                 error = raised

@@ -46,6 +46,7 @@ from manyhands.trainer.writer import Run
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import LateChange, RunError, UserError
 from manyhands.utils.processes import launcher
+from manyhands.utils.processes.signals import no_interrupt_lost
 from manyhands.utils.pytorch.defaults import plain_modes
 from manyhands.utils.pytorch.device import protect_forks
 from manyhands.utils.pytorch.paging import paged
@@ -242,6 +243,7 @@ class Trainer:
                 today = self._fingerprint_of(prepared)
                 with (
                     self._finishing(run.folder, keeps_folder=was_begun),
+                    no_interrupt_lost(),
                     files.listing(run.folder, today.expected_files()) if today.may_read_files else nullcontext(),
                     runtime.hardware.in_use(),
                 ):

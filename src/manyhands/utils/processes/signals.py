@@ -178,6 +178,36 @@ class PostponedStop:
 
 
 @contextmanager
+def no_interrupt_lost() -> Iterator[None]:
+    """In this block, a KeyboardInterrupt that Python drops is raised again at the next call of a function.
+
+    A signal's handler runs wherever the main thread is. If that is a finalizer, such as the callback of a weak
+    reference to a tensor, Python only prints the exception, and goes on.
+    """
+    if threading.current_thread() is not threading.main_thread():  # no handler interrupts this one
+        yield
+        return
+    usual_hook = sys.unraisablehook
+
+    def raise_at_call(frame: object, event: str, argument: object) -> None:
+        if event == "call":
+            raise KeyboardInterrupt  # this also removes the profile function
+
+    def notice(dropped: Any) -> None:
+        if dropped.exc_type is KeyboardInterrupt:
+            sys.setprofile(raise_at_call)
+        else:
+            usual_hook(dropped)
+
+    sys.unraisablehook = notice
+    try:
+        yield
+    finally:
+        if sys.unraisablehook is notice:  # the user's code may have set another one
+            sys.unraisablehook = usual_hook
+
+
+@contextmanager
 def hangup_as_termination() -> Iterator[None]:
     """In this block, SIGHUP does what SIGTERM does, unless it is ignored or has a handler already."""
     if sys.platform == "win32" or signal.getsignal(signal.SIGHUP) != signal.SIG_DFL:
