@@ -57,6 +57,13 @@ def test_the_json_of_pandas_gives_the_samples_of_its_csv(text):
     assert load_task("a.json/logistic").train.digest == load_task("a.csv/logistic").train.digest
 
 
+def test_a_number_that_is_nearly_zero_is_read():
+    table = TABLE.assign(dose=[1e-310, *TABLE.dose[1:]])
+    Path("a.json").write_text(json.dumps(table.to_dict("list")))
+    table.to_csv("a.csv", index=False)
+    assert load_task("a.json/logistic").train.digest == load_task("a.csv/logistic").train.digest
+
+
 @pytest.mark.parametrize(
     "text",
     [

@@ -1,6 +1,6 @@
 """Tables in a JSON file that is a single object: as pandas writes them, and as the federated benchmark LEAF does."""
 
-import io
+import json
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -56,9 +56,8 @@ def frame_of(file: Path, text: str, document: Mapping[str, Any]) -> Any:
     if has_rows_first or not _are_columns(columns):
         raise UserError(f"{file} is one JSON object, and its rows cannot be found: {_FORMS}")
     pandas = optional("pandas", f"{file} is in the form of pandas, which needs that package", install="pandas")
-    literal = {"dtype": False, "convert_dates": False, "convert_axes": False, "precise_float": True}
     try:
-        return pandas.read_json(io.StringIO(text), **literal)
+        return pandas.DataFrame(json.loads(text))
     except ValueError as error:
         raise UserError(f"pandas cannot read {file} ({error}): {_FORMS}") from None
 
