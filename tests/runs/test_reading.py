@@ -247,11 +247,6 @@ def test_quantities_are_the_last_evaluations(tmp_path: Path) -> None:
     assert seconds_to_target(run, 0.95) is None
 
 
-@pytest.mark.parametrize(("epoch", "expected"), [(0, 0.0), (0.5, 5.0), (2, 20.0), (2.1, None)])
-def test_seconds_between_evaluations_are_linear(tmp_path: Path, epoch: float, expected: float | None) -> None:
-    assert reading.seconds_at_epoch(RunView.read(write(tmp_path / "run")), epoch) == expected
-
-
 def test_bytes_and_time_are_the_workers_own(tmp_path: Path) -> None:
     run = RunView.read(write(tmp_path / "run"))
     assert reading.bytes_per_worker(run) == 200
@@ -375,6 +370,12 @@ def test_throughput_is_at_an_equal_number_of_epochs(tmp_path: Path) -> None:
     assert reading.throughput(run, baseline) == 2.0
     assert reading.efficiency(run, baseline) == 1.0
     assert reading.throughput(baseline, baseline) == 1.0
+
+
+def test_throughput_counts_the_exchanges_after_the_baseline_has_stopped(tmp_path: Path) -> None:
+    baseline = single(tmp_path / "single", rows=[ROWS[0], {**ROWS[1], "seconds": 20.0}])
+    run = RunView.read(write(tmp_path / "run", rows=[*ROWS[:2], {**ROWS[2], "seconds": 32.0}]))  # 10 s, and then 22 s
+    assert reading.throughput(run, baseline) == 20 / 16
 
 
 def test_clocks_are_not_compared(tmp_path: Path) -> None:

@@ -462,23 +462,6 @@ def seconds(run: RunView) -> float | None:
     return None if run.ledger is None else float(run.ledger["seconds"])
 
 
-def seconds_at_epoch(run: RunView, epoch: float) -> float | None:
-    """Seconds on the cluster's clock until ``epoch`` was complete, interpolated between evaluations.
-
-    None if the run did not get that far.
-    """
-    rows = [row for row in run.history if row["epoch"] is not None and row["seconds"] is not None]
-    before: Json = {"epoch": 0.0, "seconds": 0.0}
-    for row in rows:
-        if row["epoch"] >= epoch:
-            if row["epoch"] in (epoch, before["epoch"]):
-                return float(row["seconds"])
-            part = (epoch - before["epoch"]) / (row["epoch"] - before["epoch"])
-            return float(before["seconds"] + part * (row["seconds"] - before["seconds"]))
-        before = row
-    return None
-
-
 def guessed(run: RunView) -> float:
     """The test accuracy of a model that always answers with the most frequent class; 0 if the run has no classes."""
     samples = [sum(row) for row in run.evaluation["confusion"]] if run.evaluation else []
@@ -612,9 +595,9 @@ def epoch_size_ratio(run: RunView, other: RunView) -> float:
 def throughput(run: RunView, baseline: RunView) -> float | None:
     """The speedup: the samples per second of this run, relative to those of the baseline.
 
-    T₁ / Tₙ, the times of both (`seconds_at_epoch`) until the last epoch that both completed, for the same number of
-    samples. None if the clocks differ, if no time passed, or if they learn from acting by different algorithms, which
-    compute more or less for each step.
+    That is T₁ / Tₙ for the same number of samples. Each run counts as a whole, because its first epoch may have fewer
+    exchanges than the others. None if the clocks differ, if no time passed, or if they learn from acting by different
+    algorithms, which compute more or less for each step.
     """
     if run.clock != baseline.clock or run.facts.get("algorithm") != baseline.facts.get("algorithm"):
         return None
@@ -622,9 +605,10 @@ def throughput(run: RunView, baseline: RunView) -> float | None:
     if ours is None or theirs is None:  # a script need not say how long an epoch is
         rate, single_rate = _work_per_second(run), _work_per_second(baseline)
         return rate / single_rate if rate and single_rate else None
-    common = min(ours, theirs)
-    single, many = seconds_at_epoch(baseline, common), seconds_at_epoch(run, common)
-    return epoch_size_ratio(run, baseline) * single / many if single and many else None
+    single, many = seconds(baseline), seconds(run)
+    if not (ours and theirs and single and many):
+        return None
+    return epoch_size_ratio(run, baseline) * (ours / theirs) * single / many
 
 
 def samples_per_second(run: RunView) -> float | None:
