@@ -317,6 +317,8 @@ class Contents:
     @cached_property
     def networks(self) -> ByNetwork | None:
         """The answer by network, if all runs have the same task and were timed on other networks."""
+        if self.study and self.study.record.get("networks") == []:  # an earlier study in its folder has timed them
+            return None
         return ByNetwork.of(self.rows) if len(self.answers) == 1 else None
 
     @property

@@ -510,6 +510,8 @@ class StudyRecord(Formatted):
     name: NotRequired[str]
     factors: NotRequired[list[str]]
     target: NotRequired[float | None]
+    networks: NotRequired[list[str]]
+    """those that it has asked about; its runs may have times on others, from an earlier study in the folder"""
     trials: NotRequired[list[TrialRecord]]
     series: NotRequired[list[SeriesRecord]]
     solutions: NotRequired[list[SolutionRecord]]

@@ -281,6 +281,7 @@ def _write_record(folder: RunFolder, study: StudyPlan, command: str, runs: "Sequ
         "command": command,
         "factors": factors(study.specifications),
         "target": study.target,
+        "networks": list(study.networks),
         "about": study.about,
         "trials": study.trials,
         "planned": len(runs),

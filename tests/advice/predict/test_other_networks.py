@@ -67,6 +67,15 @@ def test_seeds_that_divide_the_data_differently_have_their_own_times(tmp_path: P
         assert run.record["networks"][0]["seconds"] == pytest.approx([row["seconds"] for row in run.history])
 
 
+@pytest.mark.slow
+def test_a_later_study_in_the_folder_answers_its_own_question(tmp_path: Path) -> None:
+    runs = [specify("all-reduce"), specify("gossip")]
+    assert compare(runs, networks=["1G", "10G"], out=tmp_path, jobs=1, quiet=True).contents.leading_networks
+    later = compare(runs, out=tmp_path, jobs=1, quiet=True)
+    assert later.contents.networks is None
+    assert all(len(run.record["networks"]) == 2 for run in later.runs)
+
+
 def test_an_unknown_network_stops_before_the_training(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="unknown network 'pigeon'"):
         compare([specify("all-reduce")], networks=["pigeon"], out=tmp_path / "study", quiet=True)
