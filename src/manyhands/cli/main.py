@@ -12,33 +12,33 @@ from manyhands.utils.processes import output, signals
 from manyhands.utils.terminal import terminal
 
 GROUPS = {
-    "for students: train, compare and hand in": {
-        "compare": "How do the strategies differ in time, accuracy and traffic?",
-        "train": "What does my model learn with one strategy, and how fast?",
-        "bench": "measure communication, batch sizes, scaling and large batches",
+    "for students": {
+        "compare": "compare strategies by time, accuracy and traffic",
+        "train": "train one model with one strategy",
+        "bench": "measure communication, scaling and the effect of batch size",
         "report": "write a page or a PDF about runs and studies",
     },
-    "for teachers: explain and grade": {
+    "for teachers": {
         "strategies": "list the strategies and their options, or check a solution",
         "grade": "give points and feedback to a folder of solutions",
         "schedule": "draw when each worker of a pipeline computes",
-        "retime": "How long would a finished run take on another network or device?",
+        "retime": "compute a finished run's time on another network or device",
     },
-    "for federated researchers: go from 'compare' to real sites": {
+    "for federated researchers": {
         "reproduce": "repeat published numbers, and say how close ours are",
         "invite": "write the invitations with which sites join a server",
-        "join": "take part in a server's run, with data that stay here",
+        "join": "join a federated run with your local data",
         "nvflare": "write an NVFlare job that repeats a run at real sites",
     },
-    "for engineers: choose a way, and train on several machines": {
-        "advise": "Which strategy is fastest for my model on my network?",
-        "plan": "How do I fit a large model on my GPUs, and how many do I need?",
-        "predict": "How long would an epoch take with each of these strategies?",
+    "for engineers": {
+        "advise": "find the fastest strategy for your model and network",
+        "plan": "fit a large model on your GPUs, or find how many you need",
+        "predict": "predict the time of an epoch with each strategy",
         "launch": "run your script on several processes or machines",
-        "calibrate": "measure this machine, or under torchrun your network",
+        "calibrate": "measure this machine, or your network (with torchrun)",
         "validate": "compare predictions with real runs on emulated hosts",
     },
-    "for everyone: set up, and use the results": {
+    "for everyone": {
         "doctor": "show what this machine has and what is missing",
         "examples": "copy the examples that the guides use into this folder",
         "data": "list, download, check and show datasets",
