@@ -80,7 +80,7 @@ class Periodic(Strategy):
 @register("local-sgd")
 @dataclass(frozen=True, kw_only=True)
 class LocalSGD(Periodic):
-    """Each worker takes its own steps; after every ``period`` steps, all workers average their weights.
+    """Each worker takes a ``period`` of steps by itself, and then all workers average their weights.
 
     With ``period=1`` and no momentum, this equals averaging the gradients with all-reduce.
     """

@@ -172,6 +172,15 @@ def test_each_question_has_the_other_as_its_second_view(run, tmp_path):
     assert fixed.to_json()["ranking"] == timed.to_json()["ranking"] == ["gossip", "fedavg"]
 
 
+def test_the_second_view_says_if_evaluations_between_exchanges_do_not_count(run, tmp_path):
+    run("single", 12)
+    history = run("local-sgd", 3) / "history.jsonl"
+    assert "fifth exchange" not in Contents.read([tmp_path], 0.9).answers[0].second_view.words
+    first, last = map(json.loads, history.read_text().splitlines())
+    history.write_text(f"{json.dumps(first | {'unpaid': 5})}\n{json.dumps(last)}\n")
+    assert "fifth exchange" in Contents.read([tmp_path], 0.9).answers[0].second_view.words
+
+
 def test_old_columns_of_the_csv_keep_their_meaning_beside_clear_ones(run, tmp_path):
     run("single", 12)
     run("gossip", 4)

@@ -88,7 +88,7 @@ def _in_region(figure: Figure, target: float | None, metric: Measure) -> Figure:
         return figure
     if low <= 0 and figure.chart.spec["encoding"]["y"]["scale"]["type"] == "log":
         return figure
-    sentences = [figure.caption, "The axis shows only the values that decide."]
+    sentences = [figure.caption, "The axis shows only a part of the values."]
     sentences += [
         f"{name} ends outside it, at {numbers.measured(metric, curve[-1])}."
         for name, curve in values.items()

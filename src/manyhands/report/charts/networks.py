@@ -211,7 +211,7 @@ class ByNetwork:
         return Table(
             key="fastest_by_network",
             title=f"{title} by network",
-            caption=f"{title} by network, simulated; × is how many times as long others take",
+            caption=f"{title} by network, simulated; a value with × is a time divided by the fastest time",
             is_ranking=True,
             columns=[TableColumn(), TableColumn(has_names=True), *[TableColumn()] * (1 + len(compared))],
             words=" ".join(words),

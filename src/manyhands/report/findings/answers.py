@@ -33,7 +33,7 @@ METHODS = (
     "strategy was chosen by these same results."
 )
 SPREAD = (
-    "Means over the seeds; ± is half of their 95\u00a0% interval. Parentheses give the least and most speedup, or both "
+    "Means over the seeds; ± is half of their 95\u00a0% interval. Parentheses give the range of the speedups, or both "
     "values of two seeds."
 )
 

@@ -49,6 +49,9 @@ def _about_the_end(rows: Sequence[Row]) -> list[str]:
         said.append("A higher throughput need not reach the target sooner, because a strategy may need more samples.")
     if stop_at_target(rows):
         said.append("A run finishes the epoch or round in which it reaches the target, so some train for longer.")
+    evaluations = [evaluation for row in rows for run in row.series.runs for evaluation in run.history]
+    if any(evaluation.get("unpaid") for evaluation in evaluations):
+        said.append("Before the fifth exchange, only an evaluation right after an exchange can reach the target.")
     if any(judged_on(run) == "validation" for row in rows for run in row.series.runs):
         said.append(
             "The target is measured on validation data. The test set has other samples, and a run stops when it is "

@@ -112,7 +112,7 @@ def _fairness(rows: Sequence[Row]) -> str:
     chance = ""
     if best.by_chance:
         expected = numbers.percent(best.by_chance)
-        chance = f" (if all clients were served equally well, their few test samples would still give {expected})"
+        chance = f" (with so few test samples, chance alone would give {expected})"
     part = "tenth" if max(found.clients for _, found in ranked) >= 10 else "one"
     if len(ranked) == 1:
         sentence = (

@@ -178,7 +178,8 @@ def too_noisy(series: Sequence[Series], target: float | None) -> str:
         return ""
     how = "An evaluation after each step" if _are_scripts(series) else "--evaluate-every 1step"
     return (
-        f"Noisy near the target: {names_or_count(names, 'rows')} may have touched it sooner. {how} gives exact times."
+        f"Results vary near the target, so {names_or_count(names, 'rows')} may have reached it sooner, between two "
+        f"evaluations. {how} gives exact times."
     )
 
 

@@ -226,7 +226,8 @@ def _summary(findings: list[_Finding]) -> Verdict:
         return Verdict("failed", f"it fails in {hidden}. Does your code assume a number of workers, a size or a seed?")
     name, detail = shown[0].variant.name, shown[0].verdict.detail
     if others := len(failures) - 1:
-        detail = f"{detail.removesuffix('.')}. It also fails in {numbers.count(others, 'other run')}"
+        sentence = detail if detail.endswith((".", "?")) else f"{detail}."
+        detail = f"{sentence} It also fails in {numbers.count(others, 'other run')}"
     return Verdict("failed", f"with {name}, {detail}" if name else detail)
 
 
