@@ -29,7 +29,7 @@ SOUTH = "manyhands join south.invite --task patients.csv/logistic:categories=cou
 BEFORE = {
     "privacy": {"--cluster sites": ["manyhands invite north --host localhost"]},
     "reports": {
-        "runs/compare runs/reports": ["manyhands compare --out runs/compare"],
+        "Lab 2": ["manyhands compare --out runs/compare"],
         "project2.md": [
             "manyhands examples",
             "manyhands compare --task mnist-mini/mlp --strategy all-reduce --workers 2 --epochs 2 --out runs/project2",
