@@ -75,7 +75,7 @@ SLURM = "--nnodes 4 --nproc_per_node 1 --rdzv_id 77 --rdzv_backend c10d"
         ("--nproc-per-node 2 --rdzv-backend=c10d --rdzv-endpoint=localhost:0", "--hosts 1 --per-host 2"),
         ("--nnodes 1:1 --node_rank 0 --master_addr there --rdzv_conf ''", "--hosts 1:1 --per-host 1"),
         ("--nnodes 2 --shutdown-timeout 9 --local-addr here", "--hosts 2 --per-host 1 --grace 9 --address here"),
-        ("--ssh lab1 --nproc-per-node 4", "--ssh lab1 --per-host 4"),
+        pytest.param("--ssh lab1 --nproc-per-node 4", "--ssh lab1 --per-host 4", marks=pytest.mark.unix),
         (
             f"{STATIC} --node_rank=0 --master_addr=here",
             "--hosts 2 --per-host 8 --port 1234 --address 10.0.0.1 --wait 900",
