@@ -35,7 +35,7 @@ from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.pytorch.device import cuda_settings, gpu_count, repeatable
 
 sys.path.append(str(Path(__file__).parents[1] / "tests" / "conformance"))
-from scenarios import SCENARIOS, prepare
+from scenarios import SCENARIOS, dense, prepare
 from small_llama import llama_task
 from table import Interrupt, Run, distance, specify
 
@@ -408,11 +408,13 @@ def essentials() -> dict[str, Check]:
     small = ("--epochs", "1", "--samples", "640", "--quiet", "--device", "DEVICE")
     fsdp = "zero:stage=3,overlap=true"
     bare = ("all-reduce", "parameter-server", "gossip", "push-sum", "fedavg:secure=true", "ad-psgd")
+    in_parts = {"pipeline": {"workers": 3}, "tensor-parallel": {"workers": 2, "model": dense}}  # so that it divides
+    strategies = {name: SCENARIOS[name] | in_parts.get(name, {}) for name in STRATEGIES if name in SCENARIOS}
     return {
         "first run": Check(command("train", "--task", "mnist-mini/logistic", *small), 90),
         "arithmetic": Check(arithmetic),
         "doctor": Check(command("doctor"), 180),
-        **{f"simulation: {name}": Check(simulation(name, SCENARIOS[name])) for name in STRATEGIES if name in SCENARIOS},
+        **{f"simulation: {name}": Check(simulation(name, options)) for name, options in strategies.items()},
         "simulation: dropout": Check(simulation("dropout", {"model": dropped})),
         **{f"simulation on the last GPU: {name}": Check(on_last_gpu(name)) for name in ("all-reduce", "fedavg")},
         **{f"processes: {name}": Check(processes(name), 90) for name in bare},

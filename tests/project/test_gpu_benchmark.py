@@ -64,6 +64,15 @@ def test_the_checks_of_codes_pass_on_the_processor(monkeypatch: pytest.MonkeyPat
     assert ["the CPU's bits" in check.act("cpu").text for check in codes.checks().values()] == [True] * 4
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("elsewhere")
+@pytest.mark.parametrize("strategy", ["pipeline", "tensor-parallel"])
+def test_a_strategy_that_divides_gets_a_model_that_it_can_divide(strategy, monkeypatch):
+    monkeypatch.syspath_prepend(BENCHMARKS)
+    check = importlib.import_module("gpu_checks").essentials()[f"simulation: {strategy}"]
+    assert check.act("cpu").figures == {"apart": 0}
+
+
 @pytest.mark.usefixtures("elsewhere")
 def test_the_notebook_says_if_the_project_was_not_uploaded() -> None:
     with pytest.raises(SystemExit, match=r"^The project is not in manyhands\.zip\. Upload it"):
