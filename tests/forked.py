@@ -51,13 +51,15 @@ def python_without_manyhands() -> tuple[str, ...]:
 
 
 def on_one_core() -> dict[str, str]:
-    """Variables that keep programs, and those that they start, on the core that this process is using.
+    """Variables that keep programs, and those that they start, on one core.
 
-    The ranks of a tiny training mostly wake each other. Across two cores, they need half as much time again.
+    The ranks of a tiny training mostly wake each other. Across two cores, they need half as much time again. The
+    processes of ``pytest -n`` take the cores in turn, or all their ranks could share one while another is idle.
     """
-    import psutil
-
-    return {CORE: str(psutil.Process().cpu_num())} if sys.platform == "linux" else {}
+    if sys.platform != "linux":
+        return {}
+    cores, turn = sorted(os.sched_getaffinity(0)), int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    return {CORE: str(cores[turn % len(cores)])}
 
 
 def program_of(process):
@@ -148,6 +150,7 @@ def serve(folder: str, imported: list[str]) -> None:
     """Make a copy of this process for each connection."""
     import gc
     import select
+    import weakref
     from importlib import import_module
 
     gc.disable()
@@ -155,6 +158,8 @@ def serve(folder: str, imported: list[str]) -> None:
         module = import_module(name)
         if name == "manyhands":
             _import_all(module)
+    for finalizer in list(weakref.finalize._registry):
+        finalizer.atexit = False  # or each copy would unregister torch's operators at its end
     gc.freeze()  # or each copy would visit all these modules
     gc.enable()
     listener = socket.create_server(os.path.join(folder, "socket"), family=socket.AF_UNIX)
