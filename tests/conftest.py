@@ -104,13 +104,16 @@ def survivors_stay() -> Iterator[None]:
 
 @pytest.fixture(scope="module", autouse=True)
 def edits_are_forgotten() -> Iterator[None]:
-    """While a file that a test has run and edited stays loaded, all our helpers travel to other processes by value."""
+    """While a file that a test has run and edited stays loaded, all our helpers travel to other processes by value.
+
+    And while a module waits because another has taken its name, each run searches through all modules.
+    """
     by_value = cloudpickle.list_registry_pickle_by_value()
     yield
-    for modules in (sys.modules, *own_files._waiting.values()):
-        for name, module in list(modules.items()):
-            if is_edited(getattr(module, "__dict__", {})):
-                del modules[name]
+    own_files._waiting.clear()
+    for name, module in list(sys.modules.items()):
+        if is_edited(getattr(module, "__dict__", {})):
+            del sys.modules[name]
     for name in cloudpickle.list_registry_pickle_by_value() - by_value:
         cloudpickle.unregister_pickle_by_value(ModuleType(name))
 
