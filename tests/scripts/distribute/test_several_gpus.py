@@ -16,6 +16,7 @@ from torch import nn
 from torch.testing import assert_close
 
 import emulated_gpu
+from emulated_coder import use_one_kernel
 from emulated_nccl import own_gpus
 from hosts import on_hosts, own_rank
 from manyhands import DistributedDataParallel, distribute
@@ -154,6 +155,7 @@ def test_an_unchanged_script_waits_never_with_eden_and_once_in_a_step_with_strea
 def overlaps_of_groups(way, is_ordered_by_nccl):
     """Return how often an operation began while one of another group had not been waited for, and the weights."""
     gpu, unfinished, overlaps = take_gpu(), {}, []
+    use_one_kernel()
     os.environ["NCCL_LAUNCH_ORDER_IMPLICIT"] = str(int(is_ordered_by_nccl))
     torch.cuda.nccl.version = lambda: (2, 28, 9)
     dist.init_process_group("nccl")

@@ -12,6 +12,7 @@ from torch.testing import assert_close
 import emulated_gpu
 import manyhands
 from ddp_scripts import assert_same_bits, wrap
+from emulated_coder import use_one_kernel
 from emulated_nccl import own_gpus
 from hosts import on_hosts, own_rank
 from manyhands.clusters.processes.start.worker_process import ProcessRank
@@ -53,6 +54,7 @@ def weights_of_script(way, device="cpu", **options):
 def weights_of_scripts(backend="gloo", has_gpu=False):
     if has_gpu:
         own_gpus(ProcessRank.of_torchrun())
+        use_one_kernel()
     gpu = has_gpu and emulated_gpu.the_gpu()
     dist.init_process_group(backend)
     device = gpu.device if gpu else "cpu"

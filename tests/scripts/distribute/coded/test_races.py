@@ -9,6 +9,7 @@ from torch import nn
 
 import emulated_gpu
 import manyhands
+from emulated_coder import use_one_kernel
 from emulated_nccl import own_gpus
 from emulated_streams import QueuedWork, StreamOrder
 from hosts import on_hosts, own_rank
@@ -18,8 +19,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.unix]
 EDEN, SLICES = "all-reduce:compression=eden:2", "all-reduce:compression=eden:2,reduce=slices"
 
 
-def take_gpu(backend="nccl"):
+def take_gpu(backend="nccl", *, has_kernel=True):
     own_gpus(ProcessRank.of_torchrun())
+    if has_kernel:
+        use_one_kernel()
     torch.cuda.set_device(emulated_gpu.the_gpu().device)
     dist.init_process_group(backend)
     StreamOrder()
@@ -39,14 +42,16 @@ def races_of(strategy, steps=3):
     return list(gpu.faults)
 
 
-def train_with_all_waits(backend):
-    take_gpu(backend)
+def train_with_all_waits(backend, has_kernel):
+    take_gpu(backend, has_kernel=has_kernel)
     return [race for strategy in (EDEN, SLICES, "streaming-sgd:period=1") for race in races_of(strategy)]
 
 
-@pytest.mark.parametrize(("backend", "per_host"), [("nccl", 1), ("nccl", 2), ("gloo", 1)])
-def test_there_are_no_races(backend, per_host, tmp_path):
-    ranks = on_hosts(tmp_path, train_with_all_waits, backend, per_host=per_host)
+@pytest.mark.parametrize(
+    ("backend", "per_host", "has_kernel"), [("nccl", 1, False), ("nccl", 2, True), ("gloo", 1, True)]
+)
+def test_there_are_no_races(backend, per_host, has_kernel, tmp_path):
+    ranks = on_hosts(tmp_path, train_with_all_waits, backend, has_kernel, per_host=per_host)
     assert [rank.result for rank in ranks] == [[]] * 2 * per_host
 
 
