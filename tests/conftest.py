@@ -23,6 +23,7 @@ import pytest
 import torch
 from hypothesis import settings
 
+from manyhands.clusters import payload
 from manyhands.learner.inspection import probe
 from manyhands.optim.optimizers import OPTIMIZERS
 from manyhands.plugins.zoo.datasets.catalogue import CARDS, TEXTS
@@ -139,6 +140,15 @@ def imports_are_paid_once() -> None:
 
     IMPORTED.extend(["torch._dynamo", "numpy.ma", "psutil", "manyhands.lab", "manyhands.trainer.starting_point"])
     IMPORTED.extend(f"manyhands.{path}" for path in LOWERED)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def tests_are_not_edited() -> Iterator[None]:
+    """Each call of another process would read the files of all collected tests, to see whether one has changed."""
+    folder = str(Path(__file__).parent) + os.sep
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(payload, "is_edited", lambda names: not names["__file__"].startswith(folder) and is_edited(names))
+        yield
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -67,12 +67,13 @@ class Fingerprinter(pickle.Pickler):
         return kind, (), {name: value for name, value in vars(part).items() if name not in remembered}
 
 
-def _digest_of_memory(tensor: torch.Tensor) -> bytes:
+def _digest_of_memory(tensor: torch.Tensor) -> int:
+    """Python's own hash has 64 bits, and is several times as fast as SHA-1 on older processors."""
     is_plain = type(tensor) is torch.Tensor and tensor.is_cpu and tensor.layout is torch.strided
     if not is_plain or tensor.untyped_storage().nbytes() > MOST_BYTES:
         raise NotShared
     memory = torch.empty(0, dtype=torch.uint8, device="cpu").set_(tensor.untyped_storage())
-    return hashlib.sha1(memory.numpy()).digest()
+    return hash(memory.numpy().tobytes())
 
 
 def fingerprint(task: Task, factory: ModelFactory) -> bytes | None:

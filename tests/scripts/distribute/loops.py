@@ -284,7 +284,10 @@ def under_other_defaults(folder):
 
 
 def beside_ddp(_):
-    return {name: [loop(one, **options)[0] for one in (ours, "ddp")] for name, (ours, options) in BESIDE_DDP.items()}
+    ends = {name: [loop(one, **options)[0] for one in (ours, "ddp")] for name, (ours, options) in BESIDE_DDP.items()}
+    gc.collect()
+    gc.freeze()  # later runs need not search the compiler either
+    return ends
 
 
 def local_overflow(_):
