@@ -35,6 +35,7 @@ from manyhands.trainer.writer import Run
 from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError, UserError
 from manyhands.utils.processes import launcher, signals
+from manyhands.utils.pytorch.late_imports import import_ahead
 
 
 class ProcessBackend(Backend):
@@ -135,6 +136,7 @@ class TorchrunBackend(ProcessBackend):
 def _take_part(experiment: Experiment, rendezvous: Rendezvous, stage: Stage | None, run: Run | None) -> None:
     """The lead tells the others how far the run is, and on which hardware it began."""
     store = rendezvous.store
+    import_ahead()
     form_group(rendezvous.place, store)
     if stage:
         chosen = {part: getattr(experiment.specification, part) for part in ("device", "precision", "kernels")}

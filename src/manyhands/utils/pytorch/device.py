@@ -298,7 +298,7 @@ def cuda_settings(device: torch.device, algorithms: str, *, tf32: bool) -> Itera
         (backends.cuda.matmul, "fp32_precision", precision),
     ]
     old = [getattr(owner, name) for owner, name, _ in settings]
-    torch.set_deterministic_debug_mode(_DEBUG_MODES[algorithms])  # use_deterministic_algorithms would import Inductor
+    torch.set_deterministic_debug_mode(_DEBUG_MODES[algorithms])
     had_tf32 = backends.cudnn.conv.fp32_precision == "tf32"
     torch.set_float32_matmul_precision("high" if tf32 else "highest")
     backends.cudnn.allow_tf32 = tf32

@@ -45,6 +45,7 @@ from manyhands.utils.processes.processes import end_with_parent
 from manyhands.utils.processes.signals import ignore_interrupts
 from manyhands.utils.pytorch.defaults import ScriptDefaults
 from manyhands.utils.pytorch.device import gpu_count, read_device
+from manyhands.utils.pytorch.late_imports import import_ahead
 
 BACKEND = "gloo"
 """connects all processes, and takes tensors from the processor's memory; see `exchanges.nccl_group` for GPUs"""
@@ -192,6 +193,7 @@ def _work(call: Call, place: ProcessRank, store: Store) -> Payload:
     function, arguments = call.work.open()
     own = call.store_in(store)
     grouped = call.grouped or call.world > 1
+    import_ahead()
     if grouped:
         form_group(place, own)
     set_threads(call.options, place)

@@ -50,6 +50,7 @@ from manyhands.trainer.results.understood import understood
 from manyhands.trainer.runtime import Runtime
 from manyhands.utils.config.units import format_size
 from manyhands.utils.errors import DivergedError, RunError, UserError
+from manyhands.utils.pytorch.late_imports import import_ahead
 from manyhands.utils.terminal import terminal
 
 PAUSES = 0.05, 5.0
@@ -212,6 +213,7 @@ class Site:
             return None
         if account:
             account.save()
+        import_ahead()  # the server starts its clock when the sites are ready
         folder = SiteFolder(self._folder, job["run"])
         _tell(f"{folder.path / SENT} lists every message")
         return _Accepted(
