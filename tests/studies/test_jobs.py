@@ -1,12 +1,14 @@
 """Runs side by side, each in a process of its own."""
 
+import _thread
 import os
 import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -118,7 +120,7 @@ def test_a_second_ctrl_c_stops_runs_that_wait_for_a_checkpoint(
     def press_twice() -> None:
         for is_time in (began.exists, lambda: held.exists() and told):
             waiting.until(is_time)
-            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+            _thread.interrupt_main()  # wakes no thread, like a signal that comes just before a wait
 
     monkeypatch.setattr(jobs.terminal, "tell", told.append)
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -130,3 +132,23 @@ def test_a_second_ctrl_c_stops_runs_that_wait_for_a_checkpoint(
         signal.signal(signal.SIGINT, before)
     assert "press Ctrl-C again" in told[0]
     assert not (tmp_path / "ended").exists()
+
+
+def test_ctrl_c_stops_a_run_that_has_only_just_been_started(tmp_path, monkeypatch):
+    began, ended, really_submit = tmp_path / "began", tmp_path / "ended", ThreadPoolExecutor.submit
+
+    def long_run(_):
+        began.touch()
+        waiting.until(lambda: False)
+        ended.touch()
+
+    def interrupted(*arguments):
+        future = really_submit(*arguments)
+        waiting.until(began.exists)
+        signal.raise_signal(signal.SIGINT)
+        return future
+
+    monkeypatch.setattr(ThreadPoolExecutor, "submit", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        side_by_side([long_run], 1, [nullcontext])
+    assert not ended.exists()

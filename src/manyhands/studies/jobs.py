@@ -6,10 +6,11 @@ The processes are copies of this one, so they share its data. What a run compute
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
-from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, closing, suppress
 from math import nan
 from multiprocessing.connection import Connection
+from queue import Empty, SimpleQueue
 from typing import Any
 
 import torch
@@ -19,7 +20,7 @@ from manyhands.utils.config.json_files import Json
 from manyhands.utils.errors import RunError
 from manyhands.utils.machine.cores import available_cores, own_cores
 from manyhands.utils.machine.machine_memory import free_memory
-from manyhands.utils.processes.signals import no_interrupt_lost
+from manyhands.utils.processes.signals import interrupts_postponed, no_interrupt_lost
 from manyhands.utils.pytorch.forks import fork, interrupt, portable, stand_apart, why_no_fork
 from manyhands.utils.terminal import terminal
 
@@ -29,6 +30,8 @@ PAUSE = 0.3
 """seconds between two reports of a run's progress"""
 PATIENCE = 1.0
 """seconds after Ctrl-C until the user learns why the runs have not stopped yet"""
+NAP = 0.1
+"""seconds that the main thread waits at a time"""
 
 Run = Callable[[Observer | None], None]
 """trains, and shows the progress to an observer"""
@@ -71,15 +74,15 @@ def side_by_side(
             with shown[place]() as observer:
                 helper.run(place, observer)
 
-    with ThreadPoolExecutor(jobs) as pool:
-        futures = [pool.submit(keep_busy, helper) for helper in helpers]
+    with no_interrupt_lost(), ThreadPoolExecutor(jobs) as pool:
+        futures: list[Future[None]] = []
         try:
-            ended, _ = wait(futures, return_when=FIRST_COMPLETED)
-            for future in ended:
-                future.result()
+            with interrupts_postponed():  # `_stop` must know of every run that has begun
+                futures = [pool.submit(keep_busy, helper) for helper in helpers]
+            _wait_for_any(futures).result()
             when_idle()
             for future in futures:
-                future.result()
+                _wait_for_any([future]).result()
         except BaseException:
             waiting.clear()
             _stop(helpers, futures)
@@ -100,8 +103,19 @@ def _stop(helpers: "Sequence[_Helper]", futures: Sequence[Future[None]]) -> None
                 helper.interrupt()
             if wait(futures, PATIENCE).not_done:
                 terminal.tell("the runs stop after their next checkpoint; press Ctrl-C again to stop without it")
-                wait(futures)
+                for future in futures:
+                    _wait_for_any([future])
             return
+
+
+def _wait_for_any(futures: Sequence[Future[None]]) -> Future[None]:
+    """Return the first that ends. Wait in naps, because a signal that comes just before a wait does not end it."""
+    ended = SimpleQueue[Future[None]]()  # unlike `wait`, it holds no lock if it is interrupted
+    for future in futures:
+        future.add_done_callback(ended.put)
+    while True:
+        with suppress(Empty):
+            return ended.get(timeout=NAP)
 
 
 class _Helper:

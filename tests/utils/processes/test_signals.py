@@ -69,3 +69,9 @@ def test_a_command_stops(monkeypatch):
 def test_the_process_of_a_study_stops_before_it_trains():
     with pytest.raises(KeyboardInterrupt):
         side_by_side([press_ctrl_c_in_finalizer], 1, [nullcontext])
+
+
+@pytest.mark.linux
+def test_a_study_that_python_calls_stops():
+    with pytest.raises(KeyboardInterrupt):
+        side_by_side([lambda _: None], 1, [nullcontext], when_idle=press_ctrl_c_in_finalizer)

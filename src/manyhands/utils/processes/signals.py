@@ -290,16 +290,15 @@ def interrupts_blocked() -> Iterator[None]:
     if sys.platform == "win32":
         yield
         return
-    numbers = {signal.SIGINT, *shutdown_signals()}
-    with _handled_afterwards(numbers):
+    with interrupts_postponed():
         start_resource_tracker()
-        with blocked(numbers):
+        with blocked({signal.SIGINT, *shutdown_signals()}):
             yield
 
 
 @contextmanager
-def _handled_afterwards(numbers: Collection[int]) -> Iterator[None]:
-    """Postpone Python's handlers of these signals until the end of the block.
+def interrupts_postponed() -> Iterator[None]:
+    """Postpone Python's handlers of Ctrl-C, SIGTERM and SIGHUP until the end of the block.
 
     Blocking them is not enough: any other thread receives them instead, and the main thread then runs the handler.
     """
@@ -307,7 +306,7 @@ def _handled_afterwards(numbers: Collection[int]) -> Iterator[None]:
         yield
         return
     heard: list[int] = []
-    handled = [number for number in numbers if callable(signal.getsignal(number))]
+    handled = [number for number in (signal.SIGINT, *shutdown_signals()) if callable(signal.getsignal(number))]
     try:
         with _handling(handled, lambda number, _: heard.append(number)):
             yield
