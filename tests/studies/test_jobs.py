@@ -1,6 +1,7 @@
 """Runs side by side, each in a process of its own."""
 
 import _thread
+import multiprocessing
 import os
 import signal
 import subprocess
@@ -152,3 +153,31 @@ def test_ctrl_c_stops_a_run_that_has_only_just_been_started(tmp_path, monkeypatc
     with pytest.raises(KeyboardInterrupt):
         side_by_side([long_run], 1, [nullcontext])
     assert not ended.exists()
+
+
+@pytest.mark.parametrize(("owner", "name"), [(jobs, "fork"), (_Helper, "close")])
+def test_ctrl_c_leaves_no_process_while_they_start_or_end(owner, name, monkeypatch):
+    before, really = set(multiprocessing.active_children()), getattr(owner, name)
+
+    def interrupted(*arguments, **options):
+        result = really(*arguments, **options)
+        signal.raise_signal(signal.SIGINT)
+        return result
+
+    monkeypatch.setattr(owner, name, interrupted)
+    with pytest.raises(KeyboardInterrupt) as kept:  # as a console keeps it, and with it the pipes
+        side_by_side([lambda _: None] * 2, 2, [nullcontext] * 2)
+    assert set(multiprocessing.active_children()) <= before, kept
+
+
+def test_a_process_that_is_interrupted_as_it_starts_ends_silently(errors, monkeypatch, capfd):
+    really_stand_apart = jobs.stand_apart
+
+    def interrupted(cores):
+        signal.raise_signal(signal.SIGINT)
+        really_stand_apart(cores)
+
+    monkeypatch.setattr(jobs, "stand_apart", interrupted)
+    side_by_side([lambda _: None], 1, [partial(noting, errors, 0)])
+    assert errors.keys() == {0}
+    assert not capfd.readouterr().err

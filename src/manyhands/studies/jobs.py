@@ -21,7 +21,7 @@ from manyhands.utils.errors import RunError
 from manyhands.utils.machine.cores import available_cores, own_cores
 from manyhands.utils.machine.machine_memory import free_memory
 from manyhands.utils.processes.signals import interrupts_postponed, no_interrupt_lost
-from manyhands.utils.pytorch.forks import fork, interrupt, portable, stand_apart, why_no_fork
+from manyhands.utils.pytorch.forks import fork, forking_undisturbed, interrupt, portable, stand_apart, why_no_fork
 from manyhands.utils.terminal import terminal
 
 MEMORY = 2**30
@@ -61,8 +61,7 @@ def side_by_side(
     """
     cores = own_cores()
     helpers: list[_Helper] = []
-    for place in range(jobs):
-        helpers.append(_Helper(runs, cores[place::jobs] or cores, helpers))
+    futures: list[Future[None]] = []
     waiting = deque(range(len(runs)))
 
     def keep_busy(helper: _Helper) -> None:
@@ -75,8 +74,10 @@ def side_by_side(
                 helper.run(place, observer)
 
     with no_interrupt_lost(), ThreadPoolExecutor(jobs) as pool:
-        futures: list[Future[None]] = []
         try:
+            with forking_undisturbed():
+                for place in range(jobs):
+                    helpers.append(_Helper(runs, cores[place::jobs] or cores, helpers))
             with interrupts_postponed():  # `_stop` must know of every run that has begun
                 futures = [pool.submit(keep_busy, helper) for helper in helpers]
             _wait_for_any(futures).result()
@@ -88,9 +89,10 @@ def side_by_side(
             _stop(helpers, futures)
             raise
         finally:
-            pool.shutdown()
-            for helper in helpers:
-                helper.close()
+            with interrupts_postponed():  # Python would not exit while a helper's pipe is open
+                pool.shutdown()
+                for helper in helpers:
+                    helper.close()
     if waiting:
         raise RunError("all processes were ended, perhaps for lack of memory; run the same command again to continue")
 
@@ -200,9 +202,9 @@ class _Teller(Callback):
 
 def _serve(pipe: Connection, runs: Sequence[Run], cores: Sequence[int]) -> None:
     """Train the runs whose numbers arrive, until the other end is closed."""
-    stand_apart(cores)
     torch.set_num_threads(1)  # a copy that uses several hangs if this process has done so before
     with terminal.silenced(), suppress(EOFError, ConnectionError, KeyboardInterrupt):
+        stand_apart(cores)
         while True:
             place = pipe.recv()
             teller = _Teller(pipe)

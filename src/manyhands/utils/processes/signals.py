@@ -296,9 +296,14 @@ def interrupts_blocked() -> Iterator[None]:
             yield
 
 
+def interrupts_postponed() -> AbstractContextManager[None]:
+    """Ctrl-C, SIGTERM and SIGHUP are handled after this block."""
+    return handled_afterwards({signal.SIGINT, *shutdown_signals()})
+
+
 @contextmanager
-def interrupts_postponed() -> Iterator[None]:
-    """Postpone Python's handlers of Ctrl-C, SIGTERM and SIGHUP until the end of the block.
+def handled_afterwards(numbers: Collection[int]) -> Iterator[None]:
+    """Postpone Python's handlers of these signals until the end of the block.
 
     Blocking them is not enough: any other thread receives them instead, and the main thread then runs the handler.
     """
@@ -306,7 +311,7 @@ def interrupts_postponed() -> Iterator[None]:
         yield
         return
     heard: list[int] = []
-    handled = [number for number in (signal.SIGINT, *shutdown_signals()) if callable(signal.getsignal(number))]
+    handled = [number for number in numbers if callable(signal.getsignal(number))]
     try:
         with _handling(handled, lambda number, _: heard.append(number)):
             yield

@@ -6,9 +6,9 @@ import pickle
 import signal
 import sys
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from pathlib import Path
@@ -19,6 +19,7 @@ import torch
 from manyhands.utils.errors import RunError
 from manyhands.utils.machine.cores import confine_to
 from manyhands.utils.processes.processes import fork_context
+from manyhands.utils.processes.signals import blocked, handled_afterwards
 from manyhands.utils.pytorch.device import protect_forks
 
 
@@ -85,11 +86,19 @@ def pool_of_copies(count: int, begin: Callable[..., None], *arguments: Any) -> P
     return ProcessPoolExecutor(count, fork_context(), begin, arguments)
 
 
+@contextmanager
+def forking_undisturbed() -> Iterator[None]:
+    """Ctrl-C reaches this process only after the block, and the copies that start in it only in `stand_apart`."""
+    with handled_afterwards({signal.SIGINT}), blocked({signal.SIGINT}):
+        yield
+
+
 def stand_apart(cores: Sequence[int]) -> None:
     """In a copy: run only on these cores, and let Ctrl-C come only from `interrupt`, so that it comes once."""
     os.setpgrp()
     signal.signal(signal.SIGINT, signal.default_int_handler)  # shells make commands in the background ignore it
     confine_to(cores)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
 
 
 def interrupt(copy: BaseProcess | None = None) -> None:
