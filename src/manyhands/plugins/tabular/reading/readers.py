@@ -11,7 +11,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
-from itertools import pairwise
 from math import ceil
 from pathlib import Path
 from types import NoneType
@@ -25,6 +24,7 @@ from manyhands.plugins.tabular.reading.cells import Cells, is_text
 from manyhands.plugins.tabular.reading.delimited import each_once, grid_of, is_total, named, read_delimited
 from manyhands.plugins.tabular.reading.files import split_name
 from manyhands.plugins.tabular.reading.layout import SNIFFED, StatedHeader, header_of
+from manyhands.plugins.tabular.reading.merged_cells import spans_in_ods, unmerged
 from manyhands.plugins.tabular.reading.rows import Rows
 from manyhands.plugins.tabular.reading.words import is_number
 from manyhands.tasks.samples.spelling import listed, shortened
@@ -210,34 +210,28 @@ def _parquet(file: Path) -> Rows:
 
 def _workbook(file: Path, header: StatedHeader, sheet: str) -> Rows:
     """The sheet with this name; by default, the largest one that is not hidden."""
-    from python_calamine import CalamineWorkbook, SheetVisibleEnum
+    from python_calamine import CalamineWorkbook, MergedCellsNotSupported, SheetVisibleEnum
 
-    with _reading(file, "a workbook"), CalamineWorkbook.from_filelike(io.BytesIO(_content(file))) as book:
+    with _reading(file, "a workbook"), CalamineWorkbook.from_filelike(io.BytesIO(content := _content(file))) as book:
         if sheet and sheet not in book.sheet_names:
             raise UserError(f"{file} has no sheet '{sheet}': choose one of {listed(book.sheet_names)}")
         shown = [one.name for one in book.sheets_metadata if one.visible == SheetVisibleEnum.Visible]
-        sheets = [one for one in map(book.get_sheet_by_name, [sheet] if sheet else shown) if one.height]
-        if not sheets:
+        names, is_ods = [sheet] if sheet else shown, False
+        try:
+            sheets = [book.get_sheet_by_name(name, load_merged_cells=True) for name in names]
+        except MergedCellsNotSupported:
+            sheets, is_ods = [book.get_sheet_by_name(name, load_merged_cells=False) for name in names], True
+        if not (sheets := [one for one in sheets if one.height]):
             raise UserError(f"{file} has no rows of data")
         chosen = max(sheets, key=lambda one: one.height * one.width)
         if others := [one.name for one in sheets if one is not chosen]:
             warn([f"{file}: only the sheet '{chosen.name}' is read; for {listed(others)}, add the option sheet=NAME"])
-        texts = (list(map(_written, row)) for row in _unmerged(chosen))
+        spans = spans_in_ods(content, chosen.name) if is_ods else chosen.merged_cell_ranges
+        texts = (list(map(_written, row)) for row in unmerged(chosen, spans))
         first = (chosen.start or (0, 0))[0] + 1
         records = [(line, cells) for line, cells in enumerate(texts, first) if any(map(str.strip, cells))]
     top = header_of(file, records[:SNIFFED], header)
     return replace(named(file, top.names, grid_of(file, records[top.rows :], top.names)), unit="row")
-
-
-def _unmerged(sheet: Any) -> list[list[Any]]:
-    """The rows of a sheet. A cell that spans several rows of one column has its value in each."""
-    rows, (first_row, first_column) = sheet.to_python(), sheet.start
-    for (top, left), (bottom, right) in sheet.merged_cell_ranges or ():
-        if left == right and top >= first_row and 0 <= (place := left - first_column) < sheet.width:
-            for above, row in pairwise(rows[top - first_row : bottom - first_row + 1]):
-                if any(cell != "" for cell in row):
-                    row[place] = above[place]
-    return list(rows)
 
 
 def _written(value: object) -> str:
