@@ -49,7 +49,7 @@ def test_a_merged_cell_has_its_value_in_each_row_of_its_own_sheet(tmp_path):
         row(EMPTY, cell("before"), cell("after"), cell("ward")),
         row(EMPTY, cell("ill", columns_repeated=2), cell("east", rows_spanned=3, columns_spanned=1)),
         row(EMPTY, cell("well", columns_repeated=2), COVERED, rows_repeated=2),
-        row(EMPTY, cell("ill"), cell("well"), cell("west", rows_spanned=2, columns_spanned=0)),  # as pandas writes it
+        row(EMPTY, cell("ill"), cell("well"), cell("west", rows_spanned=2)),
         row(EMPTY, cell("well"), cell("ill"), COVERED),
     ]
     assert read(tmp_path / "visits.ods", notes=notes, visits=visits) == {
@@ -57,3 +57,12 @@ def test_a_merged_cell_has_its_value_in_each_row_of_its_own_sheet(tmp_path):
         "after": ["ill", "well", "well", "well", "ill"],
         "ward": ["east", "east", "east", "west", "west"],
     }
+
+
+def test_a_span_ends_at_the_next_value_but_not_at_one_that_it_hides(tmp_path):
+    """The spans of pandas are too long, and have no width. LibreOffice can keep the values of covered cells."""
+    hidden = cell("old").replace("table:table-cell", "table:covered-table-cell")
+    wards = [cell("a", rows_spanned=4, columns_spanned=0), EMPTY, cell("b", rows_spanned=6, columns_spanned=0), EMPTY]
+    wards += [cell("c"), EMPTY, cell("d", rows_spanned=2), hidden]
+    rows = [row(cell("ward"), cell("label")), *(row(ward, cell("ill")) for ward in wards)]
+    assert read(tmp_path / "visits.ods", visits=rows)["ward"] == ["a", "a", "b", "b", "c", None, "d", "d"]

@@ -27,18 +27,32 @@ def unmerged(sheet: CalamineSheet, spans: Iterable[Span]) -> list[list[Any]]:
 
 
 def spans_in_ods(content: bytes, sheet: str) -> Iterator[Span]:
-    """The merged cells of a sheet in the format OpenDocument, for which calamine does not give them."""
+    """The merged cells of a sheet in the format OpenDocument, for which calamine does not give them.
+
+    pandas writes spans that are too long, so each one ends at the next value in its column.
+    """
     if not _has_spans(content):  # parsing would take longer than all the rest
         return
+    latest: dict[int, Span] = {}  # by column
+    for top, left, cell in _visible_values(content, sheet):
+        if left in latest:
+            first, (bottom, right) = latest.pop(left)
+            yield first, (min(bottom, top - 1), right)
+        if (height := _count(cell, "rows-spanned")) > 1:
+            latest[left] = (top, left), (top + height - 1, left + _count(cell, "columns-spanned") - 1)
+    yield from latest.values()
+
+
+def _visible_values(content: bytes, sheet: str) -> Iterator[tuple[int, int, ElementTree.Element]]:
+    """The cells that are neither empty nor covered, with their row and column. Repeated rows come only once."""
     top = 0
     for row in _rows_in_ods(content, sheet):
         left = 0
         for cell in row:
-            repeats = _count(cell, "columns-repeated")
-            if (height := _count(cell, "rows-spanned")) > 1:
-                for column in range(left, left + repeats):
-                    yield (top, column), (top + height - 1, column + _count(cell, "columns-spanned") - 1)
-            left += repeats
+            columns = range(left, left + _count(cell, "columns-repeated"))
+            if cell.tag == f"{_TABLE}table-cell" and len(cell):
+                yield from ((top, column, cell) for column in columns)
+            left = columns.stop
         top += _count(row, "rows-repeated")
 
 
