@@ -5,6 +5,7 @@ Examples of a property have no deadline, because machines are sometimes slow. Ba
 interrupts; some tests send interrupts, so this is undone here.
 """
 
+import atexit
 import gc
 import io
 import math
@@ -71,7 +72,8 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_unconfigure() -> None:
-    gc.unfreeze()  # or Triton prints a list of leaks
+    """Triton prints a list of leaks if its objects stay frozen. Thaw them only after pytest's five last collections."""
+    atexit.register(gc.unfreeze)
 
 
 @pytest.hookimpl(wrapper=True)
