@@ -12,12 +12,11 @@ import os
 import pickle
 import sys
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from functools import cache, cached_property
-from itertools import chain
+from functools import cached_property
 from types import BuiltinFunctionType, FunctionType, ModuleType
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
 import torch
@@ -105,11 +104,15 @@ class Definitions:
 
     def __init__(self) -> None:
         self._modules = _our_modules()
-        classes = {kind for module in self._modules for kind in _listing(module).classes}
-        listings = [*map(_listing, [*self._modules, *classes, *PATCHED_IN_TORCH])]
-        self._namespaces = [*chain.from_iterable(listing.namespaces for listing in listings)]
-        self._names = [*chain.from_iterable(listing.names for listing in listings)]
-        self._values = [*map(operator.getitem, self._namespaces, self._names)]
+        values = [value for module in self._modules for value in vars(module).copy().values()]
+        classes = {value for value in values if issubclass(type(value), type)}
+        entries = [
+            (namespace, name, value)
+            for namespace in map(vars, [*self._modules, *classes, *PATCHED_IN_TORCH])
+            for name, value in namespace.copy().items()  # another thread may be importing
+            if _is_definition(name, value)
+        ]
+        self._namespaces, self._names, self._values = zip(*entries, strict=True)
 
     def are_unchanged(self) -> bool:
         try:
@@ -120,27 +123,6 @@ class Definitions:
     def are_complete(self) -> bool:
         """Whether no more of our modules have been imported since."""
         return self._modules == _our_modules()
-
-
-class Listing(NamedTuple):
-    """The definitions of one module or class: their names, its namespace once for each, and those that are classes."""
-
-    names: list[str]
-    namespaces: list[Mapping[str, object]]
-    classes: list[type]
-
-
-def _listing(owner: ModuleType | type) -> Listing:
-    return _listing_with(owner, tuple(vars(owner)))
-
-
-@cache
-def _listing_with(owner: ModuleType | type, all_names: tuple[str, ...]) -> Listing:
-    """Each patch calls for new `Definitions`, but most patches change only a value."""
-    namespace = vars(owner)
-    names = [name for name in all_names if _is_definition(name, namespace[name])]
-    classes = [value for value in map(namespace.get, names) if issubclass(type(value), type)]
-    return Listing(names, [namespace] * len(names), classes)
 
 
 def _our_modules() -> list[ModuleType]:
@@ -190,7 +172,7 @@ class SharedProfiling:
         return known.profiled
 
     def _current_definitions(self) -> Definitions:
-        """The last ones serve while they are right."""
+        """To list them takes as long as a small examination, so the last list serves while it is right."""
         if not (self._definitions and self._definitions.are_unchanged() and self._definitions.are_complete()):
             self._definitions = Definitions()
         return self._definitions

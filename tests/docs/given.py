@@ -16,7 +16,6 @@ from manyhands.plugins.zoo.datasets.catalogue import CARDS
 HERE = {
     r"--(master-addr|host|cluster.listen) \S+": r"--\1 127.0.0.1",
     r"--nproc-per-node 4 (.*) --workers 8": r"--nproc-per-node 1 \1 --workers 2",  # Gloo needs a core for each
-    r"(--master-port .*)cifar10/resnet18": r"\1mnist-mini/cnn",  # both ranks would take seconds to examine a ResNet
     r"interface eth0": "interface lo",
     r"^RAY_ADDRESS=\S+ ": "",  # the test sets it
     r"/shared/": "shared/",
